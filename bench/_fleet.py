@@ -18,7 +18,7 @@ from contenders.base import cpu_seconds
 
 from raftlog.broker.bootstrap import open_files
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
-from raftlog.broker.bootstrap.garbage import collect_rarely
+from raftlog.broker.bootstrap.garbage import raise_gc_thresholds
 from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.start import start_broker
 from raftlog.client.cluster.cluster_client import Bootstrap
@@ -95,8 +95,8 @@ async def _serve(folder: Path, pipe: Connection) -> None:
 
 def _run(folder: Path, pipe: Connection) -> None:
     logging.disable(logging.WARNING)
-    open_files.raise_limit()
-    collect_rarely()
+    open_files.raise_open_file_limit()
+    raise_gc_thresholds()
     uvloop.run(_serve(folder, pipe))
 
 

@@ -15,7 +15,7 @@ import uvloop
 
 from raftlog.broker.bootstrap import open_files
 from raftlog.broker.bootstrap.founding import FoundingPlan
-from raftlog.broker.bootstrap.garbage import collect_rarely
+from raftlog.broker.bootstrap.garbage import raise_gc_thresholds
 from raftlog.broker.replication.message_codec import decode_messages
 from raftlog.broker.replication.peers import Address, Peers
 from raftlog.errors import RaftlogError
@@ -113,6 +113,6 @@ async def _serve(plan: FoundingPlan, real: Address, pipe: Connection) -> None:
 
 def run(plan: FoundingPlan, real: Address, pipe: Connection) -> None:
     """Be all brokers of the plan but the first, which is at that address."""
-    open_files.raise_limit()
-    collect_rarely()
+    open_files.raise_open_file_limit()
+    raise_gc_thresholds()
     uvloop.run(_serve(plan, real, pipe))

@@ -115,17 +115,17 @@ def consume(log: Log, topic: str, count: int) -> float:
 
 def read_topic(log: Log, topic: str, count: int, *, spares_brokers: bool) -> float:
     """Bytes per second of a topic that is read into Ray's object store."""
-    spare = source.spare_brokers
+    spare = source.attach_archived_volumes
 
     async def spare_nobody(_cluster: Any, spans: Sequence[Any]) -> list[Any]:
         return list(spans)
 
     began = time.perf_counter()
-    source.spare_brokers = spare if spares_brokers else spare_nobody
+    source.attach_archived_volumes = spare if spares_brokers else spare_nobody
     try:
         found = raftlog.read_topic(topic, log=log, columns=["key", "value"]).materialize().count()
     finally:
-        source.spare_brokers = spare
+        source.attach_archived_volumes = spare
     assert found == count, f"{found} records instead of {count}"
     return count * VALUE_BYTES / (time.perf_counter() - began)
 

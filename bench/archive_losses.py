@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final
 from _report import arguments, console, machine, percentile, show, verdict, write
 from _slow_store import slow_store
 
-from raftlog.archive.topics import clusters_in
+from raftlog.archive.topics import list_clusters
 from raftlog.client.cluster.io_thread import io_thread
 from raftlog.config import BrokerConfig
 from raftlog.data.archive_spans import find_archived
@@ -101,7 +101,7 @@ def saved(archive: str) -> dict[str, Any]:
         cluster.log.create_topic("t", config={"flush": "archive"})
         while len(took) < SAVED:
             took += acknowledgements(cluster.log, PATIENCE_S, 1)
-            held += [broker.cut_part.held_s * 1000 for broker in cluster._brokers.values()]
+            held += [broker.cut_participant.held_s * 1000 for broker in cluster._brokers.values()]
     return {
         "saved_p50_ms": median(took),
         "saved_p99_ms": percentile(took, 99),
@@ -121,7 +121,7 @@ def loss(archive: str) -> dict[str, Any]:
             writer.kill()
             assert writer.stdout is not None, "it is a pipe"
             sent = [float(line) for line in writer.stdout.read().splitlines() if line.endswith(".")]
-        (name,) = io_thread().call(clusters_in(bucket_at(url)))
+        (name,) = io_thread().call(list_clusters(bucket_at(url)))
         (span,) = io_thread().call(find_archived(url, name, ["t"], "earliest", "latest"))
         lost.append((sent[-1] - sent[min(span.end, len(sent)) - 1]) / 1000)
         console.print(f"{len(sent) - span.end} of {len(sent)} records are lost, of the last {lost[-1]:.1f} s")

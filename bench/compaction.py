@@ -42,7 +42,7 @@ NO_THROTTLE: Final = 1 << 40
 class BenchDisk(RealDisk):
     """Starts processes of the usual priority."""
 
-    async def run_apart(self, work: Work, request: bytes) -> bytes:
+    async def run_in_subprocess(self, work: Work, request: bytes) -> bytes:
         process = await asyncio.create_subprocess_exec(
             sys.executable, __file__, "--compact", str(self.root), stdin=PIPE, stdout=PIPE
         )

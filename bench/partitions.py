@@ -26,7 +26,7 @@ from contenders.base import cpu_seconds, resident_bytes
 
 from raftlog.broker.bootstrap import open_files
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
-from raftlog.broker.bootstrap.garbage import collect_rarely
+from raftlog.broker.bootstrap.garbage import raise_gc_thresholds
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.log import Log
 from raftlog.client.sync.consumer import Consumer
@@ -218,8 +218,8 @@ async def run_broker(folder: Path) -> None:
     from raftlog.broker.start import start_broker
     from raftlog.net.network import real_runtime
 
-    open_files.raise_limit()
-    collect_rarely()
+    open_files.raise_open_file_limit()
+    raise_gc_thresholds()
     broker = await start_broker(real_runtime(), RealDisk(folder))
     print(json.dumps([broker.broker_id, *broker.address]), flush=True)
     loop = asyncio.get_running_loop()

@@ -59,17 +59,17 @@ BROKERS = 3
 WORKERS = 3
 BATCH = 500
 """The number of records that a hand-written worker loop polls at once."""
-SPACING = 8
+BATCHES_BETWEEN_DEATHS = 8
 """The number of full batches between two worker deaths."""
-PAUSE_S = (0.5, 2.5)
+KILL_INTERVAL_S = (0.5, 2.5)
 """Minimum and maximum interval between two random kills."""
-SETTLE_S = 120.0
+STALL_TIMEOUT_S = 120.0
 """The example fails if it makes no progress for this long."""
-LOOK_S = 0.25
+POLL_INTERVAL_S = 0.25
 """Interval between checks of a consumer group's progress."""
 PROBLEMS_SHOWN = 10
 
-ByHand = Literal["at-most-once", "at-least-once"]
+ManualSemantics = Literal["at-most-once", "at-least-once"]
 
 
 def output_of(semantics: str) -> str:
@@ -102,7 +102,7 @@ class Witness:
         if len(rows) < BATCH or len(self._in_hand) == self._deaths:
             return False
         self._batches += 1
-        if self._batches % SPACING:
+        if self._batches % BATCHES_BETWEEN_DEATHS:
             return False
         self._in_hand.append(rows)
         return True
@@ -117,7 +117,7 @@ class Worker:
     restarts it.
     """
 
-    def __init__(self, log: Log, semantics: ByHand, enrich: Enricher) -> None:
+    def __init__(self, log: Log, semantics: ManualSemantics, enrich: Enricher) -> None:
         self._log = log
         self._semantics = semantics
         self._enrich = enrich
@@ -167,7 +167,9 @@ class Worker:
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-def by_hand(log: Log, semantics: ByHand, enrich: Enricher, deaths: int) -> tuple[int, Counter[int]]:
+def run_manual_loop(
+    log: Log, semantics: ManualSemantics, enrich: Enricher, deaths: int
+) -> tuple[int, Counter[int]]:
     """Enrich all flights with a hand-written loop. Return the number of worker deaths and the flights that
     those workers held.
     """
@@ -175,7 +177,7 @@ def by_hand(log: Log, semantics: ByHand, enrich: Enricher, deaths: int) -> tuple
     worker = ray.remote(Worker).options(num_cpus=0, max_restarts=-1, max_task_retries=-1)
     workers: list[Any] = [worker.remote(log, semantics, enrich) for _ in range(WORKERS)]
     wait_for_group(log, semantics, is_done)
-    ray.get([each.finish.remote() for each in workers], timeout=SETTLE_S)
+    ray.get([each.finish.remote() for each in workers], timeout=STALL_TIMEOUT_S)
     in_hand = ray.get(witness.in_hand.remote())
     return len(in_hand), Counter(row for rows in in_hand for row in rows)
 
@@ -185,15 +187,15 @@ def wait_for_group(log: Log, group: str, reached: Callable[[GroupDescription], b
     for SETTLE_S.
     """
     seen: GroupDescription | None = None
-    deadline = time.monotonic() + SETTLE_S
+    deadline = time.monotonic() + STALL_TIMEOUT_S
     while time.monotonic() < deadline:
         with contextlib.suppress(RaftlogError):  # the group does not exist yet, or no broker is responding
             now = log.describe_group(group)
             if reached(now):
                 return
             if now != seen:
-                seen, deadline = now, time.monotonic() + SETTLE_S
-        time.sleep(LOOK_S)
+                seen, deadline = now, time.monotonic() + STALL_TIMEOUT_S
+        time.sleep(POLL_INTERVAL_S)
     raise TimeoutError(f"group {group!r} has made no progress since {seen}")
 
 
@@ -231,7 +233,7 @@ class Chaos:
 
     def _run(self) -> None:
         kinds: list[str] = []
-        while not self._over.wait(self._random.uniform(*PAUSE_S)):
+        while not self._over.wait(self._random.uniform(*KILL_INTERVAL_S)):
             kinds = kinds or self._random.sample(self.ROUND, len(self.ROUND))
             try:
                 victim = self._kill(kinds[-1])
@@ -294,7 +296,7 @@ def exactly_once(
         with Chaos(log, group, say) as chaos:
             send_all(log, records, seconds)
         wait_for_group(log, group, is_done)
-        processing.stop(SETTLE_S)  # the most recently killed worker may still be restarting
+        processing.stop(STALL_TIMEOUT_S)  # the most recently killed worker may still be restarting
     return chaos.killed
 
 
@@ -306,7 +308,7 @@ def read_all(log: Log, topic: str) -> Iterator[Record]:
     ends = {
         (topic, each.index): each.committed for each in log.describe_topic(topic).partitions if each.committed
     }
-    deadline = time.monotonic() + SETTLE_S
+    deadline = time.monotonic() + STALL_TIMEOUT_S
     with log.consumer(topic) as consumer:
         while any(consumer.position(each) < end for each, end in ends.items()):
             yield from consumer.poll(timeout=0.2, max_records=5_000)
@@ -356,7 +358,7 @@ def run(data_dir: Path, flights: int | None, seconds: float, deaths: int, consol
     console.print(f"starting Ray and {BROKERS} brokers")
     start_ray()
     log = raftlog.start(CLUSTER, brokers=BROKERS, data_dir=str(data_dir))
-    modes: tuple[ByHand, ...] = ("at-most-once", "at-least-once")
+    modes: tuple[ManualSemantics, ...] = ("at-most-once", "at-least-once")
     for topic in (INPUT, *(output_of(each) for each in ("exactly-once", *modes))):
         log.create_topic(topic, partitions=PARTITIONS, replication_factor=BROKERS)
 
@@ -377,7 +379,7 @@ def run(data_dir: Path, flights: int | None, seconds: float, deaths: int, consol
         console.print(
             f"{semantics.replace('-', ' ')}: {deaths} workers will each die while holding {BATCH} flights"
         )
-        died, in_hand = by_hand(log, semantics, enrich, deaths)
+        died, in_hand = run_manual_loop(log, semantics, enrich, deaths)
         most = semantics == "at-most-once"
         verdicts.append(verdict(semantics, died, in_hand if most else none, none if most else in_hand))
         if died != deaths:

@@ -62,7 +62,7 @@ TOPIC = "flights"
 PARTITIONS = 6
 BROKERS = 3
 CONSUMERS = 2
-SLICE = 2_000  # flights sent between updates of the progress bars
+PROGRESS_STEP = 2_000  # flights sent between updates of the progress bars
 RECOVERY_S = 60.0  # the demo fails if the killed broker has not recovered by then
 PROBLEMS_SHOWN = 10
 
@@ -108,7 +108,7 @@ class Failover:
         self.ms: float | None = None
         self._killed_at: float | None = None
         self._say = say
-        self._told = False
+        self._has_printed = False
 
     def kill_leader(self, log: Log) -> None:
         """Kill the broker that leads partition 0, and wait until its process has exited."""
@@ -118,7 +118,7 @@ class Failover:
         actor = broker_actor(CLUSTER, leader)
         self._killed_at = time.perf_counter()
         ray.kill(actor)
-        wait_until(lambda: not runs(pid), "the killed process is gone")
+        wait_until(lambda: not is_running(pid), "the killed process is gone")
         self._say(f"killed broker {leader} (process {pid}), which led partition 0")
 
     def watch(self, delivery: raftlog.Delivery) -> None:
@@ -134,14 +134,14 @@ class Failover:
             assert self._killed_at is not None
             self.ms = (now - self._killed_at) * 1_000
 
-    def tell(self) -> None:
+    def print_once(self) -> None:
         """Print the failover time once it is known. Later calls do nothing."""
-        if self.ms is not None and not self._told:
-            self._told = True
+        if self.ms is not None and not self._has_printed:
+            self._has_printed = True
             self._say(f"partition 0 acknowledged its next write {self.ms:.0f} ms after the kill")
 
 
-def runs(pid: int) -> bool:
+def is_running(pid: int) -> bool:
     """Return whether the process is running. A zombie process does not count."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
@@ -158,7 +158,7 @@ def wait_until(condition: Callable[[], bool], what: str, timeout: float = RECOVE
         time.sleep(0.005)
 
 
-def is_level(log: Log) -> bool:
+def is_caught_up(log: Log) -> bool:
     """Return whether every broker is alive and every replica has caught up."""
     brokers = log.describe_cluster().brokers
     partitions = log.describe_topic(TOPIC).partitions
@@ -197,7 +197,7 @@ def stream(log: Log, records: Sequence[Sent], bars: Bars) -> Outcome:
     recovered.
     """
     consumer = ray.remote(DelaysByCarrier).options(num_cpus=0, max_concurrency=2)
-    actors: list[Any] = [consumer.remote(log, share(i)) for i in range(CONSUMERS)]
+    actors: list[Any] = [consumer.remote(log, partitions_of(i)) for i in range(CONSUMERS)]
     running = [actor.run.remote() for actor in actors]
     failover = Failover(bars.say)
 
@@ -208,20 +208,20 @@ def stream(log: Log, records: Sequence[Sent], bars: Bars) -> Outcome:
         deliveries = produce(log, producer, records, failover, bars, consumed)
         places = [place_of(delivery) for delivery in deliveries]
     bars.show(acknowledged=sum(place is not None for place in places))
-    failover.tell()
+    failover.print_once()
     per_partition = Counter(place.partition for place in places if place is not None)
     for i, actor in enumerate(actors):
-        actor.finish.remote(sum(per_partition[partition] for partition in share(i)))
+        actor.finish.remote(sum(per_partition[partition] for partition in partitions_of(i)))
     totals = merged(ray.get(running, timeout=RECOVERY_S))
     bars.show(consumed=sum(carrier.flights for carrier in totals.values()))
-    wait_until(lambda: is_level(log), "the killed broker is back and has caught up")
+    wait_until(lambda: is_caught_up(log), "the killed broker is back and has caught up")
     bars.say("the killed broker is back and has caught up")
     if failover.ms is None:
         raise RuntimeError("partition 0 acknowledged nothing after its leader was killed")
     return Outcome(places, totals, failover.ms)
 
 
-def share(consumer: int) -> list[int]:
+def partitions_of(consumer: int) -> list[int]:
     """Return the partitions assigned to a consumer actor."""
     return list(range(consumer, PARTITIONS, CONSUMERS))
 
@@ -238,17 +238,17 @@ def produce(
     deliveries: list[raftlog.Delivery] = []
     acknowledged = 0
     half = len(records) // 2
-    for first in range(0, len(records), SLICE):
-        if first <= half < first + SLICE:
+    for first in range(0, len(records), PROGRESS_STEP):
+        if first <= half < first + PROGRESS_STEP:
             failover.kill_leader(log)
-        for key, value, stamp in records[first : first + SLICE]:
+        for key, value, stamp in records[first : first + PROGRESS_STEP]:
             delivery = producer.send(TOPIC, value, key=key, timestamp_ms=stamp)
             failover.watch(delivery)
             deliveries.append(delivery)
         while acknowledged < len(deliveries) and deliveries[acknowledged].done():
             acknowledged += 1
         bars.show(sent=len(deliveries), acknowledged=acknowledged, consumed=consumed())
-        failover.tell()
+        failover.print_once()
     return deliveries
 
 
@@ -272,7 +272,7 @@ def read_back(log: Log) -> Iterator[Record]:
             yield from consumer.records(until="end")
 
 
-def prove_earlier_run(log: Log, receipt: Path, records: Sequence[Sent], console: Console) -> list[str]:
+def verify_earlier_run(log: Log, receipt: Path, records: Sequence[Sent], console: Console) -> list[str]:
     """Verify the log left by an earlier run, if there is one, then delete its topic. Return any problems
     found.
     """
@@ -346,7 +346,7 @@ def run(directory: Path, flights: int | None, console: Console) -> int:
     start_ray()
     log = raftlog.start(CLUSTER, brokers=BROKERS, data_dir=str(directory / "log"))
     receipt = directory / "receipt.json"
-    problems = prove_earlier_run(log, receipt, records, console)
+    problems = verify_earlier_run(log, receipt, records, console)
     log.create_topic(TOPIC, partitions=PARTITIONS, replication_factor=BROKERS)
     with Progress(
         TextColumn("{task.description:>12}"),
@@ -358,7 +358,7 @@ def run(directory: Path, flights: int | None, console: Console) -> int:
         outcome = stream(log, records, Bars(progress, len(records)))
     console.print("reading everything back from offset 0")
     accounts = check_records(records, outcome.places, read_back(log))
-    wait_until(lambda: is_level(log), "all replicas hold everything")
+    wait_until(lambda: is_caught_up(log), "all replicas hold everything")
     log.close()
     raftlog.shutdown(CLUSTER, force=True)
     console.print("comparing the replicas on disk")

@@ -56,7 +56,7 @@ BATCHES: Final = 12
 KINDS: Final = ("worker", "pipeline", "worker", "broker")
 PAUSE_MAX_S: Final = 1.0
 """Maximum random delay before each kill."""
-PATIENCE_S: Final = 180.0
+STALL_TIMEOUT_S: Final = 180.0
 """The example fails if it makes no progress for this long."""
 COLUMNS: Final = pa.schema(
     {"carrier": pa.string(), "dep_delay": pa.int64(), "arr_delay": pa.int64(), "distance": pa.int64()}
@@ -70,15 +70,15 @@ class Parse:
     """Converts records to table rows.
 
     Args:
-        order: a file whose presence tells one worker to delete it and then kill itself.
+        kill_file: a file whose presence tells one worker to delete it and then kill itself.
     """
 
-    def __init__(self, order: Path) -> None:
-        self._order = order
+    def __init__(self, kill_file: Path) -> None:
+        self._kill_file = kill_file
 
     def __call__(self, records: pa.Table) -> pa.Table:
         try:
-            self._order.unlink()
+            self._kill_file.unlink()
         except FileNotFoundError:
             pass
         else:
@@ -145,7 +145,7 @@ class Chaos:
             self.killed[kind] += 1
             console.print(f"killed a {kind} with {self._done():,} of {records:,} records in the table")
         self._wait_for(records)
-        if code := self._pipeline.wait(PATIENCE_S):
+        if code := self._pipeline.wait(STALL_TIMEOUT_S):
             raise subprocess.CalledProcessError(code, self._command)
 
     def stop(self) -> None:
@@ -161,12 +161,12 @@ class Chaos:
             return 0
 
     def _wait_for(self, records: int) -> None:
-        seen, deadline = -1, time.monotonic() + PATIENCE_S
+        seen, deadline = -1, time.monotonic() + STALL_TIMEOUT_S
         while (now := self._done()) < records:
             if now > seen:
-                seen, deadline = now, time.monotonic() + PATIENCE_S
+                seen, deadline = now, time.monotonic() + STALL_TIMEOUT_S
             if time.monotonic() > deadline:
-                raise TimeoutError(f"the table has been stuck at {now} records for {PATIENCE_S:.0f} s")
+                raise TimeoutError(f"the table has been stuck at {now} records for {STALL_TIMEOUT_S:.0f} s")
             if code := self._pipeline.poll():
                 raise subprocess.CalledProcessError(code, self._command)
             time.sleep(0.1)
@@ -174,7 +174,7 @@ class Chaos:
     def _kill(self, kind: str) -> None:
         if kind == "worker":
             (self._folder / "die").touch()
-            deadline = time.monotonic() + PATIENCE_S
+            deadline = time.monotonic() + STALL_TIMEOUT_S
             while (self._folder / "die").exists() and self._pipeline.poll() is None:
                 if time.monotonic() > deadline:
                     raise TimeoutError("timed out waiting for a worker to kill")
@@ -188,7 +188,7 @@ class Chaos:
 
     def _alive(self) -> list[int]:
         """Wait until all brokers are alive, so that the next kill leaves a majority, and return their ids."""
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + STALL_TIMEOUT_S
         while time.monotonic() < deadline:
             try:
                 brokers = self._log.describe_cluster().brokers
@@ -209,7 +209,7 @@ def send(log: Log, flights: pd.DataFrame, repeat: int) -> int:
     keys, values, _ = zip(*to_records(flights), strict=True)
     with log.producer() as producer:
         for _ in range(repeat):
-            producer.send_batch(TOPIC, pa.array(values), keys=pa.array(keys)).result(PATIENCE_S)
+            producer.send_batch(TOPIC, pa.array(values), keys=pa.array(keys)).result(STALL_TIMEOUT_S)
     return repeat * len(values)
 
 

@@ -39,7 +39,7 @@ COLUMNS, ROWS = 8, 6
 WIDTH, HEIGHT = 12, 5
 """The picture has COLUMNS by ROWS tiles, each of WIDTH by HEIGHT points."""
 STEPS = 20_000
-DEADLY = 20
+CRASHING_TILE = 20
 """The first worker that receives this tile is killed."""
 SHADES = "@ .:-=+*#"
 """The first character draws points inside the set. The others draw points increasingly close to it."""
@@ -68,7 +68,7 @@ def work(log: Log) -> None:
     """Draw tiles from the queue until this worker is killed."""
     for task in log.queue(QUEUE, serde=raftlog.serde.json):
         with task:
-            if task.value == DEADLY and task.attempt == 1:
+            if task.value == CRASHING_TILE and task.attempt == 1:
                 os.kill(os.getpid(), signal.SIGKILL)
             task.result = draw(task.value).tolist()
 

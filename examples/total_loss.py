@@ -45,11 +45,11 @@ BOOKINGS: Final = "bookings"
 PARTITIONS: Final = 4
 ACCOUNTS: Final = 100
 WORKERS: Final = 2
-AT_ONCE: Final = 50
+TRANSFERS_PER_TRANSACTION: Final = 50
 """The number of transfers that the driver sends per transaction."""
-SAVED_EVERY_MS: Final = 2_000
+ARCHIVE_INTERVAL_MS: Final = 2_000
 """The archive interval, shortened from the default of ten seconds to keep the example quick."""
-PATIENCE_S: Final = 180.0
+STALL_TIMEOUT_S: Final = 180.0
 
 
 class Transfer(NamedTuple):
@@ -95,7 +95,7 @@ def send(log: Log, end: int) -> None:
     number = len(read_all(log, TRANSFERS))
     with log.producer(transactional_id="driver") as producer:
         while number < end:
-            following = min(number + AT_ONCE, end)
+            following = min(number + TRANSFERS_PER_TRANSACTION, end)
             with producer.transaction() as transaction:
                 for each in range(number, following):
                     value = msgspec.json.encode(transfer(each))
@@ -110,9 +110,9 @@ def wait_for(count: Callable[[], int], wanted: int, what: str) -> None:
     seen, deadline = -1, 0.0
     while (now := count()) < wanted:
         if now != seen:
-            seen, deadline = now, time.monotonic() + PATIENCE_S
+            seen, deadline = now, time.monotonic() + STALL_TIMEOUT_S
         if time.monotonic() > deadline:
-            raise TimeoutError(f"stuck at {seen} of {wanted} {what} for {PATIENCE_S:.0f} s")
+            raise TimeoutError(f"stuck at {seen} of {wanted} {what} for {STALL_TIMEOUT_S:.0f} s")
         time.sleep(0.5)
 
 
@@ -139,20 +139,20 @@ def start(brokers: int, data_dir: Path, archive: str) -> Log:
         data_dir=str(data_dir),
         archive=archive,
         take_over=True,
-        config={"archive_interval_ms": SAVED_EVERY_MS},
+        config={"archive_interval_ms": ARCHIVE_INTERVAL_MS},
     )
 
 
 def wait_until_saved(log: Log) -> None:
     """Wait until the archive contains everything that has been acknowledged so far."""
-    began, deadline = time.monotonic(), time.monotonic() + PATIENCE_S
+    began, deadline = time.monotonic(), time.monotonic() + STALL_TIMEOUT_S
     while True:
         unsaved_s = [each.unsaved_s for each in log.describe_cluster().brokers if each.unsaved_s is not None]
         # add 1, because unsaved_s is in whole seconds
         if min(unsaved_s, default=math.inf) + 1 < time.monotonic() - began:
             return
         if time.monotonic() > deadline:
-            raise TimeoutError(f"the archive has not been updated for {PATIENCE_S:.0f} s")
+            raise TimeoutError(f"the archive has not been updated for {STALL_TIMEOUT_S:.0f} s")
         time.sleep(0.2)
 
 

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from raftlog.extras import importing
-from raftlog.former_paths import find_moved_modules
+from raftlog.former_paths import install_moved_module_finder
 from raftlog.units import Size, Span, number_in, seconds_of
 
 if TYPE_CHECKING:
@@ -138,9 +138,9 @@ __all__ = [
     "write_topic",
 ]
 
-find_moved_modules()
+install_moved_module_finder()
 
-_FROM = {
+_MODULE_BY_NAME = {
     "BatchDelivery": "raftlog.client.producer.delivery",
     "BatchRange": "raftlog.record.types",
     "BrokerDescription": "raftlog.client.admin.descriptions",
@@ -690,10 +690,10 @@ def write_iceberg(
     """
     with importing("write_iceberg", "data,tables"):
         from raftlog.data.tables import iceberg_files
-        from raftlog.data.tables.changes import keyed_by
-        from raftlog.data.tables.creation import creation_of
+        from raftlog.data.tables.changes import parse_key_options
+        from raftlog.data.tables.creation import parse_creation_options
 
-    creation, keyed = creation_of(create, partition_by), keyed_by(key, delete, changes)
+    creation, keyed = parse_creation_options(create, partition_by), parse_key_options(key, delete, changes)
     iceberg_files.write_iceberg(ds, table, catalog, branch, creation, keyed, commit, log, options)
 
 
@@ -728,10 +728,10 @@ def write_delta(
     """
     with importing("write_delta", "data,tables"):
         from raftlog.data.tables import delta_files
-        from raftlog.data.tables.changes import keyed_by
-        from raftlog.data.tables.creation import creation_of
+        from raftlog.data.tables.changes import parse_key_options
+        from raftlog.data.tables.creation import parse_creation_options
 
-    creation, keyed = creation_of(create, partition_by), keyed_by(key, delete, changes)
+    creation, keyed = parse_creation_options(create, partition_by), parse_key_options(key, delete, changes)
     delta_files.write_delta(ds, table, storage_options, creation, keyed, commit, log, options)
 
 
@@ -791,7 +791,7 @@ def __getattr__(name: str) -> Any:
         from raftlog.version import software_version
 
         return software_version()
-    module = _FROM.get(name)
+    module = _MODULE_BY_NAME.get(name)
     if module is None:
         raise AttributeError(f"module 'raftlog' has no attribute {name!r}")
     return getattr(importlib.import_module(module), name)

@@ -56,12 +56,12 @@ from raftlog.client.settings import (
     ProcessSettings,
     ProducerSettings,
     QueueSettings,
-    explains,
+    documents_settings,
 )
 from raftlog.config import BrokerConfig, ConsumerConfig, ProducerConfig, QueueConfig
 from raftlog.environment import Environment, Transport
 from raftlog.errors import Closed, ConfigError
-from raftlog.names import names_of, validate_topic_name
+from raftlog.names import flatten_topic_names, validate_topic_name
 from raftlog.record.types import Record
 from raftlog.record.value_types import ReadT, ValueT
 from raftlog.serde import Serde, json
@@ -139,7 +139,7 @@ async def connect(
     name = name or Environment.read().cluster
     log = Log(await asyncio.to_thread(clusters.find, name, timeout, transport))
     try:
-        await clusters.settle(log._connected(), timeout)
+        await clusters.resolve_transport(log._connected(), timeout)
     except BaseException:  # The caller never gets the Log, so close it here before re-raising.
         await log.close()
         raise
@@ -166,7 +166,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         self._client = client
         self._closed = False
         self._pid = os.getpid()
-        self._clients: dict[asyncio.AbstractEventLoop, _OnLoop] = {}
+        self._clients: dict[asyncio.AbstractEventLoop, _LoopState] = {}
 
     @property
     def name(self) -> str:
@@ -199,31 +199,33 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
     def __reduce__(self) -> tuple[type[Log], tuple[Bootstrap]]:
         return Log, (self._bootstrap,)
 
-    @explains(ProducerSettings)
+    @documents_settings(ProducerSettings)
     def producer(self, **settings: Unpack[ProducerSettings]) -> Producer:
         """Create a producer, for use in an ``async with``. See :meth:`raftlog.Log.producer`."""
         producer = Producer(self._connected(), ProducerConfig.model_validate(settings))
-        self._on_loop().producers[producer] = None
+        self._loop_state().producers[producer] = None
         return producer
 
-    @explains(ConsumerSettings)
+    @documents_settings(ConsumerSettings)
     def consumer(
         self, *topics: str | Iterable[str], **settings: Unpack[ConsumerSettings[ReadT]]
     ) -> Consumer[ReadT]:
         """Create a consumer, like :meth:`raftlog.Log.consumer`. An unknown topic is reported only on first
         use.
         """
-        consumer = Consumer(self._connected(), names_of(topics), ConsumerConfig.model_validate(settings))
-        self._on_loop().handles.append(consumer)
+        consumer = Consumer(
+            self._connected(), flatten_topic_names(topics), ConsumerConfig.model_validate(settings)
+        )
+        self._loop_state().handles.append(consumer)
         return consumer
 
-    @explains(QueueSettings)
+    @documents_settings(QueueSettings)
     def queue(self, topic: str, **settings: Unpack[QueueSettings[ReadT]]) -> Queue[ReadT]:
         """Open a task queue, like :meth:`raftlog.Log.queue`. An unknown topic is reported only on first
         use.
         """
         queue = Queue(self._connected(), validate_topic_name(topic), QueueConfig.model_validate(settings))
-        self._on_loop().handles.append(queue)
+        self._loop_state().handles.append(queue)
         return queue
 
     def table(
@@ -233,7 +235,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         topic is unknown.
         """
         table = Table(self._connected(), validate_topic_name(topic), value_deserializer, key_serde)
-        self._on_loop().handles.append(table)
+        self._loop_state().handles.append(table)
         return table
 
     def run(
@@ -241,10 +243,10 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
     ) -> Run[ValueT]:
         """Open a run, like :meth:`raftlog.Log.run`. Use it in an ``async with``, which takes over the run."""
         run = Run(self._connected(), name, serde or json, retention_ms)
-        self._on_loop().handles.append(run)
+        self._loop_state().handles.append(run)
         return run
 
-    @explains(ProcessSettings)
+    @documents_settings(ProcessSettings)
     def process(
         self,
         source: str | Sequence[str],
@@ -267,7 +269,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
             )
         work = describe_work(source, sink, group, fn, until, settings)
         processing = Processing(self._connected(), work, fn, source_for)
-        self._on_loop().handles.append(processing)
+        self._loop_state().handles.append(processing)
         return processing
 
     async def tasks(
@@ -329,25 +331,25 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         Connections on other event loops are closed when those loops end.
         """
         self._closed = True
-        mine = self._clients.pop(asyncio.get_running_loop(), None)
-        if mine is None:
+        state = self._clients.pop(asyncio.get_running_loop(), None)
+        if state is None:
             return
-        first = FirstError()
-        cores = [each for each in mine.cluster.producers if isinstance(each, ProducerCore)]
+        first_error = FirstError()
+        cores = [each for each in state.cluster.producers if isinstance(each, ProducerCore)]
         for core in cores:
             core.is_awaited = True
         try:
-            for handle in [*mine.producers, *mine.handles]:
-                with first:
+            for handle in [*state.producers, *state.handles]:
+                with first_error:
                     await handle.close()
             for core in cores:
-                with first:
+                with first_error:
                     await core.close(None)
                     if core.transactions is None:
                         core.raise_failures()
         finally:
-            await mine.cluster.close()
-        first.reraise()
+            await state.cluster.close()
+        first_error.reraise()
 
     async def __aenter__(self) -> Self:
         return self
@@ -363,9 +365,9 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         return self._connected()
 
     def _connected(self) -> ClusterClient:
-        return self._on_loop().cluster
+        return self._loop_state().cluster
 
-    def _on_loop(self) -> _OnLoop:
+    def _loop_state(self) -> _LoopState:
         """Return this Log's connections and handles on the running loop."""
         if self._closed:
             raise Closed("the Log is closed")
@@ -377,12 +379,12 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         if found is None:
             # Forget closed event loops. Their connections were closed when they ended.
             self._clients = {each: known for each, known in self._clients.items() if not each.is_closed()}
-            found = self._clients[loop] = _OnLoop(self._client(self._bootstrap))
+            found = self._clients[loop] = _LoopState(self._client(self._bootstrap))
         found.handles = [handle for handle in found.handles if not handle.closed]
         return found
 
 
-class _OnLoop:
+class _LoopState:
     """A Log's connections and handles on one event loop."""
 
     def __init__(self, cluster: ClusterClient) -> None:
@@ -393,10 +395,10 @@ class _OnLoop:
         """
         self.handles: list[Consumer | Processing | Queue | Run | Table] = []
         if sys.get_asyncgen_hooks().finalizer is not None:
-            cluster.ending = _close_at_the_end(cluster)
+            cluster.ending = _close_on_loop_shutdown(cluster)
 
 
-def _close_at_the_end(cluster: ClusterClient) -> AsyncGenerator[None]:
+def _close_on_loop_shutdown(cluster: ClusterClient) -> AsyncGenerator[None]:
     """Arrange for the connections to be closed when the event loop ends.
 
     This relies on ``asyncio.run``, which closes all unfinished asynchronous generators before it returns.

@@ -9,7 +9,7 @@ _allocate.argtypes = (ctypes.c_void_p, ctypes.c_ssize_t)
 _allocate.restype = ctypes.py_object
 
 
-def unwritten_buffer(size: int) -> bytearray:
+def uninitialized_buffer(size: int) -> bytearray:
     """Return an uninitialised buffer of ``size`` bytes.
 
     ``bytearray(size)`` would zero the memory, which takes about as long as copying the incoming data.

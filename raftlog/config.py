@@ -27,7 +27,7 @@ from raftlog.names import ADDRESS, ID_LENGTH_MAX, parse_servers, validate_topic_
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.types import TopicPartition
 from raftlog.serde import Deserializer, Serializer, deserializer_of, serializer_of
-from raftlog.telemetry.visible import shown_address
+from raftlog.telemetry.visible import redact_address
 
 __all__ = [
     "DAY_MS",
@@ -83,7 +83,7 @@ class Settings(BaseModel):
     kafka_only: ClassVar[Mapping[str, str]] = {}
     """Maps the name of a Kafka setting that raftlog lacks to the explanation shown in the error message."""
 
-    kafka_stored: ClassVar[Mapping[str, kafka_settings.Stored]] = {}
+    kafka_stored: ClassVar[Mapping[str, kafka_settings.StoredSetting]] = {}
     """The Kafka settings that raftlog accepts and stores but does not act on, by their Kafka names."""
 
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
@@ -94,18 +94,18 @@ class Settings(BaseModel):
 
     def __init__(self, **values: Any) -> None:
         named = self._by_field_name(values)
-        given = self._translate({name: self._number(name, value) for name, value in named.items()})
+        given = self._translate({name: self._to_number(name, value) for name, value in named.items()})
         try:
             super().__init__(**given)
-            implied = self._implied()
+            implied = self._implied_settings()
             if implied:
                 super().__init__(**given, **implied)
         except ValidationError as error:
-            raise ConfigError(_explain(type(self), error)) from error
+            raise ConfigError(_format_validation_error(type(self), error)) from error
         self._check()
 
     def __repr_args__(self) -> Iterable[tuple[str | None, Any]]:
-        return [(name, _shown(value)) for name, value in super().__repr_args__()]
+        return [(name, _redacted(value)) for name, value in super().__repr_args__()]
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
         """Restore a pickled instance. Settings added after the release that pickled it get their defaults."""
@@ -143,7 +143,7 @@ class Settings(BaseModel):
         return "s" if name in cls.in_seconds else units.unit_of(name)
 
     @classmethod
-    def _number(cls, name: str, value: Any) -> Any:
+    def _to_number(cls, name: str, value: Any) -> Any:
         """Convert a value such as "7d" to a number in the setting's unit. Other values are returned
         unchanged.
         """
@@ -151,7 +151,7 @@ class Settings(BaseModel):
         return value if unit is None else units.number_in(unit, value, name)
 
     @classmethod
-    def _name_of(cls, given: str) -> str | None:
+    def _field_name(cls, given: str) -> str | None:
         """Return the field name for a Python or Kafka setting name, or None if there is no such setting."""
         name = cls.kafka_names.get(given) or given.replace(".", "_").replace("-", "_")
         return name if name in cls.model_fields else None
@@ -160,9 +160,9 @@ class Settings(BaseModel):
     def _by_field_name(cls, values: Mapping[str, Any]) -> dict[str, Any]:
         named: dict[str, Any] = {}
         for given, value in values.items():
-            name = cls._name_of(given)
+            name = cls._field_name(given)
             if name is None:
-                raise ConfigError(f"unknown setting {given!r}{_what_instead(given, cls)}")
+                raise ConfigError(f"unknown setting {given!r}{_unknown_setting_hint(given, cls)}")
             if name in named:
                 raise ConfigError(f"setting {name!r} is given twice, the second time as {given!r}")
             named[name] = value
@@ -173,7 +173,7 @@ class Settings(BaseModel):
         """Convert values from Kafka's notation to raftlog's. Subclasses override this."""
         return values
 
-    def _implied(self) -> dict[str, Any]:
+    def _implied_settings(self) -> dict[str, Any]:
         """Return the settings that ``semantics`` implies, or raise ConfigError if an explicit setting
         contradicts them.
         """
@@ -192,7 +192,7 @@ class Settings(BaseModel):
         """Raise ConfigError if settings contradict each other. Subclasses override this."""
 
 
-def _what_instead(given: str, cls: type[Settings]) -> str:
+def _unknown_setting_hint(given: str, cls: type[Settings]) -> str:
     reason = cls.kafka_only.get(given.replace("_", "."))
     if reason is not None:
         return f": {reason}"
@@ -207,30 +207,30 @@ def _what_instead(given: str, cls: type[Settings]) -> str:
     return f"; valid settings are {', '.join(sorted(cls.model_fields))}"
 
 
-def _explain(cls: type[Settings], error: ValidationError) -> str:
+def _format_validation_error(cls: type[Settings], error: ValidationError) -> str:
     problems = []
     for each in error.errors(include_url=False):
         name = ".".join(str(part) for part in each["loc"])
         message = each["msg"].removeprefix("Value error, ")
         field = cls.model_fields.get(name.partition(".")[0])
-        value = "…" if field is not None and not field.repr else repr(_shown(each["input"]))
+        value = "…" if field is not None and not field.repr else repr(_redacted(each["input"]))
         limit = next((each["ctx"][key] for key in ("ge", "le") if key in each.get("ctx", ())), 0)
         if (unit := cls.unit_of(name)) is not None and 0 < limit < 2**53:
-            message += f" ({units.say(unit, limit)})"
+            message += f" ({units.format_quantity(unit, limit)})"
         problems.append(f"{name}={value}: {message[:1].lower()}{message[1:]}")
     return f"{cls.__name__}: " + "; ".join(problems)
 
 
-def _shown(value: Any) -> Any:
+def _redacted(value: Any) -> Any:
     """Return a setting's value for display, hiding any credentials in an address.
 
     Settings that are entirely secret are hidden with ``repr=False`` instead.
     """
     is_address = isinstance(value, str) and ("://" in value or ":" in value.rpartition("@")[0])
-    return shown_address(value) if is_address else value
+    return redact_address(value) if is_address else value
 
 
-def _unlimited(value: Any) -> Any:
+def _minus_one_to_none(value: Any) -> Any:
     """Convert -1, which means "no limit" in Kafka, to None."""
     return None if value in (-1, "-1") else value
 
@@ -245,7 +245,9 @@ def _check_serde(value: Any) -> Any:
 Semantics: TypeAlias = Literal["at-most-once", "at-least-once", "exactly-once"]
 CleanupPolicy: TypeAlias = Literal["delete", "compact", "compact,delete", "delete,compact", ""]
 Milliseconds: TypeAlias = Annotated[int, Field(ge=0, le=2**53)]
-_Limit: TypeAlias = Annotated[Annotated[int, Field(ge=0, le=2**63 - 1)] | None, BeforeValidator(_unlimited)]
+_Limit: TypeAlias = Annotated[
+    Annotated[int, Field(ge=0, le=2**63 - 1)] | None, BeforeValidator(_minus_one_to_none)
+]
 _BatchBytes: TypeAlias = Annotated[int, Field(ge=1 * KIB, le=BATCH_BYTES_LIMIT)]
 _Compression: TypeAlias = Literal["none", "lz4", "zstd"]
 _SerializerField: TypeAlias = Annotated[Serializer | None, BeforeValidator(serializer_of)]
@@ -333,14 +335,14 @@ class TopicConfig(Settings):
     """
 
     @classmethod
-    def _name_of(cls, given: str) -> str | None:
+    def _field_name(cls, given: str) -> str | None:
         dotted = given.replace("_", ".").replace("-", ".")
-        return dotted if dotted in cls.kafka_stored else super()._name_of(given)
+        return dotted if dotted in cls.kafka_stored else super()._field_name(given)
 
     @classmethod
-    def _number(cls, name: str, value: Any) -> Any:
+    def _to_number(cls, name: str, value: Any) -> Any:
         try:
-            return super()._number(name, value)
+            return super()._to_number(name, value)
         except ConfigError:
             if name not in kafka_settings.COMPACTION:
                 raise
@@ -379,9 +381,9 @@ class TopicConfig(Settings):
             return "retention has no effect with cleanup_policy='compact'; use 'compact,delete' to apply it"
         ms = self.retention_ms or 0
         # Detect a value that was probably meant as seconds, such as 3600, 604800 or 432000 (5 days).
-        is_odd = ms % 1000 or (ms % 86_400 == 0 and ms % 60_000)
-        if is_odd and ms < DAY_MS and self.has_retention:
-            return f"retention_ms={ms} keeps records for only {units.say('ms', ms)}; for a week, write 7d"
+        looks_like_seconds = ms % 1000 or (ms % 86_400 == 0 and ms % 60_000)
+        if looks_like_seconds and ms < DAY_MS and self.has_retention:
+            return f"retention_ms={ms} keeps records for only {units.format_quantity('ms', ms)}; for a week, write 7d"
         return None
 
     @property
@@ -704,16 +706,16 @@ class ProcessConfig(Settings):
     """Called after each step of a batch: "polled", "transformed", "sent", "committed". For tests that kill
     the process at that point."""
 
-    def _implied(self) -> dict[str, Any]:
-        is_once = self.semantics == "at-most-once" and "retries" not in self.model_fields_set
-        return {"retries": 0} if is_once else {}
+    def _implied_settings(self) -> dict[str, Any]:
+        defaults_to_no_retries = self.semantics == "at-most-once" and "retries" not in self.model_fields_set
+        return {"retries": 0} if defaults_to_no_retries else {}
 
     def _check(self) -> None:
-        ours = {"group", "assign", "semantics", "transactional_id", "transaction_timeout_ms"}
-        ours |= {"on_assigned", "on_revoked", "on_lost", "key_serializer", "value_serializer"}
-        ours |= {"value_deserializer", "auto_commit"}
+        reserved = {"group", "assign", "semantics", "transactional_id", "transaction_timeout_ms"}
+        reserved |= {"on_assigned", "on_revoked", "on_lost", "key_serializer", "value_serializer"}
+        reserved |= {"value_deserializer", "auto_commit"}
         for name in (*self.consumer, *self.producer):
-            if name.replace(".", "_") in ours:
+            if name.replace(".", "_") in reserved:
                 raise ConfigError(
                     f"{name} cannot be passed in the consumer or producer settings, because log.process "
                     "sets it itself"

@@ -6,7 +6,7 @@ import sys
 import warnings
 from typing import Final
 
-_NOT_THE_USERS: Final = ("raftlog", "pydantic", "typer", "click")
+_LIBRARY_PACKAGES: Final = ("raftlog", "pydantic", "typer", "click")
 """Packages whose stack frames are skipped, so that a warning points at the user's own code."""
 
 
@@ -23,8 +23,10 @@ def warn_deprecated(what: str, *, since: str, instead: str) -> None:
         instead: what to use instead.
     """
     level, frame = 1, sys._getframe()
-    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_USERS:
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _LIBRARY_PACKAGES:
         level, frame = level + 1, frame.f_back
-    last = int(since.partition(".")[0]) + 1
-    text = f"raftlog: {what} is deprecated since {since}, and may be removed in {last}.0: use {instead}"
+    removal_major = int(since.partition(".")[0]) + 1
+    text = (
+        f"raftlog: {what} is deprecated since {since}, and may be removed in {removal_major}.0: use {instead}"
+    )
     warnings.warn(text, FutureWarning, stacklevel=level)

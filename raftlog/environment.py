@@ -16,19 +16,19 @@ from typing import Any, Final, Literal, TypeAlias, get_args
 import platformdirs
 
 from raftlog.errors import ConfigError
-from raftlog.telemetry.visible import shown_address
+from raftlog.telemetry.visible import redact_address
 
 Transport: TypeAlias = Literal["streams", "actor", "auto"]
 LogFormat: TypeAlias = Literal["text", "logfmt", "json"]
 LogLevel: TypeAlias = Literal["DEBUG", "INFO", "WARNING", "ERROR"]
 
 CLUSTER_PATTERN: Final = "^[a-zA-Z0-9._-]{1,100}$"
-_WORDS: Final = {
+_CHOICES: Final = {
     "transport": get_args(Transport),
     "log_level": get_args(LogLevel),
     "log_format": get_args(LogFormat),
 }
-_PATHS: Final = ("data_dir", "state_dir", "ca_file")
+_PATH_FIELDS: Final = ("data_dir", "state_dir", "ca_file")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,12 +71,12 @@ class Environment:
 
     def __post_init__(self) -> None:
         if not isinstance(self.cluster, str) or not re.fullmatch(CLUSTER_PATTERN, self.cluster):
-            shown = shown_address(self.cluster) if isinstance(self.cluster, str) else self.cluster
+            shown = redact_address(self.cluster) if isinstance(self.cluster, str) else self.cluster
             raise ConfigError(f"cluster={shown!r}: string should match pattern {CLUSTER_PATTERN!r}")
-        for name, words in _WORDS.items():
-            if (value := getattr(self, name)) not in words:
-                first = ", ".join(map(repr, words[:-1]))
-                raise ConfigError(f"{name}={value!r}: input should be {first} or {words[-1]!r}")
+        for name, choices in _CHOICES.items():
+            if (value := getattr(self, name)) not in choices:
+                first = ", ".join(map(repr, choices[:-1]))
+                raise ConfigError(f"{name}={value!r}: input should be {first} or {choices[-1]!r}")
 
     @classmethod
     def read(cls, environ: Mapping[str, str] | None = None) -> Environment:
@@ -91,7 +91,9 @@ class Environment:
             variable = f"RAFTLOG_{name.upper()}"
             text = environ.get(variable)
             if text:
-                value: Any = Path(text) if name in _PATHS else text.upper() if name == "log_level" else text
+                value: Any = (
+                    Path(text) if name in _PATH_FIELDS else text.upper() if name == "log_level" else text
+                )
                 try:
                     cls(**{name: value})
                 except ConfigError as error:

@@ -1,7 +1,7 @@
 """Keeps the module paths of earlier releases working, because programs import them and pickles refer to them.
 
 Processes that exchange objects may run different releases. The classes of such objects are therefore pickled
-under their original module path, which all releases know (:func:`keeps_path`).
+under their original module path, which all releases know (:func:`pickled_under_original_path`).
 """
 
 from __future__ import annotations
@@ -28,26 +28,26 @@ MOVED: Final = {
 T = TypeVar("T")
 
 
-def keeps_path(cls: type[T]) -> type[T]:
+def pickled_under_original_path(cls: type[T]) -> type[T]:
     """Make a class pickle under the original path of its module.
 
-    The module must call :func:`add_first_path` as its last statement.
+    The module must call :func:`register_original_path` as its last statement.
     """
-    cls.__module__ = _first_path(cls.__module__)
+    cls.__module__ = _original_path(cls.__module__)
     return cls
 
 
-def add_first_path(path: str) -> None:
+def register_original_path(path: str) -> None:
     """Register a fully imported module under its original path too, because cloudpickle looks up classes in
     ``sys.modules``.
     """
-    first = _first_path(path)
+    first = _original_path(path)
     sys.modules[first] = sys.modules[path]
     parent, _, name = first.rpartition(".")
     setattr(sys.modules[parent], name, sys.modules[path])
 
 
-def _first_path(path: str) -> str:
+def _original_path(path: str) -> str:
     return next(first for first, now in MOVED.items() if now == path)
 
 
@@ -65,6 +65,6 @@ class _FormerPaths(MetaPathFinder, Loader):
         sys.modules[name] = importlib.import_module(MOVED[name])
 
 
-def find_moved_modules() -> None:
+def install_moved_module_finder() -> None:
     """Install the import hook that makes moved modules importable under their original paths."""
     sys.meta_path.append(_FormerPaths())

@@ -19,10 +19,10 @@ from typing import Any, Final, Literal, TypeAlias
 from raftlog.errors import ConfigError
 
 _NO_SETTING: Final = "raftlog has no such setting"
-_LOGIN: Final = (
+_LOGIN_HINT: Final = (
     "pass user= and password=, or token=, to raftlog.connect; inside the Ray cluster no login is needed"
 )
-_NO_TIERS: Final = (
+_NO_TIERED_STORAGE: Final = (
     "tiered storage cannot be set per topic; one archive serves all topics (raftlog start --archive)"
 )
 _PER_TOPIC: Final = "this is set for each topic, with log.create_topic"
@@ -41,8 +41,8 @@ _CLIENT: Final = {
     "reconnect.backoff.ms": _NO_SETTING,
     "retry.backoff.max.ms": _NO_SETTING,
     "retry.backoff.ms": _NO_SETTING,
-    "sasl.mechanism": _LOGIN,
-    "security.protocol": _LOGIN,
+    "sasl.mechanism": _LOGIN_HINT,
+    "security.protocol": _LOGIN_HINT,
     "send.buffer.bytes": _NO_SETTING,
     "socket.connection.setup.timeout.ms": _NO_SETTING,
 }
@@ -88,7 +88,7 @@ _CODECS: Final = ("uncompressed", "gzip", "snappy", "lz4", "zstd", "producer")
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class StoredSetting:
     """A Kafka topic setting that raftlog only stores and shows.
 
     Args:
@@ -96,7 +96,7 @@ class Stored:
         default: the value that applies if the setting is not set.
         values: the accepted values. If this is empty, any value of the right type is accepted.
         low, high: the minimum and maximum of a numeric value.
-        why: the explanation in the error for a value that is not accepted.
+        rejection_reason: the explanation in the error for a value that is not accepted.
         effect: a description of what the setting does in raftlog.
     """
 
@@ -105,13 +105,13 @@ class Stored:
     values: tuple[str, ...] = ()
     low: int = 0
     high: int = 2**63 - 1
-    why: str = ""
+    rejection_reason: str = ""
     effect: str = ""
 
     @property
     def meaning(self) -> str:
         """A short phrase that describes what the setting does in raftlog."""
-        return self.why or self.effect or "has no effect"
+        return self.rejection_reason or self.effect or "has no effect"
 
     def parse(self, value: Any) -> str:
         """Validate a value and return it in Kafka's notation, which is how it is stored.
@@ -126,9 +126,9 @@ class Stored:
             text = ",".join(part.strip() for part in text.split(",") if part.strip())
         if self.values and text not in self.values:
             raise ValueError(
-                f"{text!r} is not accepted: {self.why or 'expected ' + ' or '.join(self.values)}"
+                f"{text!r} is not accepted: {self.rejection_reason or 'expected ' + ' or '.join(self.values)}"
             )
-        number = _NUMBERS.get(self.kind)
+        number = _NUMBER_PARSERS.get(self.kind)
         if number is not None:
             try:
                 found = number(text)
@@ -140,37 +140,55 @@ class Stored:
         return text
 
 
-_NUMBERS: Final[dict[str, Callable[[str], float]]] = {"int": int, "long": int, "double": float}
+_NUMBER_PARSERS: Final[dict[str, Callable[[str], float]]] = {"int": int, "long": int, "double": float}
 _FALSE: Final = ("false",)
 _BOOLEANS: Final = ("false", "true")
-_LOCAL: Final = "how much of the archived records also stays on local disks; -2 keeps as much as fits"
-_AS_SENT: Final = "records are stored with the producer's compression"
-_SYNCED: Final = "if this is set, records are synced before they are acknowledged, regardless of flush.ms"
-_LETTERS: Final = "whether share groups may write their dead letters to this topic"
-_ANY_TIME: Final = "records are accepted regardless of their timestamps"
+_LOCAL_RETENTION_EFFECT: Final = (
+    "how much of the archived records also stays on local disks; -2 keeps as much as fits"
+)
+_COMPRESSION_EFFECT: Final = "records are stored with the producer's compression"
+_FLUSH_MESSAGES_EFFECT: Final = (
+    "if this is set, records are synced before they are acknowledged, regardless of flush.ms"
+)
+_DEAD_LETTERS_EFFECT: Final = "whether share groups may write their dead letters to this topic"
+_ANY_TIMESTAMP_ACCEPTED: Final = "records are accepted regardless of their timestamps"
 
-STORED: Final[dict[str, Stored]] = {
-    "compression.gzip.level": Stored("int", "-1", low=-1, high=9),
-    "compression.lz4.level": Stored("int", "9", low=1, high=17),
-    "compression.type": Stored("string", "producer", _CODECS, effect=_AS_SENT),
-    "compression.zstd.level": Stored("int", "3", low=-131072, high=22),
-    "errors.deadletterqueue.group.enable": Stored("boolean", "false", _BOOLEANS, effect=_LETTERS),
-    "file.delete.delay.ms": Stored("long", "60000"),
-    "flush.messages": Stored("long", "1", low=1, effect=_SYNCED),
-    "follower.replication.throttled.replicas": Stored("list", "", ("",), why="replication is not throttled"),
-    "index.interval.bytes": Stored("int", "4096", high=2**31 - 1),
-    "leader.replication.throttled.replicas": Stored("list", "", ("",), why="replication is not throttled"),
-    "local.retention.bytes": Stored("long", "-2", low=-2, effect=_LOCAL),
-    "local.retention.ms": Stored("long", "-2", low=-2, effect=_LOCAL),
-    "message.timestamp.after.max.ms": Stored("long", NEVER, (NEVER,), why=_ANY_TIME),
-    "message.timestamp.before.max.ms": Stored("long", NEVER, (NEVER,), why=_ANY_TIME),
-    "min.insync.replicas": Stored("int", "1", low=1, high=2**31 - 1, effect="writes always need a majority"),
-    "preallocate": Stored("boolean", "false", _BOOLEANS),
-    "remote.log.copy.disable": Stored("boolean", "false", _FALSE, why=_NO_TIERS),
-    "remote.log.delete.on.disable": Stored("boolean", "false", _FALSE, why=_NO_TIERS),
-    "remote.storage.enable": Stored("boolean", "false", _FALSE, why=_NO_TIERS),
-    "segment.index.bytes": Stored("int", "10485760", low=4, high=2**31 - 1),
-    "segment.jitter.ms": Stored("long", "0"),
+STORED: Final[dict[str, StoredSetting]] = {
+    "compression.gzip.level": StoredSetting("int", "-1", low=-1, high=9),
+    "compression.lz4.level": StoredSetting("int", "9", low=1, high=17),
+    "compression.type": StoredSetting("string", "producer", _CODECS, effect=_COMPRESSION_EFFECT),
+    "compression.zstd.level": StoredSetting("int", "3", low=-131072, high=22),
+    "errors.deadletterqueue.group.enable": StoredSetting(
+        "boolean", "false", _BOOLEANS, effect=_DEAD_LETTERS_EFFECT
+    ),
+    "file.delete.delay.ms": StoredSetting("long", "60000"),
+    "flush.messages": StoredSetting("long", "1", low=1, effect=_FLUSH_MESSAGES_EFFECT),
+    "follower.replication.throttled.replicas": StoredSetting(
+        "list", "", ("",), rejection_reason="replication is not throttled"
+    ),
+    "index.interval.bytes": StoredSetting("int", "4096", high=2**31 - 1),
+    "leader.replication.throttled.replicas": StoredSetting(
+        "list", "", ("",), rejection_reason="replication is not throttled"
+    ),
+    "local.retention.bytes": StoredSetting("long", "-2", low=-2, effect=_LOCAL_RETENTION_EFFECT),
+    "local.retention.ms": StoredSetting("long", "-2", low=-2, effect=_LOCAL_RETENTION_EFFECT),
+    "message.timestamp.after.max.ms": StoredSetting(
+        "long", NEVER, (NEVER,), rejection_reason=_ANY_TIMESTAMP_ACCEPTED
+    ),
+    "message.timestamp.before.max.ms": StoredSetting(
+        "long", NEVER, (NEVER,), rejection_reason=_ANY_TIMESTAMP_ACCEPTED
+    ),
+    "min.insync.replicas": StoredSetting(
+        "int", "1", low=1, high=2**31 - 1, effect="writes always need a majority"
+    ),
+    "preallocate": StoredSetting("boolean", "false", _BOOLEANS),
+    "remote.log.copy.disable": StoredSetting("boolean", "false", _FALSE, rejection_reason=_NO_TIERED_STORAGE),
+    "remote.log.delete.on.disable": StoredSetting(
+        "boolean", "false", _FALSE, rejection_reason=_NO_TIERED_STORAGE
+    ),
+    "remote.storage.enable": StoredSetting("boolean", "false", _FALSE, rejection_reason=_NO_TIERED_STORAGE),
+    "segment.index.bytes": StoredSetting("int", "10485760", low=4, high=2**31 - 1),
+    "segment.jitter.ms": StoredSetting("long", "0"),
 }
 """The Kafka topic settings that have no raftlog equivalent, and are only stored and shown."""
 

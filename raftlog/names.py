@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from raftlog.errors import ConfigError, InvalidTopic
-from raftlog.telemetry.visible import shown_address
+from raftlog.telemetry.visible import redact_address
 
 ADDRESS: Final = re.compile(r"(?P<host>\[[0-9a-fA-F:]+\]|[^\s:/{}\[\]]+)(:(?P<port>\d{1,5}))?")
 """Matches a host with an optional port."""
@@ -16,11 +16,11 @@ ID_LENGTH_MAX: Final = 1_000
 _TOPIC_NAME: Final = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _NAME_CHARS_MAX: Final = 249
 _DIGEST_CHARS: Final = 12
-_SIMILAR_MIN: Final = 0.75
+_SIMILARITY_MIN: Final = 0.75
 """The minimum similarity for a "did you mean" suggestion, which allows one wrong letter in four."""
 
 
-def names_of(topics: Iterable[Any]) -> tuple[Any, ...]:
+def flatten_topic_names(topics: Iterable[Any]) -> tuple[Any, ...]:
     """Flatten topic arguments such as ``("a", ["b", "c"])``. As in Kafka's clients, several topics may be
     passed as one list.
     """
@@ -52,22 +52,22 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
     import difflib
 
     by_folded = {each.casefold()[:_NAME_CHARS_MAX]: each for each in sorted(known) if each != name}
-    close = difflib.get_close_matches(name.casefold()[:_NAME_CHARS_MAX], by_folded, 1, _SIMILAR_MIN)
+    close = difflib.get_close_matches(name.casefold()[:_NAME_CHARS_MAX], by_folded, 1, _SIMILARITY_MIN)
     return f": did you mean {by_folded[close[0]]!r}?" if close else ""
 
 
-def name_with_ending(source: str, ending: str) -> str:
-    """Return the name of a companion topic, such as a dead-letter topic, by appending ``ending`` to
+def name_with_suffix(source: str, suffix: str) -> str:
+    """Return the name of a companion topic, such as a dead-letter topic, by appending ``suffix`` to
     ``source``.
 
     If the result would be too long, ``source`` is truncated and a hash is added to keep the name unique.
     """
-    if len(source) + len(ending) <= _NAME_CHARS_MAX:
-        return source + ending
+    if len(source) + len(suffix) <= _NAME_CHARS_MAX:
+        return source + suffix
     import hashlib
 
     digest = hashlib.sha256(source.encode()).hexdigest()[:_DIGEST_CHARS]
-    return f"{source[: _NAME_CHARS_MAX - len(ending) - _DIGEST_CHARS - 1]}-{digest}{ending}"
+    return f"{source[: _NAME_CHARS_MAX - len(suffix) - _DIGEST_CHARS - 1]}-{digest}{suffix}"
 
 
 def parse_servers(servers: str | Iterable[str]) -> tuple[tuple[str, int], ...]:
@@ -81,7 +81,7 @@ def parse_servers(servers: str | Iterable[str]) -> tuple[tuple[str, int], ...]:
     for text in texts:
         match = ADDRESS.fullmatch(text.strip()) if isinstance(text, str) else None
         if match is None or not 0 < int(match["port"] or 0) < 65536:
-            shown = shown_address(servers if isinstance(servers, str) and "@" in servers else str(text))
+            shown = redact_address(servers if isinstance(servers, str) and "@" in servers else str(text))
             raise ConfigError(f"servers: {shown!r} is not a valid address: expected host:port,host:port")
         found.append((match["host"].strip("[]"), int(match["port"])))
     if not found:

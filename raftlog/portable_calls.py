@@ -62,7 +62,7 @@ def drop_pages(fd: int, position: int = 0, size: int = 0) -> None:
             os.posix_fadvise(fd, position, size, os.POSIX_FADV_DONTNEED)
 
 
-def is_open_once(fd: int) -> bool:
+def is_only_open_descriptor(fd: int) -> bool:
     """Return True if ``fd`` is known to be the only open descriptor of its file."""
     if not hasattr(fcntl, "F_SETLEASE"):
         return False

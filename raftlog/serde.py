@@ -50,7 +50,7 @@ def serializer_of(given: Any) -> Serializer | None:
     Raises:
         ConfigError: the setting is none of these.
     """
-    return _direction(given, "serialize")
+    return _serde_function(given, "serialize")
 
 
 def deserializer_of(given: Any) -> Deserializer | None:
@@ -60,10 +60,10 @@ def deserializer_of(given: Any) -> Deserializer | None:
     Raises:
         ConfigError: the setting is none of these.
     """
-    return _direction(given, "deserialize")
+    return _serde_function(given, "deserialize")
 
 
-def _direction(given: Any, name: str) -> Callable[[Any], Any] | None:
+def _serde_function(given: Any, name: str) -> Callable[[Any], Any] | None:
     if given is None:
         return None
     found: Callable[[Any], Any] = getattr(given, name, given)
@@ -72,18 +72,18 @@ def _direction(given: Any, name: str) -> Callable[[Any], Any] | None:
     raise ConfigError(f"{given!r} is not callable, and has no method {name!r}")
 
 
-_NO_JSON: Final = re.compile(r"\b(nan|inf)\b")
+_NON_FINITE_REPR: Final = re.compile(r"\b(nan|inf)\b")
 """Matches the repr of NaN and infinity, which JSON cannot represent."""
 
 
 def _encode_json(value: Any) -> bytes:
-    data = _msgspec.json.encode(value, enc_hook=_plain)
-    if b"null" in data and _NO_JSON.search(repr(value)):
-        _refuse_nan(_msgspec.to_builtins(value, enc_hook=_plain))
+    data = _msgspec.json.encode(value, enc_hook=_numpy_to_builtin)
+    if b"null" in data and _NON_FINITE_REPR.search(repr(value)):
+        _reject_non_finite(_msgspec.to_builtins(value, enc_hook=_numpy_to_builtin))
     return data
 
 
-def _plain(value: Any) -> Any:
+def _numpy_to_builtin(value: Any) -> Any:
     """Convert a numpy scalar or array to plain Python values. Column sums and Ray Data batches have these
     types.
     """
@@ -92,7 +92,7 @@ def _plain(value: Any) -> Any:
     raise TypeError(f"JSON cannot represent a value of type {type(value).__name__}")
 
 
-def _refuse_nan(value: Any) -> None:
+def _reject_non_finite(value: Any) -> None:
     """Raise ValueError if ``value`` contains NaN or infinity, which JSON encoders would silently write as
     null.
     """
@@ -102,7 +102,7 @@ def _refuse_nan(value: Any) -> None:
         value = [*value, *value.values()]
     if isinstance(value, list | tuple):
         for each in value:
-            _refuse_nan(each)
+            _reject_non_finite(each)
 
 
 json: Final[Serde[Any]] = Serde(_encode_json, _msgspec.json.decode)
@@ -132,7 +132,7 @@ def pydantic(model: type[ModelT]) -> Serde[ModelT]:
         checked = value if isinstance(value, model) else model.model_validate(value)
         data = checked.model_dump_json().encode()
         if b"null" in data:
-            _refuse_nan(checked.model_dump())
+            _reject_non_finite(checked.model_dump())
         return data
 
     return Serde(serialize, model.model_validate_json)

@@ -23,7 +23,7 @@ Unit: TypeAlias = Literal["ms", "s", "bytes"]
 
 LIKELY_MS_MIN: Final = 10**10
 LIKELY_MS_MAX: Final = 10**15
-"""Timestamps between LIKELY_MS_MIN and LIKELY_MS_MAX are plausible as milliseconds, so :func:`doubt_moment`
+"""Timestamps between LIKELY_MS_MIN and LIKELY_MS_MAX are plausible as milliseconds, so :func:`timestamp_unit_warning`
 does not warn about them.
 """
 
@@ -52,12 +52,12 @@ _PART: Final = r"([0-9]{1,19})(?:\.([0-9]{1,19}))? ?([a-zA-Z]+) ?"
 _PARTS_MAX: Final = 6
 _DIGITS_MAX: Final = 100
 """The maximum length of a number without a unit. An int with more than 308 digits would overflow a float."""
-_EXPECTED: Final = {
+_PARSE_ERRORS: Final = {
     "ms": "is not a valid duration: write 500ms, 90s, 30m, 2h or 7d, or a number of milliseconds",
     "s": "is not a valid duration: write 500ms, 90s, 30m, 2h or 7d, or a number of seconds",
     "bytes": "is not a valid size: write 64KiB, 500MB, 1GB (10^9) or 1GiB (2^30), or a number of bytes",
 }
-_FINE: Final = 10**19
+_FIXED_POINT_SCALE: Final = 10**19
 """The fixed-point scale for parsing. Milliseconds and bytes are multiplied by it, so that decimal fractions
 add up exactly.
 """
@@ -84,22 +84,26 @@ def number_in(unit: Unit, given: Any, name: str) -> Any:
         ConfigError: the value is a bool, cannot be parsed, or is nonzero but would be rounded to 0.
     """
     if isinstance(given, timedelta) and unit != "bytes":
-        fine: int | None = given // timedelta(microseconds=1) * _FINE // 1000
+        scaled: int | None = given // timedelta(microseconds=1) * _FIXED_POINT_SCALE // 1000
     elif isinstance(given, str):
         if (plain := _plain_number(given)) is not None:
             return plain
-        fine = _sum_of(given, _SIZE_WORDS, 1) if unit == "bytes" else _sum_of(given, _TIME_WORDS, _PARTS_MAX)
+        scaled = (
+            _parse_parts(given, _SIZE_WORDS, 1)
+            if unit == "bytes"
+            else _parse_parts(given, _TIME_WORDS, _PARTS_MAX)
+        )
     elif isinstance(given, bool | timedelta):
-        fine = None
+        scaled = None
     else:
         return given
-    if fine is None:
-        raise ConfigError(f"{name}={given!r} {_EXPECTED[unit]}")
+    if scaled is None:
+        raise ConfigError(f"{name}={given!r} {_PARSE_ERRORS[unit]}")
     if unit == "s":
-        return fine / (_FINE * 1000)
-    whole = (fine + _FINE // 2) // _FINE
-    if fine and not whole:
-        raise ConfigError(f"{name}={given!r} is less than {say(unit, 1)}")
+        return scaled / (_FIXED_POINT_SCALE * 1000)
+    whole = (scaled + _FIXED_POINT_SCALE // 2) // _FIXED_POINT_SCALE
+    if scaled and not whole:
+        raise ConfigError(f"{name}={given!r} is less than {format_quantity(unit, 1)}")
     return whole
 
 
@@ -113,11 +117,11 @@ def parse_span(text: str) -> int | None:
     """Parse a duration with a unit, such as "90s" or "1h30m", into milliseconds. Return None if the string is
     not such a duration.
     """
-    fine = _sum_of(text, _TIME_WORDS, _PARTS_MAX)
-    return None if fine is None else (fine + _FINE // 2) // _FINE
+    scaled = _parse_parts(text, _TIME_WORDS, _PARTS_MAX)
+    return None if scaled is None else (scaled + _FIXED_POINT_SCALE // 2) // _FIXED_POINT_SCALE
 
 
-def doubt_moment(ms: int) -> str:
+def timestamp_unit_warning(ms: int) -> str:
     """Return a warning if a timestamp in milliseconds looks like the current time in another unit, and ""
     otherwise.
     """
@@ -140,8 +144,8 @@ def _plain_number(text: str) -> float | None:
     return None
 
 
-def _sum_of(text: str, words: dict[str, int], parts_max: int) -> int | None:
-    """Parse a string such as "1h30m" into the sum of its parts, scaled by ``_FINE``. Return None if it is
+def _parse_parts(text: str, words: dict[str, int], parts_max: int) -> int | None:
+    """Parse a string such as "1h30m" into the sum of its parts, scaled by ``_FIXED_POINT_SCALE``. Return None if it is
     invalid.
 
     Each part must have a smaller unit than the previous one. "1M" and "1G" are rejected as ambiguous: "1M"
@@ -150,24 +154,24 @@ def _sum_of(text: str, words: dict[str, int], parts_max: int) -> int | None:
     text = text.strip()
     if not re.fullmatch(f"(?:{_PART}){{1,{parts_max}}}", text):
         return None
-    fine, before = 0, None
+    scaled, before = 0, None
     for whole, decimals, word in re.findall(_PART, text):
         size = None if word == "M" else words.get(word.lower())
         if size is None or (before is not None and size >= before):
             return None
-        fine += int(whole + decimals) * size * _FINE // 10 ** len(decimals)
+        scaled += int(whole + decimals) * size * _FIXED_POINT_SCALE // 10 ** len(decimals)
         before = size
-    return fine
+    return scaled
 
 
-def say(unit: Unit, number: float) -> str:
+def format_quantity(unit: Unit, number: float) -> str:
     """Format a number in ``unit`` without rounding. Use this for configured values."""
     if unit == "bytes":
-        return say_size(int(number))
-    return say_span(number) if unit == "s" else _say_milliseconds(number)
+        return format_size(int(number))
+    return format_duration(number) if unit == "s" else _format_milliseconds(number)
 
 
-def say_setting(name: str, value: object) -> str:
+def format_setting(name: str, value: object) -> str:
     """Format a setting's value, with a unit if the setting's name has one. Kafka's special values (-1 and
     2^63 - 1) stay plain numbers.
     """
@@ -175,15 +179,15 @@ def say_setting(name: str, value: object) -> str:
     number = _plain_number(value) if isinstance(value, str) else value
     if unit is None or isinstance(number, bool) or not isinstance(number, int | float):
         return str(value)
-    return say(unit, number) if 0 < number < 2**63 - 1 else str(value)
+    return format_quantity(unit, number) if 0 < number < 2**63 - 1 else str(value)
 
 
-def say_span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration without rounding, such as "7d", "90s" or "1h23m20s"."""
-    return _say_milliseconds(round(seconds * 1000, 6))
+    return _format_milliseconds(round(seconds * 1000, 6))
 
 
-def _say_milliseconds(ms: float) -> str:
+def _format_milliseconds(ms: float) -> str:
     if ms <= 0 or ms % 1:  # also true for NaN and infinity
         return f"{ms / 1000:.9f}".rstrip("0").rstrip(".") + "s"
     rest = int(ms)
@@ -197,7 +201,7 @@ def _say_milliseconds(ms: float) -> str:
     return text
 
 
-def say_size(size: int) -> str:
+def format_size(size: int) -> str:
     """Format a size without rounding, in the largest unit that divides it, such as "128MiB", "1GB" or
     "1234B".
     """
@@ -205,17 +209,17 @@ def say_size(size: int) -> str:
     return "{}{}".format(*min(units)) if size > 0 else f"{size}B"
 
 
-def about_span(seconds: float) -> str:
+def format_rounded_duration(seconds: float) -> str:
     """Format a measured duration, rounded in its largest unit, such as "250ms", "45s", "2.5h" or "12d"."""
-    return _about(seconds * 1000, dict(reversed(_TIME_UNITS.items()))) if seconds else "0s"
+    return _format_rounded(seconds * 1000, dict(reversed(_TIME_UNITS.items()))) if seconds else "0s"
 
 
-def about_size(size: float) -> str:
+def format_rounded_size(size: float) -> str:
     """Format a measured size, rounded in its largest decimal unit, such as "512B", "1.2GB" or "340MB"."""
-    return _about(size, _DECIMAL)
+    return _format_rounded(size, _DECIMAL)
 
 
-def _about(number: float, units: dict[str, int]) -> str:
+def _format_rounded(number: float, units: dict[str, int]) -> str:
     """Format a rounded number in the largest unit that fits, with one decimal if it is below 10. ``units``
     must be in ascending order.
     """

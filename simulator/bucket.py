@@ -11,7 +11,7 @@ import random
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
-from raftlog.archive.bucket import Found
+from raftlog.archive.bucket import ListedObject
 from raftlog.errors import ArchiveUnavailable
 from raftlog.record.frame import Buffer
 
@@ -110,7 +110,7 @@ class SimBucket:
         self._store.reads += 1
         return found[0][start : None if size is None else start + size]
 
-    async def list(self, folder: str, after: str = "") -> AsyncIterator[Sequence[Found]]:
+    async def list(self, folder: str, after: str = "") -> AsyncIterator[Sequence[ListedObject]]:
         prefix = self._folder + (f"{folder}/" if folder else "")
         names = sorted(
             name for name in self._store.objects if name.startswith(prefix) and name > self._folder + after
@@ -118,7 +118,7 @@ class SimBucket:
         for start in range(0, len(names), _LISTED):
             await self._store.ask(folder)
             yield [
-                Found(name.removeprefix(self._folder), len(data), time_ms)
+                ListedObject(name.removeprefix(self._folder), len(data), time_ms)
                 for name in names[start : start + _LISTED]
                 for data, time_ms in [self._store.objects.get(name, (b"", 0))]
             ]

@@ -293,7 +293,7 @@ class CompactedTopic:
     def _have_equal_volumes(self) -> bool:
         """All replicas read the volumes that their state names."""
         return all(
-            replica.log.volumes.listed == replica.machine.volumes and not replica.log.volumes.is_impaired
+            replica.log.volumes.listed == replica.machine.volumes and not replica.log.volumes.needs_volumes
             for _, replica in self._replicas()
         )
 

@@ -538,7 +538,9 @@ class SimDisk:
         await self._delay(self.read_latency)
         return (1 << 40) if self.capacity is None else self.capacity
 
-    async def run_apart(self, work: Callable[[Disk, bytes], Awaitable[bytes]], request: bytes) -> bytes:
+    async def run_in_subprocess(
+        self, work: Callable[[Disk, bytes], Awaitable[bytes]], request: bytes
+    ) -> bytes:
         return await work(self, request)
 
     async def recall(self, key: bytes) -> bytes:

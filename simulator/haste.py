@@ -20,18 +20,18 @@ FRESH_S: Final = 2.0
 
 UPKEEP: Final = (
     (old_cuts, "KEPT_MS", int(KEPT_S * 1000)),
-    (cut_maker, "LOOK_S", LOOK_S),
-    (cut_maker, "REST_S", 1.0),
+    (cut_maker, "SCAN_INTERVAL_S", LOOK_S),
+    (cut_maker, "IDLE_CUT_INTERVAL_S", 1.0),
     (housekeeping, "_INTERVAL_S", 1.0),
-    (archive_upkeep, "LOOK_S", LOOK_S),
-    (archive_upkeep, "FIRST_LOOK_S", 1.0),
+    (archive_upkeep, "SCAN_INTERVAL_S", LOOK_S),
+    (archive_upkeep, "FIRST_SCAN_S", 1.0),
     (archive_upkeep, "_REQUEST_S", 0.2),
     (archive_upkeep, "_REMOVAL_S", 0.5),
     (volume_upkeep, "FRESH_S", FRESH_S),
-    (volume_upkeep, "LOOK_AGAIN_S", 0.5),
-    (volume_upkeep, "OTHERS_AFTER_S", 2.0),
+    (volume_upkeep, "RECHECK_INTERVAL_S", 0.5),
+    (volume_upkeep, "FOLLOWER_REPAIR_DELAY_S", 2.0),
     (volume_upkeep, "RETRY_S", LOOK_S),
-    (volume_upkeep, "_PAUSE_S", 1.0),
+    (volume_upkeep, "_BACKOFF_S", 1.0),
 )
 
 

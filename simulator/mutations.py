@@ -342,7 +342,7 @@ MUTATIONS: Final = (
         "raftlog.raft.election",
         """        return False
     if node.now_ms > node.deadline_ms""",
-        """        return node.role is Role.FOLLOWER and node.awaited not in (0, message.sender)
+        """        return node.role is Role.FOLLOWER and node.expected_winner not in (0, message.sender)
     if node.now_ms > node.deadline_ms""",
         ("leader transfer",),
         {

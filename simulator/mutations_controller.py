@@ -17,8 +17,8 @@ CONTROLLER: Final = (
     Mutation(
         "a replica is deleted before it has left its group",
         "raftlog.state.image",
-        "return Partition(replicas, leaving, self.founders, self.version + 1)",
-        "return Partition(replicas, (), self.founders, self.version + 1)",
+        "return Partition(replicas, leaving, self.initial_members, self.version + 1)",
+        "return Partition(replicas, (), self.initial_members, self.version + 1)",
         _FAULTS,
         _FIVE,
     ),
@@ -41,7 +41,7 @@ CONTROLLER: Final = (
     Mutation(
         "a new replica starts with a configuration of its own",
         "raftlog.state.image",
-        "return Partition(replicas, leaving, self.founders, self.version + 1)",
+        "return Partition(replicas, leaving, self.initial_members, self.version + 1)",
         "return Partition(replicas, leaving, tuple(each for each, _ in replicas), self.version + 1)",
         _FAULTS,
         _FIVE,

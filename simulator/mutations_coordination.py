@@ -196,8 +196,8 @@ COORDINATION: Final = (
     _planted(
         "a commit that begins the next transaction writes no markers",
         "raftlog.broker.coordinators.transaction_coordinator",
-        "            ended=_ended_with(old, True, Cause.PRODUCER),",
-        "            ended=_without_participants(_ended_with(old, True, Cause.PRODUCER)),",
+        "            ended=_outcome_of(old, True, Cause.PRODUCER),",
+        "            ended=_without_participants(_outcome_of(old, True, Cause.PRODUCER)),",
     ),
     _planted(
         "a new producer does not abort its predecessor's transaction",
@@ -209,7 +209,7 @@ COORDINATION: Final = (
     _planted(
         "a client writes before adding the partition to its transaction",
         "raftlog.client.producer.transaction_manager",
-        "        if view not in self._members:\n            return None\n        self._written",
+        "        if view not in self._enlisted_partitions:\n            return None\n        self._written",
         "        self._written",
     ),
     _planted(
@@ -221,16 +221,16 @@ COORDINATION: Final = (
     _planted(
         "a fetch session misses what comes between two requests",
         "raftlog.broker.requests.fetch",
-        "if self._wanted.get(wanted.number) is wanted and self._has_news(wanted):",
-        "if self._poll is not None and self._has_news(wanted):",
+        "if self._wanted.get(wanted.number) is wanted and self._is_ready_or_wait(wanted):",
+        "if self._poll is not None and self._is_ready_or_wait(wanted):",
     ),
     _planted(
         "an answer is applied to a newer request",
         "raftlog.client.consumer.fetcher",
-        "                self._forget(asked)\n            if not is_assigned",
+        "                self._forget(pending)\n            if not is_assigned",
         "                if is_assigned:\n"
         "                    asked.buffer = buffer\n"
         "                    continue\n"
-        "                self._forget(asked)\n            if not is_assigned",
+        "                self._forget(pending)\n            if not is_assigned",
     ),
 )

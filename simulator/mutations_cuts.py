@@ -26,7 +26,7 @@ CUTS: Final = (
     Mutation(
         "coordinators go on while a cut is made",
         "raftlog.broker.replication.replica",
-        "self.host.cut_part.is_held and self._leads_on",
+        "self.host.cut_participant.is_held and self._is_still_leader",
         "False",
         ("store away",),
         _PROFILE,

@@ -116,7 +116,7 @@ KAFKA: Final = (
     Mutation(
         "a late marker ends the next transaction of a producer that keeps its epoch",
         "raftlog.state.partition",
-        "elif marker.epoch == opened.epoch and ANY_NUMBER < marker.number < opened.number:",
+        "elif marker.epoch == opened.epoch and ANY_TRANSACTION_NUMBER < marker.number < opened.number:",
         "elif False:",
         ("client pause",),
         _TRANSACTIONS,
@@ -124,7 +124,7 @@ KAFKA: Final = (
     Mutation(
         "a coordinator's answer outlives the marker of its transaction",
         "raftlog.broker.partitions.producer_admissions",
-        "waiting.is_void = True",
+        "waiting.is_invalidated = True",
         "pass",
         ("client crash",),
         _TRANSACTIONS,

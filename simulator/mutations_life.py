@@ -70,8 +70,8 @@ LIFE: Final = (
     _bug(
         "brokers that are drained together keep their votes",
         "broker.metadata.metadata_replica",
-        "        holders = self._draining_holders()\n",
-        "        holders = set(before)\n        if len(before) - staying > 1:\n            return before\n",
+        "        holders = self._draining_members_with_replicas()\n",
+        "        holders = set(current_voters)\n        if len(current_voters) - staying_count > 1:\n            return current_voters\n",
         _SMALLER,
     ),
     _bug(
@@ -84,9 +84,9 @@ LIFE: Final = (
     _bug(
         "every error doubles the patience of a broker that starts",
         "broker.metadata.metadata_service",
-        'old metadata: %s", self._host.broker_id, error)\n                await self._pause()\n',
+        'old metadata: %s", self._host.broker_id, error)\n                await self._back_off()\n',
         'old metadata: %s", self._host.broker_id, error)\n'
-        "                patience_s = min(2 * patience_s, _ANSWER_MAX_S)\n"
+        "                timeout_s = min(2 * timeout_s, _RESPONSE_TIMEOUT_MAX_S)\n"
         "                await asyncio.sleep(_RETRY_S)\n",
         _RESTARTS,
     ),
@@ -100,7 +100,7 @@ LIFE: Final = (
     _bug(
         "replicas of a deleted topic serve until it is their turn to be removed",
         "broker.hosting.deleted_topics",
-        "if revision != self._seen:",
+        "if revision != self._deletion_revision:",
         "if False:",
         _MADE_AGAIN,
     ),
@@ -121,7 +121,7 @@ LIFE: Final = (
     _bug(
         "offsets that a power cut took are given out again",
         "broker.partitions.power_cuts",
-        "self.has_forgotten = self._is_loose and log.amnesiac",
+        "self.has_forgotten = self._flushes_by_interval and log.amnesiac",
         "self.has_forgotten = False",
         _INTERVAL,
     ),
@@ -179,7 +179,7 @@ LIFE: Final = (
     _bug(
         "volumes that are needed are removed with the others",
         "broker.partitions.volume_upkeep",
-        "elif number or thing not in found:",
+        "elif number or object_name not in found:",
         "else:",
         _OBJECTS,
     ),
@@ -193,21 +193,21 @@ LIFE: Final = (
     _bug(
         "an archive is taken before its content was read",
         "broker.bootstrap.takeover",
-        "self._good = await check_cut(self._bucket, newest, mends=mends)",
-        "self._good = newest",
+        "self._verified = await check_cut(self._bucket, newest, repair=repair)",
+        "self._verified = newest",
         _life("try a restore that fails", brokers=1, count=1, has_archive=True),
     ),
     _bug(
         "one damaged object ends a restore",
         "broker.bootstrap.cut_check",
-        "return await _CutCheck(bucket, cut, await read_indexes(bucket, cut.tails), mends).run()",
+        "return await _CutCheck(bucket, cut, await read_indexes(bucket, cut.tails), repair).run()",
         "return cut",
         _DAMAGED,
     ),
     _bug(
         "a start does not say what the archive has lost",
         "broker.bootstrap.cut_check",
-        "missing=self._sentences())",
+        "missing=self._loss_messages())",
         "missing=())",
         _DAMAGED,
     ),
@@ -228,7 +228,7 @@ LIFE: Final = (
     _bug(
         "sound disks do not start without their store",
         "broker.bootstrap.archive_claim",
-        "if isinstance(error, ArchiveInUse) or not had:",
+        "if isinstance(error, ArchiveInUse) or not current_url:",
         "if True:",
         _life("start without the store", brokers=1, count=1, has_archive=True),
     ),

@@ -100,7 +100,7 @@ QUEUES: Final = (
     _planted(
         "a key is free before the marker of its task",
         "raftlog.broker.partitions.deliveries",
-        "Place.STAGED)\n        answered",
+        "TaskState.STAGED)\n        answered",
         "Place.STAGED)\n"
         "            if self.keys is not None:\n"
         "                self._place(self.keys.finish(tasks))\n"
@@ -133,7 +133,7 @@ QUEUES: Final = (
     _planted(
         "a task is given to two workers",
         "raftlog.broker.partitions.task_table",
-        "        self.move(self.outside(tasks, Place.ENDING, Place.STAGED), Place.HELD)\n",
+        "        self.move(self.outside(tasks, TaskState.ENDING, TaskState.STAGED), TaskState.HELD)\n",
         "",
     ),
 )

@@ -87,7 +87,7 @@ def restore(cluster: SimCluster, store: SimStore, bucket: SimBucket, cut: Cut, r
 def shut_down(cluster: SimCluster, bucket: SimBucket) -> Cut:
     """As ``raftlog shutdown`` does. Returns the cut."""
     for broker in cluster.brokers.values():
-        broker.is_being_saved = True
+        broker.is_saving_for_shutdown = True
     problem = ""
     for _ in range(_SAVES_MAX):
         try:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from raftlog.broker.metadata.internal_topics import METADATA_TOPIC
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.connections import Bootstrap
-from raftlog.controller.controller import IDLE_S, Controller, ObservedProcesses
+from raftlog.controller.controller import IDLE_INTERVAL_S, Controller, ObservedProcesses
 from raftlog.controller.reconcile import JoinBroker, Node, Policy, StartBroker
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc_cluster import DrainRequest
@@ -215,11 +215,11 @@ class Reassignments:
         """Return whether the controller has nothing to do, and all replicas run where they are assigned."""
         controller = self._controllers.get(CONTROLLER)
         image = self.image
-        if image is None or controller is None or controller.settled_since is None:
+        if image is None or controller is None or controller.idle_since is None:
             return False
-        if controller.seen != image.applied_index:
+        if controller.decided_at_index != image.applied_index:
             return False
-        return self.cluster.loop.time() - controller.settled_since > IDLE_S and all(
+        return self.cluster.loop.time() - controller.idle_since > IDLE_INTERVAL_S and all(
             self._is_there(topic, index, partition)
             for topic in self.topics
             for index, partition in enumerate(topic.partitions)

@@ -302,7 +302,7 @@ def _with_policy(profile: Profile) -> Profile:
     rng = random.Random(f"elastic {profile.seed}")
     policy = Policy(
         replace_after_ms=rng.choice([3_000, 30_000, NEVER_MS]),
-        moves_max=rng.choice([1, 4, 20]),
+        copies_per_broker_max=rng.choice([1, 4, 20]),
         bytes_max=rng.choice([1 << 10, 1 << 30]),
         brokers=profile.brokers,
     )

@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftlog import aio
 from raftlog.archive import old_cuts
-from raftlog.archive.cuts import CUTS, RUNNING, TAKEOVER, Cut, Pieces, read_cut
+from raftlog.archive.cuts import CUTS, RUNNING, TAKEOVER, Cut, CutIndex, read_cut
 from raftlog.archive.ownership import find_cut, take
 from raftlog.archive.volumes import volume_name
 from raftlog.broker.bootstrap.archive_restore import read_metadata
@@ -77,8 +77,8 @@ LATE_S: Final = 0.05
 PATIENCE_S: Final = 300.0
 _HASTE: Final = (
     (old_cuts, "KEPT_MS", KEPT_MS),
-    (cut_maker, "LOOK_S", 1.0),
-    (cut_maker, "_REST_OF_HOLD", 0),
+    (cut_maker, "SCAN_INTERVAL_S", 1.0),
+    (cut_maker, "_RUN_TO_PAUSE_RATIO", 0),
     (housekeeping, "_INTERVAL_S", 1.0),
 )
 """Many cuts are made, and archives are cleaned after seconds."""
@@ -158,7 +158,7 @@ class TotalLoss:
     def _be_late(self, cluster: SimCluster) -> None:
         """Let each broker hear late of what the leader of the metadata group asks for a cut."""
         for broker in cluster.brokers.values():
-            part, serve = broker.cut_part, type(broker.cut_part).serve
+            part, serve = broker.cut_participant, type(broker.cut_participant).serve
 
             async def serve_late(
                 request: ArchiveRequest, part: CutParticipant = part, serve: Any = serve
@@ -272,12 +272,12 @@ class TotalLoss:
         """The same, while a cut is made."""
         brokers = cluster.brokers.values()
         with suppress(ConditionTimeout):
-            cluster.loop.run_until(lambda: any(each.cut_part.is_held for each in brokers), 2.0)
+            cluster.loop.run_until(lambda: any(each.cut_participant.is_held for each in brokers), 2.0)
         self._transfer(cluster)
 
     def _depose(self, cluster: SimCluster) -> None:
         """Coordinators of transactions get other leaders when their groups are marked, and others are not."""
-        parts = {broker_id: broker.cut_part for broker_id, broker in cluster.brokers.items()}
+        parts = {broker_id: broker.cut_participant for broker_id, broker in cluster.brokers.items()}
 
         def marked() -> list[int]:
             return [broker_id for broker_id, part in parts.items() if part.is_held and part._marks]
@@ -508,7 +508,7 @@ async def _check_whole(cluster: SimCluster) -> int:
         except FileNotFoundError:
             continue  # it has just become too old
         if cut.kind == RUNNING and cut.cluster_id == cluster.plan.cluster_id:
-            pieces, count = await Pieces.read(bucket, cut), count + 1
+            pieces, count = await CutIndex.read(bucket, cut), count + 1
             torn = known.torn_in({group: pieces.end(*group)[0] for group in pieces.groups})
             if torn:
                 raise Violation(f"whole cuts: {each.name}: {torn}")
@@ -537,7 +537,7 @@ async def _lacks(bucket: SimBucket, cut: Cut) -> str:
     """
     if cut.kind == TAKEOVER:
         return ""  # these stay for ever, without their tails
-    pieces = await Pieces.read(bucket, cut)
+    pieces = await CutIndex.read(bucket, cut)
     metadata = MetadataState.restore((await read_metadata(pieces)).data)
     (short,) = [topic for topic in metadata.topics.values() if topic.name == SHORT]
     if pieces.has(short.topic_id, 0):

@@ -73,7 +73,7 @@ class Transactions:
         elif entry.kind == COMMAND and topic == "__transactions":
             command: Any = transactions.decode_command(entry.payload)
             ended = getattr(getattr(command, "transaction", None), "ended", None)
-            if isinstance(command, transactions.PutNumbered) and ended is not None:
+            if isinstance(command, transactions.PutNumberedTransaction) and ended is not None:
                 self._classic.add(tuple(ended.identity))
             if ended is not None:
                 decision = Event(group, entry.index, True, ended.commit)

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from crc32c import crc32c
 
-from raftlog.archive.cuts import Part, write_tail
+from raftlog.archive.cuts import GroupToArchive, write_tail
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.ownership import save
 from raftlog.net.catalogue import ONE_WAY, REQUESTS
@@ -226,7 +226,7 @@ def test_a_cut_leads_to_snapshots_in_its_tails(tmp_path):
     snapshot = LogSnapshot(7, 1, 99, ConfState((1,)), b"state")
     entries = [Entry.create(0, FrameKind.NOOP, 1, 1, 0, b"")]
     entries.append(Entry.create(entries[0].crc, FrameKind.COMMAND, 1, 2, 0, b"command"))
-    parts = [Part(b"a" * 16, 0, snapshot), Part(b"b" * 16, 3, None, entries)]
+    parts = [GroupToArchive(b"a" * 16, 0, snapshot), GroupToArchive(b"b" * 16, 3, None, entries)]
     tail, _ = asyncio.run(write_tail(bucket, parts))
     asyncio.run(save(bucket, "cluster", 5, [tail], 0))
     (path,) = (tmp_path / "cuts").iterdir()

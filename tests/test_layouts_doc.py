@@ -75,7 +75,7 @@ FILES: Final[dict[str, tuple[Any, type]]] = {
     "`.snap`": (snapshot_file, snapshot_file.LogSnapshot),
     "`.idx`, first part": (index, index.SegmentSummary),
     "a cut": (cuts, cuts.Cut),
-    "the spare": (remains, remains.Spare),
+    "the spare": (remains, remains.SpareMetadata),
 }
 
 INSIDE: Final = {

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from raftlog.cli.csv_rows import Rows
 from raftlog.cli.json_records import json_records
 from raftlog.cli.lines import BadLine, TextLines
-from raftlog.client.runs.records import Contents, Head
+from raftlog.client.runs.records import HeadRecord, RunContents
 from raftlog.errors import ConfigError, ProtocolError
 from raftlog.net.tunnel import Message
 from raftlog.record.runs import Runs
@@ -59,8 +59,8 @@ def test_tasks(value, place, is_dead) -> None:
 @few
 @given(head=damages, key=st.binary(max_size=4))
 def test_records_of_runs(head, key) -> None:
-    found = Contents()
-    found.note(Record("t", 0, 0, 0, None, damaged(msgspec.json.encode(Head("run", "a", 1)), head)))
+    found = RunContents()
+    found.note(Record("t", 0, 0, 0, None, damaged(msgspec.json.encode(HeadRecord("run", "a", 1)), head)))
     found.note(Record("t", 0, 1, 0, key, b"1"))
     assert found.head is not None or not found.kept
 
@@ -79,5 +79,5 @@ def test_records_in_json(changes) -> None:
 def test_rows_of_tables(changes) -> None:
     table = damaged(b'id;at;note\r\n1;2026-01-01T10:00:00Z;"a;""b"\r\n2;2026-01-02;c\r\n', changes)
     with suppress(BadLine, ConfigError):
-        for record in Rows(TextLines(io.BytesIO(table), any_end=True), key="id", time="at"):
+        for record in Rows(TextLines(io.BytesIO(table), universal_newlines=True), key="id", time="at"):
             assert isinstance(msgspec.json.decode(record.value), dict)

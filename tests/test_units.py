@@ -57,16 +57,16 @@ def test_what_could_mean_something_else_is_refused_by_name(unit, typed):
 
 
 def test_what_is_shown():
-    spans = [units.say_span(each) for each in (0, 0.25, 90, 5000, 604_800)]
+    spans = [units.format_duration(each) for each in (0, 0.25, 90, 5000, 604_800)]
     assert spans == ["0s", "250ms", "90s", "1h23m20s", "7d"]
-    assert [units.say_size(each) for each in (0, 1234, 10**9, 2**27)] == ["0B", "1234B", "1GB", "128MiB"]
-    spans = [units.about_span(each) for each in (0, 0.2504, 59.7, 9000, 10**6)]
+    assert [units.format_size(each) for each in (0, 1234, 10**9, 2**27)] == ["0B", "1234B", "1GB", "128MiB"]
+    spans = [units.format_rounded_duration(each) for each in (0, 0.2504, 59.7, 9000, 10**6)]
     assert spans == ["0s", "250ms", "1m", "2.5h", "12d"]
-    sizes = [units.about_size(each) for each in (0, 512, 999_700, 1_234_567_890)]
+    sizes = [units.format_rounded_size(each) for each in (0, 512, 999_700, 1_234_567_890)]
     assert sizes == ["0B", "512B", "1MB", "1.2GB"]
-    values = [units.say_setting("retention.ms", each) for each in ("604800000", -1, None, 2**63 - 1)]
+    values = [units.format_setting("retention.ms", each) for each in ("604800000", -1, None, 2**63 - 1)]
     assert values == ["7d", "-1", "None", str(2**63 - 1)]
-    assert units.say_setting("retries", 1000) == "1000"
+    assert units.format_setting("retries", 1000) == "1000"
 
 
 NUMBERS = st.builds(
@@ -80,9 +80,11 @@ NUMBERS = st.builds(
 @given(NUMBERS)
 def test_what_is_shown_can_be_typed_again(number):
     for unit in ("ms", "bytes"):
-        assert units.number_in(unit, units.say(unit, number), "x") == number
-    assert units.number_in("bytes", units.about_size(number), "x") == pytest.approx(number, rel=0.05)
-    assert units.number_in("ms", units.about_span(number / 1000), "x") == pytest.approx(number, rel=0.05)
+        assert units.number_in(unit, units.format_quantity(unit, number), "x") == number
+    assert units.number_in("bytes", units.format_rounded_size(number), "x") == pytest.approx(number, rel=0.05)
+    assert units.number_in("ms", units.format_rounded_duration(number / 1000), "x") == pytest.approx(
+        number, rel=0.05
+    )
 
 
 @settings(max_examples=100, deadline=None)

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ADMIN = Path(__file__).parents[1] / "raftlog" / "client" / "admin"
-MADE = ADMIN / "blocking.py"
+OUTPUT_PATH = ADMIN / "blocking.py"
 SOURCES = {
     "topics": "TopicMethods",
     "groups": "GroupMethods",
@@ -58,7 +58,7 @@ class BlockingMethods(ABC):
 '''
 
 
-def made() -> str:
+def generate() -> str:
     """Return the source code of the generated module."""
     methods: list[str] = []
     imports = {f"from raftlog.client.admin.{module} import {name}" for module, name in SOURCES.items()}
@@ -117,10 +117,10 @@ def blocking(method: ast.AsyncFunctionDef, lines: list[str]) -> str:
 def formatted(text: str) -> str:
     """Sort the imports of the source code and format it with ruff."""
     for command in (["check", "--select", "I", "--fix", "--quiet"], ["format", "--quiet"]):
-        ruff = [sys.executable, "-m", "ruff", *command, "--stdin-filename", str(MADE), "-"]
+        ruff = [sys.executable, "-m", "ruff", *command, "--stdin-filename", str(OUTPUT_PATH), "-"]
         text = subprocess.run(ruff, input=text, capture_output=True, text=True, check=True).stdout
     return text
 
 
 if __name__ == "__main__":
-    MADE.write_text(made())
+    OUTPUT_PATH.write_text(generate())

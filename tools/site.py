@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from tools import manual
 
 _PICTURES: Final = (".png", ".webp", ".svg")
-_WEIGHT: Final = 0.6
+_SEARCH_WEIGHT: Final = 0.6
 """The search ranking weight of the reference and of other pages that are not user guides."""
 
 
@@ -57,7 +57,7 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> None:
     if manual.moved(markdown):
         page.meta["search"] = {"exclude": True}
     elif manual.ROOT / page.file.src_uri not in manual.for_users():
-        page.meta["search"] = {"boost": _WEIGHT}
+        page.meta["search"] = {"boost": _SEARCH_WEIGHT}
 
 
 def on_page_content(html: str, page: Page, **_: object) -> str:

@@ -38,7 +38,7 @@ from raftlog.broker.bootstrap import open_files
 from raftlog.broker.bootstrap.archive_restore import finish_restore, restore_broker
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
 from raftlog.broker.bootstrap.freed_memory import keep_freed_memory
-from raftlog.broker.bootstrap.garbage import collect_rarely
+from raftlog.broker.bootstrap.garbage import raise_gc_thresholds
 from raftlog.broker.bootstrap.joining import JoiningPlan, join
 from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.metrics.broker_metrics import BrokerSampler
@@ -316,7 +316,7 @@ class BrokerHost:
     async def keep_clients_out(self, is_out: bool) -> None:
         """Reject new clients while the cluster is being saved to the archive, or accept them again."""
         assert self._broker is not None, "the broker must be running"
-        self._broker.is_being_saved = is_out
+        self._broker.is_saving_for_shutdown = is_out
 
     async def save_groups(self) -> tuple[Tail, int]:
         """Save every Raft group that this broker leads to the archive.
@@ -347,8 +347,8 @@ class BrokerHost:
             return self._info(self._broker)
         launch = self._launch
         sys.setswitchinterval(_SWITCH_INTERVAL_S)
-        open_files.raise_limit()
-        collect_rarely()
+        open_files.raise_open_file_limit()
+        raise_gc_thresholds()
         keep_freed_memory()
         config = BrokerConfig.model_validate(launch.config)
         log_to_file(broker_name(launch.cluster, launch.broker_id), config)

@@ -50,7 +50,7 @@ from raftlog.errors import (
     RaftlogError,
     RequestTimeout,
 )
-from raftlog.former_paths import add_first_path, keeps_path
+from raftlog.former_paths import pickled_under_original_path, register_original_path
 from raftlog.growing_struct import GrowingStruct
 from raftlog.telemetry.logs import log_event
 from raftlog.version import software_version
@@ -63,7 +63,7 @@ FIRST_CALL_TIMEOUT_S: Final = 100.0
 importing Ray and raftlog is slow.
 """
 PING_TIMEOUT_S: Final = 5.0
-_BUSY_S: Final = 1.5
+_PROGRESS_CPU_MIN_S: Final = 1.5
 """A starting broker counts as stuck if, between two progress checks, it recovers no replica and uses less CPU
 time than this. An idle Ray worker uses about 0.4 s in that interval.
 """
@@ -75,7 +75,7 @@ _RESTORE_TIMEOUT_S: Final = 86_400.0
 """The timeout for restoring a broker from the archive, which downloads all of its compacted topics."""
 
 
-@keeps_path
+@pickled_under_original_path
 class ClusterSpec(GrowingStruct, frozen=True):
     """The arguments of ``raftlog.start``, in the form in which they are sent to the metadata actor.
 
@@ -129,15 +129,15 @@ class ClusterSpec(GrowingStruct, frozen=True):
         """
         return msgspec.structs.replace(self, take_over=False, cut=None, moves_archive=False)
 
-    def unlike(self, running: ClusterSpec, usual_dir: str) -> dict[str, object]:
+    def differing_settings(self, running: ClusterSpec, default_dir: str) -> dict[str, object]:
         """Return the running cluster's values for the settings that this spec sets to a different,
         non-default value.
 
         Args:
             running: The spec of the running cluster.
-            usual_dir: The default data directory.
+            default_dir: The default data directory.
         """
-        default = ClusterSpec(self.name, None, usual_dir)._settings()
+        default = ClusterSpec(self.name, None, default_dir)._settings()
         theirs = running._settings()
         return {
             name: theirs[name]
@@ -170,7 +170,7 @@ class RayNode(msgspec.Struct, frozen=True):
     is_transient: bool = False
     group: WorkerGroup | None = None
 
-    def seen(self, disks: Iterable[int] = (), drain_deadline_ms: int | None = None) -> Node:
+    def to_controller_node(self, disks: Iterable[int] = (), drain_deadline_ms: int | None = None) -> Node:
         """Return the controller's view of this node.
 
         Args:
@@ -211,15 +211,15 @@ class RayBrokerProcesses:
         self.running: dict[int, tuple[Actor, BrokerInfo]] = {}
         self.start_errors: dict[int, str] = {}
         self._wake = wake
-        self._disks: dict[str, set[int]] = {}
+        self._brokers_on_node: dict[str, set[int]] = {}
         """Maps the id of each successfully probed node to the brokers whose data it holds."""
         self._nodes: dict[str, RayNode] = {}
         self._groups = WorkerGroups()
-        self._unusable: dict[str, str] = {}
+        self._unusable_reasons: dict[str, str] = {}
         """Maps a node id to the reason why no broker may join on that node."""
         self.predecessor = ""
         self.gone: set[int] = set()
-        self._failing: set[int] = set()
+        self._failed_to_start: set[int] = set()
         """The ids of the brokers whose last start failed."""
         self._in_progress: set[object] = set()
         """The keys of the running background tasks: a broker id for a start, a node id for a probe, a RayNode
@@ -240,22 +240,22 @@ class RayBrokerProcesses:
         except Exception as error:  # Ray raises many kinds of errors while its control store (GCS) is down
             raise Busy(f"cannot list the nodes of the Ray cluster: {error}") from error
         # A usable node is probed only once, because every task resets the autoscaler's idle timer.
-        for node_id in self._nodes.keys() - self._disks.keys() - draining.keys():
+        for node_id in self._nodes.keys() - self._brokers_on_node.keys() - draining.keys():
             self._run_once(node_id, self._probe_node(node_id))
-        for known in (self._disks, self._unusable):
+        for known in (self._brokers_on_node, self._unusable_reasons):
             for node_id in known.keys() - self._nodes.keys():
                 del known[node_id]
         busy = {each for each in self._in_progress if isinstance(each, int)}
         return ObservedProcesses(
             {
-                node_id: self._nodes[node_id].seen(disks, draining.get(node_id))
-                for node_id, disks in self._disks.items()
+                node_id: self._nodes[node_id].to_controller_node(disks, draining.get(node_id))
+                for node_id, disks in self._brokers_on_node.items()
             },
             frozenset(self.running.keys() | busy),
             frozenset(self.gone),
             any(isinstance(each, RayNode) for each in self._in_progress),
-            frozenset(busy - self._failing),
-            dict.fromkeys(without_cpus, "the node offers no CPUs") | self._unusable,
+            frozenset(busy - self._failed_to_start),
+            dict.fromkeys(without_cpus, "the node offers no CPUs") | self._unusable_reasons,
         )
 
     async def list_nodes(self) -> dict[str, RayNode]:
@@ -266,7 +266,7 @@ class RayBrokerProcesses:
         """
         try:
             nodes = alive_nodes()
-            groups = await self._groups.of({node.node_id: node.host for node in nodes.values()})
+            groups = await self._groups.groups_by_node({node.node_id: node.host for node in nodes.values()})
         except Exception as error:  # Ray raises many kinds of errors while its control store (GCS) is down
             raise Busy(f"cannot list the nodes of the Ray cluster: {error}") from error
         return {each: msgspec.structs.replace(node, group=groups[each]) for each, node in nodes.items()}
@@ -286,21 +286,21 @@ class RayBrokerProcesses:
         node = self._nodes[action.node_id]
         self._run_once(node, self._join(node))
 
-    def _run_once(self, what: object, work: Coroutine[Any, Any, None]) -> None:
+    def _run_once(self, key: object, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background, unless one with the same key is running."""
-        if what in self._in_progress:
+        if key in self._in_progress:
             work.close()
             return
-        self._in_progress.add(what)
+        self._in_progress.add(key)
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
 
         def done(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
-            self._in_progress.discard(what)
+            self._in_progress.discard(key)
             if not task.cancelled() and task.exception() is not None:
                 logger.error(
-                    "background task %s of cluster %s failed", what, self.spec.name, exc_info=task.exception()
+                    "background task %s of cluster %s failed", key, self.spec.name, exc_info=task.exception()
                 )
             self._wake()
 
@@ -342,7 +342,7 @@ class RayBrokerProcesses:
             RequestTimeout: A node did not respond.
         """
         where, node_ids = (self.spec.data_dir, self.spec.name), list(node_ids)
-        asked = [
+        pending = [
             # probe the local node in a thread, because a task needs a new process
             asyncio.to_thread(probe_here, *where)
             if node_id == ray.get_runtime_context().get_node_id()
@@ -351,14 +351,14 @@ class RayBrokerProcesses:
         ]
         try:
             answers = await asyncio.wait_for(
-                asyncio.gather(*asked, return_exceptions=True), FIRST_CALL_TIMEOUT_S
+                asyncio.gather(*pending, return_exceptions=True), FIRST_CALL_TIMEOUT_S
             )
         except TimeoutError:
             raise RequestTimeout(
                 f"a Ray node did not list its data directory within {FIRST_CALL_TIMEOUT_S:g} s",
                 hint="try again, because a busy node is slow to start a task; `ray status` lists the nodes",
             ) from None
-        probes = _of_living_nodes(dict(zip(node_ids, answers, strict=True)))
+        probes = _successful_probes(dict(zip(node_ids, answers, strict=True)))
         versions = {probe.version for probe in probes}
         if versions - {software_version()}:
             raise IncompatibleVersion(
@@ -368,7 +368,7 @@ class RayBrokerProcesses:
         for probe in probes:
             if probe.unsafe and not probe.identities:
                 continue  # the controller must not see this node, or a broker would join there
-            self._disks[probe.node_id] = {
+            self._brokers_on_node[probe.node_id] = {
                 broker_id
                 for broker_id, identity in probe.identities.items()
                 if self.plan is None or identity.cluster_id == self.plan.cluster_id
@@ -388,21 +388,24 @@ class RayBrokerProcesses:
             RequestTimeout: A node did not respond.
             DataDirError: A node cannot read its data directory.
         """
-        where = {broker_id: probe.node_id for probe in probes for broker_id in probe.identities}
-        if not where:
+        node_of_broker = {broker_id: probe.node_id for probe in probes for broker_id in probe.identities}
+        if not node_of_broker:
             return {}
         brokers: dict[str, list[int]] = {}
-        for broker_id, node_id in where.items():  # if several nodes share a directory, only one reads it
+        for (
+            broker_id,
+            node_id,
+        ) in node_of_broker.items():  # if several nodes share a directory, only one reads it
             brokers.setdefault(node_id, []).append(broker_id)
         here, data_dir = ray.get_runtime_context().get_node_id(), self.spec.data_dir
-        asked = [
+        pending = [
             asyncio.to_thread(read_logs_here, data_dir, held)
             if node_id == here
             else read_logs.options(**probe_options(node_id)).remote(data_dir, held)
             for node_id, held in brokers.items()
         ]
         try:
-            answers = await asyncio.wait_for(asyncio.gather(*asked), FIRST_CALL_TIMEOUT_S)
+            answers = await asyncio.wait_for(asyncio.gather(*pending), FIRST_CALL_TIMEOUT_S)
         except TimeoutError:
             raise RequestTimeout(
                 f"a Ray node did not read its brokers' metadata logs within {FIRST_CALL_TIMEOUT_S:g} s"
@@ -419,18 +422,18 @@ class RayBrokerProcesses:
             for probe in await self.probe([node_id]):
                 await self._check_usable(probe)
         except RaftlogError as error:
-            self._disks.pop(node_id, None)
-            if self._unusable.get(node_id) != error.message:
+            self._brokers_on_node.pop(node_id, None)
+            if self._unusable_reasons.get(node_id) != error.message:
                 logger.warning(
                     "node %s cannot run a broker of cluster %s: %s", node_id, self.spec.name, error
                 )
-            self._unusable[node_id] = error.message
+            self._unusable_reasons[node_id] = error.message
             # Frequent probes would keep an autoscaled node from ever being idle.
             is_autoscaled = node_id in self._nodes and self._nodes[node_id].group is not None
-            is_lasting = is_autoscaled and not isinstance(error, RequestTimeout)
-            await asyncio.sleep(_AUTOSCALED_RETRY_S if is_lasting else _PROBE_RETRY_S)
+            is_persistent = is_autoscaled and not isinstance(error, RequestTimeout)
+            await asyncio.sleep(_AUTOSCALED_RETRY_S if is_persistent else _PROBE_RETRY_S)
         else:
-            self._unusable.pop(node_id, None)
+            self._unusable_reasons.pop(node_id, None)
 
     async def _check_usable(self, probe: NodeProbe) -> None:
         """Raise DataDirError if the node has no broker of this cluster, and must not get a new one."""
@@ -439,9 +442,11 @@ class RayBrokerProcesses:
         if self.plan.cluster_id in clusters:
             return
         if self.predecessor in clusters:
-            disks = self._disks.pop(probe.node_id)  # no broker may join before the folders are renamed
+            disks = self._brokers_on_node.pop(
+                probe.node_id
+            )  # no broker may join before the folders are renamed
             await self.set_aside([probe.node_id], self.predecessor)
-            self._disks[probe.node_id] = disks
+            self._brokers_on_node[probe.node_id] = disks
         if others := sorted(clusters - {self.predecessor}):
             raise ForeignDataDir(
                 f"{self.spec.data_dir} holds data of another cluster ({others[0]}): move its folders away"
@@ -449,9 +454,9 @@ class RayBrokerProcesses:
         if probe.unsafe:
             raise DataDirError(probe.unsafe)
 
-    def add_data(self, broker_id: int, node_id: str) -> None:
+    def record_broker_data(self, broker_id: int, node_id: str) -> None:
         """Record that the node has the broker's data."""
-        self._disks.setdefault(node_id, set()).add(broker_id)
+        self._brokers_on_node.setdefault(node_id, set()).add(broker_id)
         self._nodes = self._nodes or alive_nodes()
 
     async def _join(self, node: RayNode) -> None:
@@ -473,7 +478,7 @@ class RayBrokerProcesses:
             )
             return
         self._log("broker_joined", broker_id, f"has joined on node {node.node_id}", node=node.node_id)
-        self.add_data(broker_id, node.node_id)
+        self.record_broker_data(broker_id, node.node_id)
 
     # -- brokers ---------------------------------------------------------------------------------------------
 
@@ -511,7 +516,7 @@ class RayBrokerProcesses:
             RequestTimeout: Ray did not schedule an actor in time, or the actor did not respond.
             DataDirError: A folder could not be bootstrapped.
         """
-        await self._on_founders(where, "found", *([True] if is_restored else []))
+        await self._call_initial_brokers(where, "found", *([True] if is_restored else []))
 
     async def restore(self, where: Mapping[int, RayNode], archive: str, cut: Cut) -> None:
         """Restore all brokers from an archive cut (cluster snapshot).
@@ -525,10 +530,10 @@ class RayBrokerProcesses:
             RequestTimeout: A broker did not respond.
             ArchiveUnavailable, ArchiveRefused, DamagedData: The archive could not be read.
         """
-        await self._on_founders(where, "restore", archive, cut, timeout=_RESTORE_TIMEOUT_S)
-        await self._on_founders(where, "restore", archive, None)
+        await self._call_initial_brokers(where, "restore", archive, cut, timeout=_RESTORE_TIMEOUT_S)
+        await self._call_initial_brokers(where, "restore", archive, None)
 
-    async def _on_founders(
+    async def _call_initial_brokers(
         self,
         where: Mapping[int, RayNode],
         method: str,
@@ -541,7 +546,7 @@ class RayBrokerProcesses:
             for broker_id, node in where.items()
         }
 
-        async def on_one(broker_id: int, actor: Actor) -> None:
+        async def call_one(broker_id: int, actor: Actor) -> None:
             try:
                 await asyncio.wait_for(getattr(actor, method).remote(*arguments), timeout)
             except TimeoutError:
@@ -549,7 +554,7 @@ class RayBrokerProcesses:
                 raise RequestTimeout(f"broker {broker_id}: {silent}") from None
 
         try:
-            await asyncio.gather(*(on_one(*each) for each in actors.items()))
+            await asyncio.gather(*(call_one(*each) for each in actors.items()))
         except BaseException:  # kill all actors and re-raise, so that no half-bootstrapped cluster remains
             for actor in actors.values():
                 ray.kill(actor)
@@ -605,17 +610,17 @@ class RayBrokerProcesses:
             await asyncio.sleep(_RETRY_S)
             return
         try:
-            if not await self._ask_first(actor, node_id):
+            if not await self._check_has_data(actor, node_id):
                 self._log("broker_data_lost", broker_id, "has lost its data", node=node_id)
-                self._disks.get(node_id, set()).discard(broker_id)
+                self._brokers_on_node.get(node_id, set()).discard(broker_id)
                 self.gone.add(broker_id)
                 ray.kill(actor)
                 return
-            info = await self._until_started(broker_id, actor)
+            info = await self._start_and_wait(broker_id, actor)
         except (RayError, RaftlogError, TimeoutError) as error:
             # an unschedulable actor only means that its node died
             if not isinstance(error, ActorUnschedulableError):
-                self._failing.add(broker_id)
+                self._failed_to_start.add(broker_id)
             if not isinstance(error, RayActorError):
                 ray.kill(actor)
             self.start_errors[broker_id] = why = str(error) or _timeout_message(node_id)
@@ -625,7 +630,7 @@ class RayBrokerProcesses:
         self.add_running(broker_id, actor, info)
         self._share_addresses(broker_id)
 
-    async def _ask_first(self, actor: Actor, node_id: str) -> bool:
+    async def _check_has_data(self, actor: Actor, node_id: str) -> bool:
         """Ask a broker actor whether it has its data, allowing time for its process to start.
 
         Raises:
@@ -636,7 +641,7 @@ class RayBrokerProcesses:
         except TimeoutError:
             raise TimeoutError(_timeout_message(node_id, FIRST_CALL_TIMEOUT_S)) from None
 
-    async def _until_started(self, broker_id: int, actor: Actor) -> BrokerInfo:
+    async def _start_and_wait(self, broker_id: int, actor: Actor) -> BrokerInfo:
         """Start a broker, and keep waiting while it makes progress. Recovering thousands of replicas takes a
         long time.
 
@@ -644,21 +649,21 @@ class RayBrokerProcesses:
             TimeoutError: The broker did not respond, or stopped making progress.
         """
         started = asyncio.ensure_future(actor.start.remote())
-        before, busy_before_s = "", 0.0
+        previous_step, previous_cpu_s = "", 0.0
         while not (await asyncio.wait({started}, timeout=CALL_TIMEOUT_S))[0]:
-            what, busy_s = await asyncio.wait_for(actor.progress.remote(), CALL_TIMEOUT_S)
-            if what == before and busy_s - busy_before_s < _BUSY_S:
-                raise TimeoutError(f"the broker made no progress while starting (last step: {what})")
-            before, busy_before_s = what, busy_s
-            self.start_errors[broker_id] = f"starting: {what}"
-            self._log("broker_starting", broker_id, f"is starting: {what}")
+            step, cpu_s = await asyncio.wait_for(actor.progress.remote(), CALL_TIMEOUT_S)
+            if step == previous_step and cpu_s - previous_cpu_s < _PROGRESS_CPU_MIN_S:
+                raise TimeoutError(f"the broker made no progress while starting (last step: {step})")
+            previous_step, previous_cpu_s = step, cpu_s
+            self.start_errors[broker_id] = f"starting: {step}"
+            self._log("broker_starting", broker_id, f"is starting: {step}")
         info: BrokerInfo = started.result()
         return info
 
     def add_running(self, broker_id: int, actor: Actor, info: BrokerInfo) -> None:
         """Record that a broker is running, and start watching it for failure."""
         self.start_errors.pop(broker_id, None)
-        self._failing.discard(broker_id)
+        self._failed_to_start.discard(broker_id)
         self.gone.discard(broker_id)
         self.running[broker_id] = (actor, info)
         self._run_once(("watch", broker_id), self._watch(broker_id, actor))
@@ -696,7 +701,7 @@ class RayBrokerProcesses:
             reason, removed = await actor.watch.remote()
             ray.kill(actor)
             if removed:
-                for disks in self._disks.values():
+                for disks in self._brokers_on_node.values():
                     disks.discard(broker_id)
         except RayError as error:
             reason = str(error).splitlines()[0]
@@ -705,13 +710,13 @@ class RayBrokerProcesses:
 
     # -- stopping --------------------------------------------------------------------------------------------
 
-    async def check_unused(self, ignore: tuple[str, ...]) -> None:
+    async def check_no_clients(self, ignore: tuple[str, ...]) -> None:
         """Raise ClusterInUse if clients are connected, except those in ``ignore``."""
         clients = sorted(set(await self._clients()) - set(ignore))
         if clients:
             raise ClusterInUse(
                 f"cluster {self.spec.name!r} is in use by {len(clients)} clients: "
-                f"{', '.join(map(_process_of, clients))}",
+                f"{', '.join(map(_describe_client, clients))}",
                 clients=clients,
             )
 
@@ -744,7 +749,7 @@ class RayBrokerProcesses:
         ray.kill(actor)
 
 
-def _of_living_nodes(answers: Mapping[str, NodeProbe | BaseException]) -> list[NodeProbe]:
+def _successful_probes(answers: Mapping[str, NodeProbe | BaseException]) -> list[NodeProbe]:
     """Return the successful probe results, ignoring Ray's errors for nodes that have died. Raise any other
     error.
     """
@@ -799,7 +804,7 @@ def _workers_without_cpus() -> list[str]:
     ]
 
 
-def _process_of(client_id: str) -> str:
+def _describe_client(client_id: str) -> str:
     """Describe a client id as "process PID on HOST". See
     :func:`raftlog.client.cluster.handle.process_client_id`.
     """
@@ -807,4 +812,4 @@ def _process_of(client_id: str) -> str:
     return f"process {rest} on {host}" if host and rest.isdecimal() else client_id
 
 
-add_first_path(__name__)
+register_original_path(__name__)

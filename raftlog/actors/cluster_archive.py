@@ -12,7 +12,7 @@ from raftlog.actors.broker_processes import FIRST_CALL_TIMEOUT_S, RayBrokerProce
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
-from raftlog.archive.ownership import check_new, find_cut, leave, take
+from raftlog.archive.ownership import check_archive_unused, find_cut, record_archive_move, take
 from raftlog.broker.bootstrap.archive_claim import ArchiveClaim, Claim
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog
 from raftlog.broker.bootstrap.takeover import Takeover
@@ -43,7 +43,7 @@ class ClusterArchive:
         self.warnings: list[str] = []
         self.waits_for = ""
         self._processes = processes
-        self._is_taken_over = asyncio.Event()
+        self._takeover_requested = asyncio.Event()
         self._claim = Claim()
 
     @property
@@ -75,9 +75,9 @@ class ClusterArchive:
         newest = None
         if bucket is not None:
             if spec.new_id:
-                await check_new(bucket, cluster_id)
+                await check_archive_unused(bucket, cluster_id)
             newest = await self._find_cut(bucket, cluster_id)
-        take_over = spec.take_over or self._is_taken_over.is_set()
+        take_over = spec.take_over or self._takeover_requested.is_set()
         if bucket is None or newest is None:
             if spec.cut is not None:
                 path = "" if bucket is None else bucket.url
@@ -100,7 +100,7 @@ class ClusterArchive:
         if self._processes.spec.take_over:
             return await find_cut(bucket, cluster_id, has_data=False, take_over=True)
 
-        def tell() -> None:
+        def report_wait() -> None:
             self.waits_for = (
                 f"a sign of life from the cluster that last used the archive {bucket.url}, for at most "
                 "two minutes (if you are sure that it has stopped, start again with --take-over to skip "
@@ -109,24 +109,24 @@ class ClusterArchive:
 
         self.waits_for = f"the archive {bucket.url} to be read"
         finding = asyncio.create_task(
-            find_cut(bucket, cluster_id, has_data=False, take_over=False, waits=tell)
+            find_cut(bucket, cluster_id, has_data=False, take_over=False, waits=report_wait)
         )
-        told = asyncio.create_task(self._is_taken_over.wait())
+        takeover_signal = asyncio.create_task(self._takeover_requested.wait())
         try:
-            await asyncio.wait((finding, told), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((finding, takeover_signal), return_when=asyncio.FIRST_COMPLETED)
             if finding.done():
                 return finding.result()
         finally:
             self.waits_for = ""
-            await cancel((finding, told))
+            await cancel((finding, takeover_signal))
         return await find_cut(bucket, cluster_id, has_data=False, take_over=True)
 
-    def stop_waiting(self, url: str) -> None:
+    def skip_takeover_wait(self, url: str) -> None:
         """Stop waiting for the archive's previous cluster, as if ``take_over`` had been set, if ``url`` names
         this archive.
         """
         if url.rstrip("/") == self._url:
-            self._is_taken_over.set()
+            self._takeover_requested.set()
 
     async def claim(self, cluster_id: str, log: MetadataLog | None) -> None:
         """Claim the archive for a cluster that is recovering from its own disks.
@@ -165,7 +165,7 @@ class ClusterArchive:
         )
         try:
             if left is not None:
-                await leave(left, cluster_id, command.url or NO_ARCHIVE, now_ms())
+                await record_archive_move(left, cluster_id, command.url or NO_ARCHIVE, now_ms())
         except (ArchiveUnavailable, ArchiveRefused) as error:
             self.warnings.append(
                 f"could not record in the old archive that the cluster has left it: {error.message}"

@@ -10,9 +10,14 @@ from typing import NamedTuple
 
 from raftlog.actors.broker import NodeProbe
 from raftlog.actors.broker_processes import ClusterSpec, RayNode
-from raftlog.broker.bootstrap.founding import FoundingPlan, decide, half_restored, may_run
+from raftlog.broker.bootstrap.founding import (
+    FoundingPlan,
+    choose_plan,
+    interrupted_restore_plan,
+    startable_brokers,
+)
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, can_elect, newest
-from raftlog.controller.sizing import choose_nodes, eligible_nodes, usual_brokers
+from raftlog.controller.sizing import baseline_broker_count, choose_nodes, eligible_nodes
 from raftlog.errors import ConfigError, DataDirError, DataNotFound, DataNotNew, ForeignDataDir
 from raftlog.storage.identity import Identity
 
@@ -27,7 +32,7 @@ class ClusterPlan(NamedTuple):
     founding: FoundingPlan
     nodes: dict[int, RayNode]
     """The node on which to start each broker, by broker id."""
-    is_founding: bool
+    needs_bootstrap: bool
     """True if the cluster must be bootstrapped, because it is new or an earlier bootstrap was interrupted."""
     log: MetadataLog | None
     """The most recent metadata log on the brokers' disks, or None if there is none."""
@@ -72,8 +77,14 @@ def plan_cluster(
                 )
             where.setdefault(broker_id, []).append(probe.node_id)
     at_least = ceil((spec.brokers or 0) / spec.brokers_per_node)
-    sites = eligible_nodes((node.seen() for node in nodes.values()), at_least=at_least)
-    count = spec.brokers if spec.brokers is not None else usual_brokers(sites, spec.brokers_per_node)
+    candidate_nodes = eligible_nodes(
+        (node.to_controller_node() for node in nodes.values()), at_least=at_least
+    )
+    count = (
+        spec.brokers
+        if spec.brokers is not None
+        else baseline_broker_count(candidate_nodes, spec.brokers_per_node)
+    )
     if not found:
         if damaged := [folder for probe in probes for folder in probe.damaged]:
             raise DataDirError(
@@ -82,45 +93,53 @@ def plan_cluster(
         if count < 1:
             raise ConfigError(f"brokers must be at least 1, got {count}")
         found = dict.fromkeys(range(count))
-    interrupted = half_restored(found)
+    interrupted = interrupted_restore_plan(found)
     if interrupted is not None and not has_archive:
         raise DataDirError(
             f"the restore of cluster {spec.name!r} from its archive was interrupted: start it again with "
             "the same archive"
         )
-    plan = interrupted or decide(spec.name, found)
+    plan = interrupted or choose_plan(spec.name, found)
     if spec.new_id and plan.cluster_id != spec.new_id:
         if any(found.values()):
             raise DataNotNew(f"{spec.data_dir} already holds the data of cluster {plan.cluster_name!r}")
         plan = dataclasses.replace(plan, cluster_id=spec.new_id)
     # Bootstrap only if a broker that may run has no identity yet. In any other case a missing identity means
     # lost data, and that folder must not be bootstrapped again.
-    is_founding = not set(may_run(plan, found)) <= {each for each in found if found[each] is not None}
-    is_founding |= interrupted is not None
-    if is_founding and not may_bootstrap:
+    needs_bootstrap = not set(startable_brokers(plan, found)) <= {
+        each for each in found if found[each] is not None
+    }
+    needs_bootstrap |= interrupted is not None
+    if needs_bootstrap and not may_bootstrap:
         raise DataNotFound(
             f"no node of the Ray cluster has the data of cluster {spec.name!r} in {spec.data_dir}",
             path=spec.data_dir,
             hint="bring back its nodes; if their disks are lost, start it from its archive, or with new=True",
         )
-    recent = newest(logs.values())
-    left = () if recent is None else recent.left  # removed brokers stay down; their nodes may get new ones
-    brokers = [broker_id for broker_id in may_run(plan, found) if broker_id not in left]
+    newest_log = newest(logs.values())
+    left = (
+        () if newest_log is None else newest_log.left
+    )  # removed brokers stay down; their nodes may get new ones
+    brokers = [broker_id for broker_id in startable_brokers(plan, found) if broker_id not in left]
     load: Counter[str] = Counter()
     assigned = {}
     for broker_id in brokers:
         if broker_id in where:
             # Nodes that share a machine or a file system see the same directories: spread the brokers.
-            node_id = next(choose_nodes([nodes[each].seen() for each in where[broker_id]], load, 1))
+            node_id = next(
+                choose_nodes([nodes[each].to_controller_node() for each in where[broker_id]], load, 1)
+            )
             load[node_id] += 1
             assigned[broker_id] = nodes[node_id]
-    free = choose_nodes(sites, load, spec.brokers_per_node)
+    free = choose_nodes(candidate_nodes, load, spec.brokers_per_node)
     assigned = {broker_id: assigned.get(broker_id) or nodes[next(free)] for broker_id in brokers}
     _check_majority(spec, plan, found, assigned, logs)
     chosen = {node.node_id for node in assigned.values()}
-    if is_founding and (unsafe := [each.unsafe for each in probes if each.unsafe and each.node_id in chosen]):
+    if needs_bootstrap and (
+        unsafe := [each.unsafe for each in probes if each.unsafe and each.node_id in chosen]
+    ):
         raise ConfigError(unsafe[0], hint="specify an absolute path on a disk that outlives the job")
-    return ClusterPlan(plan, assigned, is_founding, recent)
+    return ClusterPlan(plan, assigned, needs_bootstrap, newest_log)
 
 
 def _check_majority(
@@ -139,16 +158,16 @@ def _check_majority(
         is_enough = len(assigned) > len(plan.brokers) // 2
     if is_enough:
         return
-    recent = newest(logs.values())
-    voters = list(plan.brokers) if recent is None else recent.voters
+    newest_log = newest(logs.values())
+    voters = list(plan.brokers) if newest_log is None else newest_log.voters
     missing = [each for each in voters if each not in assigned]
     raise MajorityLost(
-        f"brokers {_listed(voters)} are the metadata voters of cluster {spec.name!r}, but the data of "
-        f"{len(missing)} of them ({_listed(missing)}) is not in {spec.data_dir}, so there is no majority: "
+        f"brokers {_format_ids(voters)} are the metadata voters of cluster {spec.name!r}, but the data of "
+        f"{len(missing)} of them ({_format_ids(missing)}) is not in {spec.data_dir}, so there is no majority: "
         "bring back their nodes or directories, or see `raftlog recover` if they are permanently lost",
         cluster_id=plan.cluster_id,
     )
 
 
-def _listed(brokers: Iterable[int]) -> str:
+def _format_ids(brokers: Iterable[int]) -> str:
     return ", ".join(map(str, brokers))

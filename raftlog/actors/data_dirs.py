@@ -25,7 +25,7 @@ import msgspec
 from raftlog.environment import Environment, default_state_dir
 from raftlog.errors import DamagedData, DataNotFound
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
-from raftlog.telemetry.visible import shell_command, shown_address
+from raftlog.telemetry.visible import redact_address, shell_command
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -100,7 +100,7 @@ def record_data_dir(cluster: str, cluster_id: str, data_dir: str, archive: str =
     before_ms = max((each.used_ms for each in _recorded() if each.cluster == cluster), default=0)
     used_ms = max(int(time.time() * 1000), before_ms + 1)
     place = KnownDataDir(
-        cluster, cluster_id, data_dir, path, _mount_of(Path(path)), used_ms, shown_address(archive)
+        cluster, cluster_id, data_dir, path, _mount_of(Path(path)), used_ms, redact_address(archive)
     )
     folder = _state_folder()
     file = folder / f"{cluster_id}-{zlib.crc32(path.encode()):08x}.json"
@@ -186,13 +186,13 @@ def _mount_of(path: Path) -> str:
 
 
 def choose_data_dir(
-    cluster: str, usual_dir: str, known: Collection[Known], *, is_archived: bool = False
+    cluster: str, default_dir: str, known: Collection[Known], *, is_archived: bool = False
 ) -> str:
     """Choose the data directory for a start that specifies none: the directory in which the cluster last ran.
 
     Args:
         cluster: The name of the cluster.
-        usual_dir: The default directory, which a new cluster uses.
+        default_dir: The default directory, which a new cluster uses.
         known: The directories that all nodes have recorded for clusters with this name.
         is_archived: True if missing data can be restored from an archive.
 
@@ -200,7 +200,7 @@ def choose_data_dir(
         DataNotFound: A cluster with this name has run before, and its data is now missing.
     """
     if not known:
-        return usual_dir
+        return default_dir
     last = max(known, key=lambda each: each.place.used_ms).place.cluster_id
     candidates = sorted(
         (each for each in known if each.place.cluster_id == last), key=lambda e: -e.place.used_ms
@@ -209,11 +209,11 @@ def choose_data_dir(
         if each.state is State.HERE:
             return each.place.data_dir
     if is_archived and all(each.state is State.GONE for each in candidates):
-        return usual_dir
-    raise _not_found(cluster, candidates[0], directories_of_others(last, known))
+        return default_dir
+    raise _not_found(cluster, candidates[0], other_clusters_data_dirs(last, known))
 
 
-def check_named(cluster: str, known: Collection[Known], data_dir: str = "") -> None:
+def check_explicit_data_dir(cluster: str, known: Collection[Known], data_dir: str = "") -> None:
     """Check that a directory which the user named is not empty merely because the data is somewhere else.
 
     Args:
@@ -231,13 +231,13 @@ def check_named(cluster: str, known: Collection[Known], data_dir: str = "") -> N
         was_relative = not before.startswith(("/", "~", "$")) and data_dir.endswith(f"/{Path(before)}")
         has_moved = each.state in (State.HERE, State.ASTRAY) and (before == data_dir or was_relative)
         if each.is_asked and each.state is State.UNMOUNTED:
-            raise _not_found(cluster, each, directories_of_others(each.place.cluster_id, known))
+            raise _not_found(cluster, each, other_clusters_data_dirs(each.place.cluster_id, known))
         if has_moved and not each.is_asked:
             astray = msgspec.structs.replace(each, state=State.ASTRAY)
-            raise _not_found(cluster, astray, directories_of_others(each.place.cluster_id, known))
+            raise _not_found(cluster, astray, other_clusters_data_dirs(each.place.cluster_id, known))
 
 
-def directories_of_others(cluster_id: str, known: Collection[Known]) -> list[str]:
+def other_clusters_data_dirs(cluster_id: str, known: Collection[Known]) -> list[str]:
     """Return the directories that hold data of other clusters with the same name."""
     return sorted(
         {
@@ -248,7 +248,7 @@ def directories_of_others(cluster_id: str, known: Collection[Known]) -> list[str
     )
 
 
-def archive_of(cluster_id: str, known: Collection[Known]) -> str:
+def last_archive_url(cluster_id: str, known: Collection[Known]) -> str:
     """Return the URL of the archive that this cluster last used, or "" if none is recorded."""
     places = [each.place for each in known if each.place.cluster_id == cluster_id]
     return max(places, key=lambda place: place.used_ms).archive if places else ""

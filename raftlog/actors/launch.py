@@ -25,7 +25,7 @@ from ray.exceptions import (
 from raftlog.actors.metadata import MetadataActor
 from raftlog.actors.options import NAMESPACE, Actor, metadata_name, metadata_options
 from raftlog.actors.origin import Origin
-from raftlog.actors.ray_internals import internal
+from raftlog.actors.ray_internals import ray_private
 from raftlog.actors.start_directory import choose_directory
 from raftlog.actors.waiting import waiting_for
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
@@ -64,7 +64,7 @@ _POLL_S: Final = 0.1
 _LOOPBACK: Final = "127.0.0.1"
 _HEAD_TIMEOUT_S: Final = 20.0
 """How long to wait for the head node of a Ray cluster, which may be restarting."""
-_ANSWER_S: Final = 5.0
+_RESPONSE_TIMEOUT_S: Final = 5.0
 """The timeout for connecting to Ray's head node, and for its first response."""
 _HTTP2_SETTINGS: Final = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 """An empty SETTINGS frame, which is a valid first frame for both sides of an HTTP/2 connection (RFC 9113,
@@ -113,14 +113,14 @@ def start(options: StartOptions) -> Bootstrap:
     if not ray.is_initialized():
         _init_ray()
     name = options.name
-    data_dir, usual_dir, is_usual = choose_directory(options, environment)
+    data_dir, default_dir, is_usual = choose_directory(options, environment)
     spec = ClusterSpec(
         name=name,
         brokers=options.brokers,
         data_dir=data_dir,
         ephemeral=options.ephemeral,
         config={"log_format": environment.log_format, "log_level": environment.log_level} | settings,
-        host=_LOOPBACK if _is_ray_of_this_process() else None,
+        host=_LOOPBACK if _started_own_ray() else None,
         brokers_per_node=options.brokers_per_node,
         replace_after_s=options.replace_after,
         is_usual=is_usual,
@@ -130,7 +130,7 @@ def start(options: StartOptions) -> Bootstrap:
         cut=options.cut,
         moves_archive=options.move_archive is not None,
     )
-    bootstrap, running, origin = _run(spec, usual_dir)
+    bootstrap, running, origin = _run(spec, default_dir)
     if running.asked_by != spec.asked_by:
         origin = Origin("adopted", running.data_dir, warnings=origin.warnings * (origin.how == "restored"))
         is_moved = not spec.moves_archive or (
@@ -143,21 +143,21 @@ def start(options: StartOptions) -> Bootstrap:
     else:
         _warn_of_job_environment(name)
     _log_origin(name, origin)
-    kept = ", ".join(
+    kept_settings = ", ".join(
         f"{field}={'as many as needed' if (field, value) == ('brokers', None) else value}"
-        for field, value in spec.unlike(running, usual_dir).items()
+        for field, value in spec.differing_settings(running, default_dir).items()
     )
-    if kept:
+    if kept_settings:
         logger.warning(
             "cluster %r is already running with %s: stop it and start it again to change these settings",
             name,
-            kept,
+            kept_settings,
         )
     return bootstrap
 
 
 def _run(
-    spec: ClusterSpec, usual_dir: str, *, may_replace: bool = True
+    spec: ClusterSpec, default_dir: str, *, may_replace: bool = True
 ) -> tuple[Bootstrap, ClusterSpec, Origin]:
     """Find or create the metadata actor, and wait until its cluster is running.
 
@@ -167,11 +167,11 @@ def _run(
     """
     name, archive = spec.name, spec.config.get("archive")
     # An older release on the head node must reject ``cut`` and ``moves_archive`` rather than ignore them.
-    asked = all_or_nothing(spec) if spec.cut is not None or spec.moves_archive else spec
-    actor = MetadataActor.options(**metadata_options(name)).remote(asked)
+    spec_to_send = all_or_nothing(spec) if spec.cut is not None or spec.moves_archive else spec
+    actor = MetadataActor.options(**metadata_options(name)).remote(spec_to_send)
     try:
-        with waiting_for(lambda: _activity(actor) or f"Ray to start the brokers of cluster {name!r}"):
-            if spec.take_over and archive is not None and _activity(actor):
+        with waiting_for(lambda: _current_wait(actor) or f"Ray to start the brokers of cluster {name!r}"):
+            if spec.take_over and archive is not None and _current_wait(actor):
                 _call(actor, "bootstrap", archive, timeout=START_TIMEOUT_S)  # end an earlier start's wait
             return (
                 _call(actor, "bootstrap", timeout=START_TIMEOUT_S),
@@ -180,8 +180,8 @@ def _run(
             )
     except RaftlogError as error:
         only_recovers = may_replace and error.details.pop("only_recovers", False)
-        if only_recovers and not _asks_for_more(
-            spec, _call(actor, "spec", timeout=START_TIMEOUT_S), usual_dir, error
+        if only_recovers and not _should_replace_actor(
+            spec, _call(actor, "spec", timeout=START_TIMEOUT_S), default_dir, error
         ):
             raise  # the actor stays, and starts the cluster as soon as enough nodes are back
         ray.kill(actor)
@@ -194,7 +194,7 @@ def _run(
         if not only_recovers:
             raise
     except GetTimeoutError:
-        activity = _activity(actor)
+        activity = _current_wait(actor)
         what = f"is waiting for {activity}, and" if activity else "was not placed on the head node, or"
         raise RequestTimeout(
             f"the metadata actor of cluster {name!r} {what} has not started the cluster within "
@@ -202,10 +202,12 @@ def _run(
             "down"
         ) from None
     _wait_until_name_is_free(name)
-    return _run(spec, usual_dir, may_replace=False)
+    return _run(spec, default_dir, may_replace=False)
 
 
-def _asks_for_more(spec: ClusterSpec, waiting: ClusterSpec, usual_dir: str, error: RaftlogError) -> bool:
+def _should_replace_actor(
+    spec: ClusterSpec, waiting: ClusterSpec, default_dir: str, error: RaftlogError
+) -> bool:
     """Return whether a start should replace a metadata actor that is waiting for its cluster's data.
 
     A start that merely repeats the original one leaves the actor in place. Otherwise a job that is submitted
@@ -218,7 +220,7 @@ def _asks_for_more(spec: ClusterSpec, waiting: ClusterSpec, usual_dir: str, erro
         or spec.cut is not None
         or spec.moves_archive
         or waiting.ephemeral
-        or spec.unlike(waiting, usual_dir)
+        or spec.differing_settings(waiting, default_dir)
         or (isinstance(error, DataNotFound) and spec.config.get("archive"))
     )
 
@@ -243,7 +245,7 @@ def _warn_of_job_environment(name: str) -> None:
         )
 
 
-def _activity(actor: Actor) -> str:
+def _current_wait(actor: Actor) -> str:
     """Return what the metadata actor is waiting for, other than Ray, or "" if it reports nothing."""
     try:
         return str(_call(actor, "spec", timeout=_CALL_TIMEOUT_S).waits_for)
@@ -255,19 +257,19 @@ def _choose_archive(options: StartOptions, configured: str | None, environment: 
     """Return the URL of the archive to start the cluster with, or None if the options and the environment
     select none.
     """
-    named = options.move_archive or options.archive or configured
+    requested = options.move_archive or options.archive or configured
     if options.move_archive == "":
         raise ConfigError(f"move_archive must be a URL or {NO_ARCHIVE!r}, got ''")
-    if options.ephemeral and named is not None:
+    if options.ephemeral and requested is not None:
         raise ConfigError(
             "an ephemeral cluster cannot have an archive, because its data is deleted when it stops"
         )
     if options.ephemeral or options.move_archive == NO_ARCHIVE:
         return None
-    return named or environment.archive
+    return requested or environment.archive
 
 
-def origin_of(name: str) -> Origin | None:
+def start_report_of(name: str) -> Origin | None:
     """Return how a cluster was started, or None if this process has not called ``start`` for it."""
     return _origins.get(name)
 
@@ -299,16 +301,18 @@ def _find(name: str, timeout: float) -> Bootstrap:
     while True:
         _check_attached()
         actor = metadata_actor(name)
-        left = deadline - time.monotonic()
+        remaining_s = deadline - time.monotonic()
         try:
-            bootstrap: Bootstrap = _call(actor, "bootstrap", timeout=max(min(left, _CALL_TIMEOUT_S), _POLL_S))
+            bootstrap: Bootstrap = _call(
+                actor, "bootstrap", timeout=max(min(remaining_s, _CALL_TIMEOUT_S), _POLL_S)
+            )
             return bootstrap
         except (RayActorError, GetTimeoutError) as error:
-            if left <= 0:
+            if remaining_s <= 0:
                 is_slow = isinstance(error, GetTimeoutError)
                 raise NotRunning(
                     f"the metadata actor of cluster {name!r} did not respond within {timeout:g} s"
-                    + ("" if is_slow else f" ({_reason(error)})"),
+                    + ("" if is_slow else f" ({_last_line(error)})"),
                     hint="the actor exists, but is slow or is still starting the cluster: try again, or "
                     "check its log on Ray's head node"
                     if is_slow
@@ -337,7 +341,7 @@ def stop(name: str = "default", force: bool = False, ignore: tuple[str, ...] = (
         _wait_until_name_is_free(name)
 
 
-def options_of(name: str) -> StartOptions:
+def start_options_of(name: str) -> StartOptions:
     """Return the options with which a running cluster was started, so that it can be restarted in the same
     way.
 
@@ -497,7 +501,7 @@ def ray_address() -> str | None:
     return address
 
 
-def _wait_until_it_listens(address: str, who: str, patience_s: float) -> None:
+def _wait_for_ray_head(address: str, description: str, timeout_s: float) -> None:
     """Wait briefly for the head node of a Ray cluster to accept connections, in case it is restarting.
 
     If nothing listens at the address, Ray itself would retry silently for many minutes, and Ctrl-C would not
@@ -505,23 +509,25 @@ def _wait_until_it_listens(address: str, who: str, patience_s: float) -> None:
 
     Args:
         address: The head node's address, as "host:port".
-        who: How to describe the address in messages.
-        patience_s: How long to keep trying.
+        description: How to describe the address in messages.
+        timeout_s: How long to keep trying.
 
     Raises:
         NoRay: Nothing accepts connections at the address.
     """
     host, _, port = address.rpartition(":")
-    end = time.monotonic() + patience_s
-    with waiting_for(f"the Ray cluster at {who}"):
+    end = time.monotonic() + timeout_s
+    with waiting_for(f"the Ray cluster at {description}"):
         while True:
             try:
-                with socket.create_connection((host.strip("[]"), int(port)), timeout=_ANSWER_S) as connection:
+                with socket.create_connection(
+                    (host.strip("[]"), int(port)), timeout=_RESPONSE_TIMEOUT_S
+                ) as connection:
                     _check_grpc(connection)
                 return
             except OSError as error:
                 if time.monotonic() >= end:
-                    raise NoRay(f"no Ray cluster responds at {who}: {error}") from error
+                    raise NoRay(f"no Ray cluster responds at {description}: {error}") from error
             time.sleep(_POLL_S)
 
 
@@ -537,7 +543,7 @@ def _check_grpc(connection: socket.socket) -> None:
         raise ConnectionError("a program other than Ray is listening on that port")
 
 
-def _check_recorded() -> str | None:
+def _wait_for_recorded_ray_address() -> str | None:
     """Find the address to which Ray will connect, and wait for it if it is only the most recently used one.
 
     Ray keeps the address of its last cluster in a file, which remains after Ray is killed or the machine
@@ -552,53 +558,53 @@ def _check_recorded() -> str | None:
     try:
         from ray._private.services import find_bootstrap_address, find_gcs_addresses
 
-        here: Collection[str] = find_gcs_addresses()
+        local_addresses: Collection[str] = find_gcs_addresses()
         recorded: str | None = find_bootstrap_address(None)
     except (ImportError, TypeError):  # Ray has no public API for this; without it, ray.init may take long
         return None
-    if len(here) == 1:
-        return next(iter(here))
+    if len(local_addresses) == 1:
+        return next(iter(local_addresses))
     if recorded and _HOST_AND_PORT.fullmatch(recorded):
-        was_here = not here and is_of_this_machine(recorded)
-        who = f"{recorded}, the address that Ray last used on this machine"
-        _wait_until_it_listens(recorded, who, 0.0 if was_here else _HEAD_TIMEOUT_S)
+        was_local = not local_addresses and is_of_this_machine(recorded)
+        description = f"{recorded}, the address that Ray last used on this machine"
+        _wait_for_ray_head(recorded, description, 0.0 if was_local else _HEAD_TIMEOUT_S)
     return recorded
 
 
 def _attach(**settings: Any) -> None:
     check_sockets()
-    named = os.environ.get("RAY_ADDRESS")
-    found = named or _check_recorded()
-    if named and _HOST_AND_PORT.fullmatch(named):
-        _wait_until_it_listens(named, f"RAY_ADDRESS={named}", _HEAD_TIMEOUT_S)
+    env_address = os.environ.get("RAY_ADDRESS")
+    address_in_use = env_address or _wait_for_recorded_ray_address()
+    if env_address and _HOST_AND_PORT.fullmatch(env_address):
+        _wait_for_ray_head(env_address, f"RAY_ADDRESS={env_address}", _HEAD_TIMEOUT_S)
     try:
-        with waiting_for("a response from Ray" + (f" at RAY_ADDRESS={named}" if named else "")):
+        with waiting_for("a response from Ray" + (f" at RAY_ADDRESS={env_address}" if env_address else "")):
             ray.init(address="auto", **settings)
     except (ConnectionError, AuthenticationError) as error:  # one is a subclass only from Ray 2.61 on
-        if not found:
+        if not address_in_use:
             raise NoRay("no Ray cluster is running on this machine") from error
-        where = f"RAY_ADDRESS={named}" if named else found
+        where = f"RAY_ADDRESS={env_address}" if env_address else address_in_use
         if isinstance(error, AuthenticationError):
             raise NoRay(
-                f"the Ray cluster at {where} requires a valid authentication token: {_reason(error.message)}",
+                f"the Ray cluster at {where} requires a valid authentication token: {_last_line(error.message)}",
                 hint="set RAY_AUTH_MODE=token, and copy the head's ~/.ray/auth_token or set RAY_AUTH_TOKEN",
             ) from error
         raise NoRay(
-            f"the Ray cluster at {where} did not respond, or rejected this process's token: {_reason(error)}"
+            f"the Ray cluster at {where} did not respond, or rejected this process's token: {_last_line(error)}"
         ) from error
 
 
-def _reason(error: BaseException | str) -> str:
+def _last_line(error: BaseException | str) -> str:
     """Return the last line of an error message, because Ray Client puts its server's traceback before it."""
     return next((line.strip() for line in reversed(str(error).splitlines()) if line.strip()), repr(error))
 
 
-def _is_ray_of_this_process() -> bool:
+def _started_own_ray() -> bool:
     """Return whether this process has started its own local Ray cluster.
 
     Such a cluster has no other machines, so its brokers can bind to the loopback address. Ray has no public
     API for this. If the answer cannot be determined, the result is False, and brokers bind to their node's
     address.
     """
-    node = internal("worker", "_global_node")
+    node = ray_private("worker", "_global_node")
     return node is not None and bool(node.is_head())

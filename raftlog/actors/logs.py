@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftlog.actors.ray_internals import internal
+from raftlog.actors.ray_internals import ray_private
 from raftlog.config import BrokerConfig
 from raftlog.telemetry.logs import configure
 
@@ -28,9 +28,9 @@ def _folder() -> Path | None:
 
     Without the folder, everything is logged to stderr, which Ray writes to a file of its own.
     """
-    node = internal("worker", "_global_node")
-    ask = getattr(node, "get_logs_dir_path", None)
-    if ask is None:
+    node = ray_private("worker", "_global_node")
+    get_logs_dir = getattr(node, "get_logs_dir_path", None)
+    if get_logs_dir is None:
         return None
-    folder = Path(ask())
+    folder = Path(get_logs_dir())
     return folder if folder.is_dir() else None

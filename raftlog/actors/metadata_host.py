@@ -35,7 +35,13 @@ from raftlog.actors.broker_processes import (
 )
 from raftlog.actors.cluster_archive import ClusterArchive, now_ms
 from raftlog.actors.cluster_plan import ClusterPlan, MajorityLost, plan_cluster
-from raftlog.actors.data_dirs import Known, archive_of, check_named, choose_data_dir, directories_of_others
+from raftlog.actors.data_dirs import (
+    Known,
+    check_explicit_data_dir,
+    choose_data_dir,
+    last_archive_url,
+    other_clusters_data_dirs,
+)
 from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
 from raftlog.actors.options import metadata_name, probe_options
@@ -68,12 +74,12 @@ from raftlog.telemetry.visible import shell_command
 logger = logging.getLogger("raftlog.actors")
 
 
-_SAVE_PAUSES_S: Final = (0.0, 0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
+_SAVE_BACKOFFS_S: Final = (0.0, 0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
 """The backoff before each attempt to save the cluster to the archive. Retries are needed because partitions
 may still be electing leaders after a start or a failure.
 """
-_NAMING_TRIES: Final = 10
-_ORPHAN_S: Final = 2.0
+_ARCHIVE_LOOKUP_ATTEMPTS: Final = 10
+_SELF_KILL_DELAY_S: Final = 2.0
 """How long the actor of a stopped cluster waits to be killed before it kills itself, in case its caller was
 interrupted.
 """
@@ -91,9 +97,9 @@ class ClusterHost:
     def __init__(self, spec: ClusterSpec) -> None:
         log_to_file(metadata_name(spec.name), BrokerConfig.model_validate(spec.config))
         self._processes = RayBrokerProcesses(spec, self._wake_controller)
-        self._data_nodes: dict[int, RayNode] = {}
+        self._node_of_broker: dict[int, RayNode] = {}
         """Maps each broker id to the node that held its data when the cluster was started."""
-        self._founding = False
+        self._is_bootstrapping = False
         self._archive = ClusterArchive(self._processes)
         self._origin = Origin("", spec.data_dir)
         self._controller: Controller | None = None
@@ -101,7 +107,7 @@ class ClusterHost:
         self._is_stopped = False
         self._client: ClusterClient | None = None
         self._retry: asyncio.TimerHandle | None = None
-        self._is_requested = not _was_restarted()
+        self._is_user_requested = not _was_restarted()
         """True only during the attempt to start the cluster that a user has just requested."""
         self._try_to_start()
         self._controller_task: asyncio.Task[None] | None = None
@@ -110,14 +116,14 @@ class ClusterHost:
 
     def _try_to_start(self) -> None:
         if self._retry is not None:
-            self._is_requested = False
-        if not self._is_requested:
+            self._is_user_requested = False
+        if not self._is_user_requested:
             self._processes.spec = self._processes.spec.without_one_time_options()
             self._processes.predecessor = ""
         self._started: asyncio.Task[None] = asyncio.get_running_loop().create_task(self._start())
-        self._started.add_done_callback(self._start_tried)
+        self._started.add_done_callback(self._on_start_attempt_done)
 
-    def _start_tried(self, task: asyncio.Task[None]) -> None:
+    def _on_start_attempt_done(self, task: asyncio.Task[None]) -> None:
         """Schedule another attempt if starting the cluster has failed.
 
         If Ray has restarted this actor, there may be no caller to try again, and the nodes may return a
@@ -145,8 +151,8 @@ class ClusterHost:
             DataDirError, IncompatibleVersion, ConfigError: The cluster cannot be started.
         """
         if take_over:
-            self._archive.stop_waiting(take_over)
-        is_requested = self._is_requested
+            self._archive.skip_takeover_wait(take_over)
+        is_requested = self._is_user_requested
         try:
             await asyncio.shield(self._started)
         except RaftlogError as error:
@@ -214,11 +220,11 @@ class ClusterHost:
             if not self._is_stopped:
                 await self._stop(force, ignore)
                 self._is_stopped = True
-                asyncio.get_running_loop().call_later(_ORPHAN_S, _end_this_actor)
+                asyncio.get_running_loop().call_later(_SELF_KILL_DELAY_S, _kill_current_actor)
 
     async def _stop(self, force: bool, ignore: tuple[str, ...]) -> None:
         if not force:
-            await self._processes.check_unused(ignore)
+            await self._processes.check_no_clients(ignore)
             await self._save(ignore)
         if self._retry is not None:
             self._retry.cancel()
@@ -245,14 +251,14 @@ class ClusterHost:
             ArchiveUnavailable: The cluster could not be saved. It keeps running.
         """
         processes, plan = self._processes, self._processes.plan
-        url = await self._find_saved_archive()
+        url = await self._committed_archive_url()
         if plan is None or not url:
             return
         bucket = open_bucket(f"{url}/{processes.spec.name}", exists=True)
         try:
             await processes.keep_clients_out(True)
-            await processes.check_unused(ignore)
-            for pause_s in _SAVE_PAUSES_S:
+            await processes.check_no_clients(ignore)
+            for pause_s in _SAVE_BACKOFFS_S:
                 await asyncio.sleep(pause_s)
                 saved = await processes.save_groups()
                 tails = [tail for tail, _ in saved]
@@ -272,7 +278,7 @@ class ClusterHost:
                 f"cannot save the cluster in {bucket.url}: {message}", hint=hint
             ) from error
 
-    async def _find_saved_archive(self) -> str:
+    async def _committed_archive_url(self) -> str:
         """Return the URL of the archive that is recorded in the cluster's metadata, or "" if there is none.
 
         Raises:
@@ -283,7 +289,7 @@ class ClusterHost:
             return ""
         if wanted is None and controller.view is not None:
             return controller.view.image.archive
-        for _ in range(_NAMING_TRIES):
+        for _ in range(_ARCHIVE_LOOKUP_ATTEMPTS):
             try:
                 if url := (await controller.newest_metadata()).archive:
                     return url
@@ -308,7 +314,7 @@ class ClusterHost:
         archive = self._archive = ClusterArchive(processes)
         if running:  # adopt the running brokers; the controller later probes the nodes for the rest
             processes.plan = next(launch.plan for launch, _ in running.values())
-            self._data_nodes = {
+            self._node_of_broker = {
                 broker_id: nodes[info.node_id]
                 for broker_id, (_, info) in running.items()
                 if info.node_id in nodes
@@ -319,25 +325,25 @@ class ClusterHost:
             try:
                 plan = await self._plan(nodes, probes)
             except MajorityLost as lost:
-                await self._leave_old_data(lost, nodes, known)
+                await self._set_aside_minority_data(lost, nodes, known)
                 plan = await self._plan(nodes, await self._probe_data_dirs(nodes))
-            processes.plan, self._data_nodes, self._founding, _ = plan
-            for broker_id, node in self._data_nodes.items():
-                processes.add_data(broker_id, node.node_id)
-            if plan.is_founding:
+            processes.plan, self._node_of_broker, self._is_bootstrapping, _ = plan
+            for broker_id, node in self._node_of_broker.items():
+                processes.record_broker_data(broker_id, node.node_id)
+            if plan.needs_bootstrap:
                 await archive.found(plan.founding.cluster_id, plan.nodes)
                 processes.predecessor = archive.predecessor
             else:
                 await archive.claim(plan.founding.cluster_id, plan.log)
         await processes.start_all(
-            StartBroker(broker_id, node.node_id) for broker_id, node in self._data_nodes.items()
+            StartBroker(broker_id, node.node_id) for broker_id, node in self._node_of_broker.items()
         )
         if not processes.running:
             reasons = "; ".join(f"broker {one}: {why}" for one, why in sorted(processes.start_errors.items()))
             raise DataDirError(f"no broker of cluster {processes.spec.name!r} could be started: {reasons}")
         ready = asyncio.gather(*(actor.ready.remote() for actor, _ in processes.running.values()))
         await asyncio.wait_for(ready, FIRST_CALL_TIMEOUT_S)
-        how = "founded" if self._founding else "adopted" if running else "recovered"
+        how = "founded" if self._is_bootstrapping else "adopted" if running else "recovered"
         how = "restored" if archive.is_restored else how
         client = self._make_client()
         try:
@@ -348,7 +354,7 @@ class ClusterHost:
             raise
         for warning in archive.warnings:
             logger.warning("cluster %s: %s", processes.spec.name, warning)
-        others = directories_of_others(processes.plan.cluster_id, known)
+        others = other_clusters_data_dirs(processes.plan.cluster_id, known)
         is_emptied = any(each.is_asked for each in known)
         serving = len({info.node_id for _, info in processes.running.values()})
         share = (serving, len(nodes)) if processes.spec.brokers is None and len(nodes) > USUAL_NODES else None
@@ -370,7 +376,7 @@ class ClusterHost:
         self._controller_task.add_done_callback(_exit_on_bug)
         self._export_task = asyncio.get_running_loop().create_task(self._export_metrics(self._controller))
         if running:
-            self._admission_task = asyncio.get_running_loop().create_task(self._let_clients_in())
+            self._admission_task = asyncio.get_running_loop().create_task(self._readmit_clients())
 
     async def _plan(self, nodes: dict[str, RayNode], probes: list[NodeProbe]) -> ClusterPlan:
         logs = await self._processes.read_logs(probes)
@@ -382,10 +388,10 @@ class ClusterHost:
             probes,
             logs,
             has_archive=has_archive,
-            may_bootstrap=self._is_requested,
+            may_bootstrap=self._is_user_requested,
         )
 
-    async def _let_clients_in(self) -> None:
+    async def _readmit_clients(self) -> None:
         """Tell adopted brokers to accept clients again, in case the previous actor died while saving the
         cluster.
 
@@ -461,7 +467,7 @@ class ClusterHost:
             )
         return running
 
-    async def _leave_old_data(
+    async def _set_aside_minority_data(
         self, lost: MajorityLost, nodes: dict[str, RayNode], known: list[Known]
     ) -> None:
         """Set aside the data on the surviving minority of disks, so that the cluster can be restored from its
@@ -474,7 +480,7 @@ class ClusterHost:
         """
         bucket = self._find_archive()
         cut = None if bucket is None else await newest_readable_cut(bucket, lost.cluster_id)
-        if bucket is None and (url := archive_of(lost.cluster_id, known)):
+        if bucket is None and (url := last_archive_url(lost.cluster_id, known)):
             name = self._processes.spec.name
             restore = shell_command(
                 "raftlog archive restore", archive=url, cluster=None if name == "default" else name
@@ -489,7 +495,7 @@ class ClusterHost:
                 f"{lost.message}; take_over=True (--take-over) restores the cluster from its archive as "
                 f"of {cut.time}"
             ) from lost
-        await Takeover(bucket, "", cut, self._processes.spec.cut).prepare(mends=False)
+        await Takeover(bucket, "", cut, self._processes.spec.cut).prepare(repair=False)
         await self._processes.set_aside(nodes, lost.cluster_id)
 
     def _find_archive(self) -> Bucket | None:
@@ -524,7 +530,7 @@ class ClusterHost:
         elif not any(probe.identities or probe.damaged for probe in probes):
             # If the program started its own Ray (``host`` is set), relative paths have always been resolved
             # against the program's working directory, so only missing mounts are checked.
-            check_named(spec.name, known, spec.data_dir if spec.host is None else "")
+            check_explicit_data_dir(spec.name, known, spec.data_dir if spec.host is None else "")
         return probes
 
 
@@ -535,7 +541,7 @@ def _was_restarted() -> bool:
         return bool(ray.get_runtime_context().was_current_actor_reconstructed)
 
 
-def _end_this_actor() -> None:
+def _kill_current_actor() -> None:
     ray.kill(ray.get_runtime_context().current_actor)
 
 

@@ -13,14 +13,14 @@ from typing import Any, Final, TypeAlias
 
 from ray.util.metrics import Counter, Gauge, Histogram
 
-from raftlog.telemetry.catalogue import ALL_TOGETHER, LATENCY_BOUNDARIES_S, Kind, Metric, Sample
+from raftlog.telemetry.catalogue import AGGREGATED_TAG, LATENCY_BOUNDARIES_S, Kind, Metric, Sample
 
 logger = logging.getLogger("raftlog.actors")
 
-REFRESH_EVERY: Final = 3
+SAMPLES_PER_REFRESH: Final = 3
 """Metrics that need I/O are refreshed only once in this many samples."""
 
-SERIES_EVER_MAX: Final = 5000
+SERIES_PER_METRIC_MAX: Final = 5000
 """The maximum number of distinct series per metric that a process ever reports to Ray. Further series are
 merged into one.
 """
@@ -49,7 +49,7 @@ class RayMetrics:
         self._published_gauges: set[_Series] = set()
         """The gauge series that the previous call set to a non-zero value, which Ray still exposes."""
 
-    def show(self, samples: Iterable[Sample]) -> None:
+    def publish(self, samples: Iterable[Sample]) -> None:
         """Publish the samples to Ray.
 
         A gauge that no longer has a sample, for example because its consumer group has moved to another
@@ -58,27 +58,27 @@ class RayMetrics:
         gauges: dict[_Series, float] = {}
         totals: dict[_Series, float] = {}
         for metric, values, tags in samples:
-            instrument, known_as = self._instrument(metric), self._known_as(metric, tags)
+            instrument, exported_tags = self._instrument(metric), self._exported_tags(metric, tags)
             if isinstance(instrument, Gauge):
-                gauges[metric, known_as] = gauges.get((metric, known_as), 0) + values[0]
+                gauges[metric, exported_tags] = gauges.get((metric, exported_tags), 0) + values[0]
             elif isinstance(instrument, Counter):
-                self._add(instrument, metric, values[0], tags, known_as)
+                self._add(instrument, metric, values[0], tags, exported_tags)
                 totals[metric, tags] = values[0]
             else:
                 for value in values:
-                    instrument.observe(value, self._named(metric, known_as))
+                    instrument.observe(value, self._tag_dict(metric, exported_tags))
         for metric, tags in self._published_gauges - gauges.keys():
             gauges[metric, tags] = 0
         for (metric, tags), value in gauges.items():
             instrument = self._instrument(metric)
             assert isinstance(instrument, Gauge)
-            instrument.set(value, self._named(metric, tags))
+            instrument.set(value, self._tag_dict(metric, tags))
         self._published_gauges = {series for series, value in gauges.items() if value}
         for metric, tags in self._totals.keys() - totals.keys():
             if tags not in self._series[metric]:
                 del self._totals[metric, tags]
 
-    def _known_as(self, metric: Metric, tags: tuple[str, ...]) -> tuple[str, ...]:
+    def _exported_tags(self, metric: Metric, tags: tuple[str, ...]) -> tuple[str, ...]:
         """Return the tag values under which to report a series to Ray.
 
         Ray keeps every series in memory for the life of the process. Once a metric has reached the limit, all
@@ -86,30 +86,35 @@ class RayMetrics:
         """
         known = self._series.setdefault(metric, set())
         if tags not in known:
-            if len(known) >= SERIES_EVER_MAX:
-                return (ALL_TOGETHER,) * len(tags)
+            if len(known) >= SERIES_PER_METRIC_MAX:
+                return (AGGREGATED_TAG,) * len(tags)
             known.add(tags)
         return tags
 
     def _add(
-        self, counter: Counter, metric: Metric, total: float, tags: tuple[str, ...], known_as: tuple[str, ...]
+        self,
+        counter: Counter,
+        metric: Metric,
+        total: float,
+        tags: tuple[str, ...],
+        exported_tags: tuple[str, ...],
     ) -> None:
         before = self._totals.get((metric, tags))
         if before is not None and total < before:
             before = 0.0  # the counter was reset: a topic was recreated, or a group has returned
         # A new aggregate series starts at 0, because its total so far was already reported in the individual
         # series.
-        increase = 0.0 if before is None and ALL_TOGETHER in tags else total - (before or 0)
+        increase = 0.0 if before is None and AGGREGATED_TAG in tags else total - (before or 0)
         if increase > 0:
-            counter.inc(increase, self._named(metric, known_as))
+            counter.inc(increase, self._tag_dict(metric, exported_tags))
         elif before is None:
             # A series must start at 0, or Prometheus misses its first increase. inc() rejects 0.
             begin: Callable[..., None] | None = getattr(counter, "_record", None)
             if begin is not None:
-                begin(0, self._named(metric, known_as))
+                begin(0, self._tag_dict(metric, exported_tags))
         self._totals[metric, tags] = total
 
-    def _named(self, metric: Metric, tags: tuple[str, ...]) -> dict[str, str]:
+    def _tag_dict(self, metric: Metric, tags: tuple[str, ...]) -> dict[str, str]:
         return {**self._tags, **dict(zip(metric.tags, tags, strict=True))}
 
     def _instrument(self, metric: Metric) -> _Instrument:
@@ -142,15 +147,15 @@ async def export(
         refresh: Updates the metrics that need I/O. It is called before every third sample.
     """
     loop = asyncio.get_running_loop()
-    turn, due = 0, loop.time() + min(interval_s, 1.0)
+    sample_count, due = 0, loop.time() + min(interval_s, 1.0)
     while True:
         await asyncio.sleep(max(due - loop.time(), 0))
-        late = loop.time() - due
+        lag_s = loop.time() - due
         due = loop.time() + interval_s
         try:
-            if refresh is not None and turn % REFRESH_EVERY == 0:
+            if refresh is not None and sample_count % SAMPLES_PER_REFRESH == 0:
                 await refresh()
-            metrics.show(sample(max(late, 0.0)))
+            metrics.publish(sample(max(lag_s, 0.0)))
         except Exception:  # an error in Ray or in a sampler must cost only metrics
             logger.exception("metrics could not be exported")
-        turn += 1
+        sample_count += 1

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from raftlog.actors.ray_internals import internal
+from raftlog.actors.ray_internals import ray_private
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -35,10 +35,10 @@ def draining_nodes() -> Mapping[str, int]:
     Ray has no public API for this. If the private one is missing or has changed, nodes leave without warning,
     and their replicas are replaced afterwards.
     """
-    ask = internal("state", "state", "get_draining_nodes")
-    if ask is None:
+    get_draining = ray_private("state", "state", "get_draining_nodes")
+    if get_draining is None:
         return {}
-    found = ask()
+    found = get_draining()
     return found if isinstance(found, dict) else {}
 
 

@@ -83,17 +83,21 @@ def promises_options() -> dict[str, Any]:
     return {"num_cpus": 0, "max_restarts": 0, "max_task_retries": 0, "max_concurrency": 1000}
 
 
-def processor_options(kept_free: Collection[str] = ()) -> dict[str, Any]:
+def processor_options(excluded_node_ids: Collection[str] = ()) -> dict[str, Any]:
     """Return the Ray options of a ``log.process`` worker.
 
     Workers belong to the job, and Ray restarts them, because their work can safely be repeated. They run user
     code, so they keep Ray's default niceness.
 
     Args:
-        kept_free: The ids of nodes without CPUs, on which no worker should run. Ray would otherwise place
+        excluded_node_ids: The ids of nodes without CPUs, on which no worker should run. Ray would otherwise place
             workers there, because they reserve no CPU.
     """
-    elsewhere = {"label_selector": {"ray.io/node-id": f"!in({','.join(kept_free)})"}} if kept_free else {}
+    elsewhere = (
+        {"label_selector": {"ray.io/node-id": f"!in({','.join(excluded_node_ids)})"}}
+        if excluded_node_ids
+        else {}
+    )
     return {
         **_MINIMAL_RESOURCES,
         **elsewhere,

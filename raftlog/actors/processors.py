@@ -60,8 +60,8 @@ class ActorProcessing(Processing):
 
     def __init__(self, log: Log, work: Work, function: Function, workers: int) -> None:
         nodes = [node for node in ray.nodes() if node["Alive"]]
-        kept_free = [node["NodeID"] for node in nodes if not node["Resources"].get("CPU")]
-        options = processor_options(kept_free) | work.config.actor_options
+        excluded_node_ids = [node["NodeID"] for node in nodes if not node["Resources"].get("CPU")]
+        options = processor_options(excluded_node_ids) | work.config.actor_options
         self.actors: list[Actor] = [
             ProcessorActor.options(**options).remote(log, replace(work, name=f"{work.name}-{each}"), function)
             for each in range(workers)

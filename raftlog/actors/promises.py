@@ -147,6 +147,6 @@ _promises = _Promises()
 delivery.ref_factory = _promises.ref
 
 
-def actor_of_this_process() -> Actor | None:
+def current_promises_actor() -> Actor | None:
     """Return this process's promises actor, or None if no ref has needed one."""
     return _promises.actor

@@ -7,7 +7,7 @@ from typing import Any
 import ray
 
 
-def internal(*names: str) -> Any:
+def ray_private(*names: str) -> Any:
     """Return ``ray._private.<names>``, or None if any part of that path does not exist."""
     found: Any = ray
     for name in ("_private", *names):

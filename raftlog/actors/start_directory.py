@@ -21,7 +21,7 @@ class StartDirectory(NamedTuple):
     """The data directory chosen for a start, and how it relates to the default directory."""
 
     data_dir: str
-    usual_dir: str
+    default_dir: str
     """The directory that a start without ``data_dir`` would use."""
     is_usual: bool
     """True if neither the argument nor RAFTLOG_DATA_DIR names a directory."""

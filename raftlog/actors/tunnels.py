@@ -84,14 +84,14 @@ class ActorTunnels:
 def _find_actors(cluster: str) -> dict[Address, Actor]:
     """Return the broker actors that respond, by broker address. This function blocks."""
     attach_ray()
-    asked = {
+    actor_by_ref = {
         actor.info.remote(): actor
         for broker_id in running_brokers(cluster)
         if (actor := find_broker(cluster, broker_id)) is not None
     }
-    if not asked:
+    if not actor_by_ref:
         return {}
-    answered, _ = ray.wait(list(asked), num_returns=len(asked), timeout=INFO_TIMEOUT_S)
+    answered, _ = ray.wait(list(actor_by_ref), num_returns=len(actor_by_ref), timeout=INFO_TIMEOUT_S)
     found: dict[Address, Actor] = {}
     for ref in answered:
         try:
@@ -100,7 +100,7 @@ def _find_actors(cluster: str) -> dict[Address, Actor]:
             continue
         if info is not None:
             _, host, port = info.address
-            found[host, port] = asked[ref]
+            found[host, port] = actor_by_ref[ref]
     return found
 
 

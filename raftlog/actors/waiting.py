@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Final
 
 FIRST_S: Final = 3.0
-_NEXT_S: Final = 30.0
+_REPEAT_INTERVAL_S: Final = 30.0
 
 
 def _log(text: str) -> None:
@@ -32,12 +32,12 @@ def waiting_for(what: str | Callable[[], str]) -> Iterator[None]:
 
     def watch() -> None:
         waited = FIRST_S
-        while not ended.wait(FIRST_S if waited == FIRST_S else _NEXT_S):
+        while not ended.wait(FIRST_S if waited == FIRST_S else _REPEAT_INTERVAL_S):
             text = what if isinstance(what, str) else what()
             if ended.is_set():
                 return
             tell(f"waiting for {text}" + (f": {waited:.0f} s so far" if waited > FIRST_S else ""))
-            waited += _NEXT_S
+            waited += _REPEAT_INTERVAL_S
 
     threading.Thread(target=watch, name="raftlog-waiting", daemon=True).start()
     try:

@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 import ray
 
-from raftlog.actors.ray_internals import internal
+from raftlog.actors.ray_internals import ray_private
 from raftlog.controller.sizing import WorkerGroup
 
 logger = logging.getLogger("raftlog.actors")
@@ -45,7 +45,7 @@ class WorkerGroups:
         self._minimums: dict[str, int] | None = None
         self._read_at = -math.inf
 
-    async def of(self, hosts: Mapping[str, str]) -> Mapping[str, WorkerGroup | None]:
+    async def groups_by_node(self, hosts: Mapping[str, str]) -> Mapping[str, WorkerGroup | None]:
         """Return the worker group of each node, by node id. The group is None if no autoscaler manages the
         node.
 
@@ -116,7 +116,7 @@ def _node_types(hosts: Mapping[str, str]) -> dict[str, str]:
     """
     from ray.autoscaler.v2.sdk import get_cluster_resource_state
 
-    gcs = internal("worker", "global_worker", "gcs_client")
+    gcs = ray_private("worker", "global_worker", "gcs_client")
     states = get_cluster_resource_state(gcs).node_states
     named = {state.node_id.hex(): state.ray_node_type_name for state in states}
     # Autoscaler v1 does not tell nodes their group. It lists them in its status report, by IP address.

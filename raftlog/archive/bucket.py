@@ -21,7 +21,7 @@ from typing import NamedTuple, Protocol
 from raftlog.record.frame import Buffer
 
 
-class Found(NamedTuple):
+class ListedObject(NamedTuple):
     """An object in a listing."""
 
     name: str
@@ -66,7 +66,7 @@ class Bucket(Protocol):
         bytes are returned at the end of the object.
         """
 
-    def list(self, folder: str, after: str = "") -> AsyncIterator[Sequence[Found]]:
+    def list(self, folder: str, after: str = "") -> AsyncIterator[Sequence[ListedObject]]:
         """Yield the objects under ``folder`` in pages, sorted by name, starting after the name ``after``.
 
         Objects that are written or removed during the listing may or may not be included. Stores disagree on

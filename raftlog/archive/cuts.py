@@ -33,7 +33,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from raftlog.archive.bucket import Bucket, Found
+from raftlog.archive.bucket import Bucket, ListedObject
 from raftlog.errors import ArchiveUnavailable, CorruptFrame, DamagedData
 from raftlog.raft.types import Entry
 from raftlog.record.frame import Buffer
@@ -52,10 +52,10 @@ _INDEX_MAGIC: Final = b"RLOGTAIL"
 _VERSION: Final = 1
 _ENTRIES_VERSION: Final = 2
 """The format version of archived log segments (tails) that contain log entries, and not only snapshots."""
-_READS_AT_ONCE: Final = 32
-_CHECKED_AT_ONCE: Final = 1000
+_CONCURRENT_READS: Final = 32
+_ENTRIES_PER_YIELD: Final = 1000
 _CUT_NAME: Final = re.compile(f"{CUTS}/[0-9a-f]{{16}}")
-_LISTED_MAX: Final = 3
+_LIST_ATTEMPTS_MAX: Final = 3
 
 Group: TypeAlias = tuple[bytes, int]
 """Identifies a Raft group by its topic id and partition number."""
@@ -91,7 +91,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
         return self.last_index or self.index
 
     @property
-    def is_whole(self) -> bool:
+    def is_self_contained(self) -> bool:
         """True if the group's log can be restored from this piece without any earlier one."""
         return self.first_index <= self.index + 1
 
@@ -99,7 +99,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
         """Return whether this piece makes an earlier piece of the same group obsolete, by covering its
         entries with a snapshot or by repeating them.
         """
-        return self.is_whole or earlier.end <= self.index or earlier.first_index >= self.first_index
+        return self.is_self_contained or earlier.end <= self.index or earlier.first_index >= self.first_index
 
 
 class Tail(msgspec.Struct, frozen=True, array_like=True):
@@ -175,7 +175,7 @@ def cut_number(name: str) -> int:
     return int(name.rpartition("/")[2], 16)
 
 
-async def list_cuts(bucket: Bucket) -> list[Found]:
+async def list_cuts(bucket: Bucket) -> list[ListedObject]:
     """List all cuts (cluster snapshots) in ascending order, ignoring any other objects in their folder.
 
     Raises:
@@ -192,7 +192,7 @@ async def newest_cut(bucket: Bucket) -> Cut | None:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     name = ""
-    for _ in range(_LISTED_MAX):
+    for _ in range(_LIST_ATTEMPTS_MAX):
         found = await list_cuts(bucket)
         if not found:
             return None
@@ -247,7 +247,7 @@ async def read_cuts(bucket: Bucket) -> dict[int, Cut | None]:
             pass  # The object was removed after it was listed.
 
     listed = iter(await list_cuts(bucket))
-    while some := tuple(islice(listed, _READS_AT_ONCE)):
+    while some := tuple(islice(listed, _CONCURRENT_READS)):
         await asyncio.gather(*(read(each.name) for each in some))
     return dict(sorted(found.items()))
 
@@ -277,7 +277,7 @@ def encode_cut(cut: Cut) -> bytes:
     return encode_checked(_CUT_MAGIC, _VERSION, msgspec.msgpack.encode(cut))
 
 
-class Part(NamedTuple):
+class GroupToArchive(NamedTuple):
     """The snapshot and entries of one Raft group that are to be written to an archived log segment (tail)."""
 
     topic_id: bytes
@@ -292,7 +292,7 @@ class Part(NamedTuple):
         return snapshot + sum(entry.size for entry in self.entries)
 
 
-async def write_tail(bucket: Bucket, parts: Sequence[Part]) -> tuple[Tail, list[Piece]]:
+async def write_tail(bucket: Bucket, parts: Sequence[GroupToArchive]) -> tuple[Tail, list[Piece]]:
     """Write an archived log segment (tail). Return a reference to it, and the pieces that its index lists."""
     pieces, position = [], 0
     content: list[Buffer] = []
@@ -345,7 +345,7 @@ async def read_indexes(bucket: Bucket, tails: Iterable[Tail]) -> dict[Tail, list
 
     found: dict[Tail, list[Piece] | None] = {}
     left = iter(tails)
-    while some := tuple(islice(left, _READS_AT_ONCE)):
+    while some := tuple(islice(left, _CONCURRENT_READS)):
         found.update(zip(some, await asyncio.gather(*map(read, some)), strict=True))
     return found
 
@@ -367,7 +367,7 @@ async def _read(bucket: Bucket, tail: Tail, start: int, size: int | None) -> Buf
         raise DamagedData(f"{error} is missing", path=tail.name, position=0) from error
 
 
-class Place(NamedTuple):
+class ObjectRange(NamedTuple):
     """A byte range in an archive object."""
 
     name: str
@@ -375,7 +375,7 @@ class Place(NamedTuple):
     size: int
 
 
-class Contents(NamedTuple):
+class GroupContents(NamedTuple):
     """The snapshot and log entries that the archive has for one Raft group."""
 
     snapshot: LogSnapshot | None
@@ -384,7 +384,7 @@ class Contents(NamedTuple):
     """All log entries after the snapshot."""
 
 
-class Pieces:
+class CutIndex:
     """Indexes a cut (cluster snapshot): tracks which pieces of archived log segments each Raft group needs.
 
     Args:
@@ -399,7 +399,7 @@ class Pieces:
         self._uses: Counter[Tail] = Counter()
 
     @classmethod
-    async def read(cls, bucket: Bucket, cut: Cut, lost: set[Tail] | None = None) -> Pieces:
+    async def read(cls, bucket: Bucket, cut: Cut, lost: set[Tail] | None = None) -> CutIndex:
         """Build the index of a cut (cluster snapshot) by reading the indexes of its log segments (tails).
 
         Args:
@@ -421,7 +421,11 @@ class Pieces:
                 lost.add(tail)
                 has_gap, continued = True, set()
                 continue
-            known = [piece for piece in pieces if not has_gap or piece.is_whole or piece.group in continued]
+            known = [
+                piece
+                for piece in pieces
+                if not has_gap or piece.is_self_contained or piece.group in continued
+            ]
             continued.update(piece.group for piece in known)
             found.add(tail, pieces, known)
         return found
@@ -469,14 +473,14 @@ class Pieces:
         """Return the index of the group's newest archived snapshot, or 0 if there is none."""
         return max((piece.index for _, piece in self._chains.get((topic_id, partition), ())), default=0)
 
-    def without(self, tails: Collection[Tail]) -> Pieces:
+    def without(self, tails: Collection[Tail]) -> CutIndex:
         """Return a view without the given log segments (tails), which must be the newest ones. A Raft group
         that would lose the beginning of its log is left out entirely.
         """
         older = type(self)(self._bucket)
         for group, chain in self._chains.items():
             kept = [each for each in chain if each[0] not in tails]
-            if kept and kept[0][1].is_whole:
+            if kept and kept[0][1].is_self_contained:
                 older._chains[group] = kept
         return older
 
@@ -491,17 +495,17 @@ class Pieces:
             if any(tail in tails for tail, _ in chain):
                 yield group
 
-    def entry_places(self, topic_id: bytes, partition: int) -> tuple[Place, ...]:
+    def entry_places(self, topic_id: bytes, partition: int) -> tuple[ObjectRange, ...]:
         """Return the byte ranges that hold the group's archived log entries, in order. Some of the entries
         may precede the group's newest snapshot.
         """
         return tuple(
-            Place(tail.name, piece.position + piece.length, piece.entries_length)
+            ObjectRange(tail.name, piece.position + piece.length, piece.entries_length)
             for tail, piece in self._chains.get((topic_id, partition), ())
             if piece.entries_length
         )
 
-    async def contents(self, topic_id: bytes, partition: int) -> Contents:
+    async def contents(self, topic_id: bytes, partition: int) -> GroupContents:
         """Read the group's newest snapshot and all log entries after it.
 
         Raises:
@@ -522,9 +526,9 @@ class Pieces:
         if snapshot is not None:
             entries = [entry for entry in entries if entry.index > snapshot.index]
         _check_chain(snapshot, entries, chain[-1][0])
-        return Contents(snapshot, entries)
+        return GroupContents(snapshot, entries)
 
-    async def is_sound(self, tail: Tail) -> bool:
+    async def is_tail_intact(self, tail: Tail) -> bool:
         """Read an archived log segment (tail), and return whether all pieces that are still needed are
         intact.
 
@@ -559,7 +563,7 @@ class Pieces:
 
     # -- changes ---------------------------------------------------------------------------------------------
 
-    def copy(self) -> Pieces:
+    def copy(self) -> CutIndex:
         """Return a copy that can be modified independently."""
         other = type(self)(self._bucket)
         other._chains = {group: chain.copy() for group, chain in self._chains.items()}
@@ -608,7 +612,7 @@ class Pieces:
                 del self._uses[tail], self._tails[tail]
 
 
-def parse_piece(data: Buffer, tail: Tail, piece: Piece) -> Contents:
+def parse_piece(data: Buffer, tail: Tail, piece: Piece) -> GroupContents:
     """Decode the bytes of a piece into a snapshot and log entries.
 
     Raises:
@@ -617,7 +621,7 @@ def parse_piece(data: Buffer, tail: Tail, piece: Piece) -> Contents:
     if len(data) != piece.length + piece.entries_length:
         raise DamagedData(f"{tail.name} is truncated", path=tail.name, position=piece.position)
     snapshot = parse_snapshot(data[: piece.length], piece.index, tail.name) if piece.length else None
-    return Contents(snapshot, list(_parse_entries(data, piece.length, tail)))
+    return GroupContents(snapshot, list(_parse_entries(data, piece.length, tail)))
 
 
 async def _check_piece(data: Buffer, tail: Tail, piece: Piece) -> None:
@@ -625,7 +629,7 @@ async def _check_piece(data: Buffer, tail: Tail, piece: Piece) -> None:
     if piece.length:
         parse_snapshot(data[: piece.length], piece.index, tail.name)
     for number, _ in enumerate(_parse_entries(data, piece.length, tail)):
-        if number % _CHECKED_AT_ONCE == 0:
+        if number % _ENTRIES_PER_YIELD == 0:
             await asyncio.sleep(0)
 
 

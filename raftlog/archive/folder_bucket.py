@@ -22,22 +22,22 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Final, TypeVar
 
-from raftlog.archive.bucket import Found
+from raftlog.archive.bucket import ListedObject
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, RaftlogError
 from raftlog.portable_calls import sync
 from raftlog.record.frame import Buffer
 
 T = TypeVar("T")
 
-_PARTIAL: Final = ".partial-"
+_TEMP_PREFIX: Final = ".partial-"
 """The name prefix of temporary files that are still being written."""
 _ABANDONED_S: Final = 86_400
-_LISTED: Final = 1000
+_LIST_PAGE_SIZE: Final = 1000
 _THREADS: Final = 16
 """The size of the bucket's thread pool. The pool is not shared, because its threads block while a network
 file system hangs.
 """
-_REFUSALS: Final = PermissionError, NotADirectoryError, IsADirectoryError
+_PERMANENT_ERRORS: Final = PermissionError, NotADirectoryError, IsADirectoryError
 
 
 class FolderBucket:
@@ -55,7 +55,7 @@ class FolderBucket:
         self._folder = folder
         self._exists = exists
         self._threads = ThreadPoolExecutor(_THREADS, "archive")
-        self._clock_s: float | None = None
+        self._clock_offset_s: float | None = None
         """The offset of the file system's clock from the monotonic clock. The value is None until the first
         write.
         """
@@ -78,9 +78,9 @@ class FolderBucket:
     async def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         return await self._run(self._read, name, start, size)
 
-    async def list(self, folder: str, after: str = "") -> AsyncIterator[Sequence[Found]]:
+    async def list(self, folder: str, after: str = "") -> AsyncIterator[Sequence[ListedObject]]:
         found = self._walk(folder, after)
-        while part := await self._run(lambda: list(islice(found, _LISTED))):
+        while part := await self._run(lambda: list(islice(found, _LIST_PAGE_SIZE))):
             yield part
 
     async def remove(self, names: Sequence[str]) -> None:
@@ -97,7 +97,7 @@ class FolderBucket:
         except (FileNotFoundError, FileExistsError, RaftlogError):
             raise
         except OSError as error:
-            if isinstance(error, _REFUSALS) or error.errno == errno.EROFS:
+            if isinstance(error, _PERMANENT_ERRORS) or error.errno == errno.EROFS:
                 raise ArchiveRefused(f"{self.url}: {error}") from error
             raise ArchiveUnavailable(f"{self.url}: {error}", indeterminate=True) from error
 
@@ -109,9 +109,9 @@ class FolderBucket:
     def _path(self, name: str) -> Path:
         return self._folder / name
 
-    def _write(self, name: str, parts: Sequence[Buffer], give_name: Callable[[Path, Path], object]) -> None:
+    def _write(self, name: str, parts: Sequence[Buffer], publish: Callable[[Path, Path], object]) -> None:
         path = self._path(name)
-        unfinished = path.with_name(_PARTIAL + token_hex(8))
+        unfinished = path.with_name(_TEMP_PREFIX + token_hex(8))
         try:
             self._make_folder(path.parent)
             with open(
@@ -120,8 +120,8 @@ class FolderBucket:
                 file.writelines(parts)
                 file.flush()
                 sync(file.fileno())
-                self._clock_s = os.fstat(file.fileno()).st_mtime - time.monotonic()
-            give_name(unfinished, path)
+                self._clock_offset_s = os.fstat(file.fileno()).st_mtime - time.monotonic()
+            publish(unfinished, path)
         except OSError as error:
             # Report the object's path. A disk-full error has no file name, and other errors name the
             # temporary file.
@@ -162,7 +162,7 @@ class FolderBucket:
                 size = None if size is None else size - len(part)
             return b"".join(parts)
 
-    def _walk(self, folder: str, after: str) -> Iterator[Found]:
+    def _walk(self, folder: str, after: str) -> Iterator[ListedObject]:
         """Yield the objects under a folder, sorted by name.
 
         A subfolder sorts as if its name ended in "/", as in object stores. Hidden files are skipped, because
@@ -177,7 +177,7 @@ class FolderBucket:
         for at, entry in listed:
             name = prefix + at
             if at.startswith("."):
-                if at.startswith(_PARTIAL):
+                if at.startswith(_TEMP_PREFIX):
                     self._remove_if_abandoned(entry)
             elif name.endswith("/"):
                 if name > after or after.startswith(name):
@@ -185,13 +185,13 @@ class FolderBucket:
             elif name > after:
                 with contextlib.suppress(FileNotFoundError):
                     status = entry.stat()
-                    yield Found(name, status.st_size, status.st_mtime_ns // 1_000_000)
+                    yield ListedObject(name, status.st_size, status.st_mtime_ns // 1_000_000)
 
     def _remove_if_abandoned(self, unfinished: os.DirEntry[str]) -> None:
-        if self._clock_s is None:
+        if self._clock_offset_s is None:
             return
         with contextlib.suppress(OSError):  # The next listing tries again.
-            if unfinished.stat().st_mtime < self._clock_s + time.monotonic() - _ABANDONED_S:
+            if unfinished.stat().st_mtime < self._clock_offset_s + time.monotonic() - _ABANDONED_S:
                 os.unlink(unfinished)
 
     def _remove(self, names: Sequence[str]) -> None:

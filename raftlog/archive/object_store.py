@@ -30,22 +30,22 @@ import obstore
 from obstore.exceptions import AlreadyExistsError, BaseError
 from obstore.store import AzureStore, GCSStore, S3Store
 
-from raftlog.archive.bucket import Found
-from raftlog.archive.pace import Pace
+from raftlog.archive.bucket import ListedObject
+from raftlog.archive.pace import BandwidthEstimator
 from raftlog.archive.store_errors import (
-    BEHIND_THE_END,
-    explain,
-    says_exists,
-    says_no_bucket,
+    RANGE_NOT_SATISFIABLE,
+    is_already_exists_error,
+    is_checksum_required_error,
+    is_missing_bucket_error,
     status_of,
-    wants_checksum,
+    translate_error,
 )
 from raftlog.errors import ArchiveUnavailable, ConfigError, RaftlogError
 from raftlog.record.frame import Buffer
-from raftlog.telemetry.visible import shown_address
+from raftlog.telemetry.visible import redact_address
 
 _KINDS: Final[dict[str, Any]] = {"s3": S3Store, "gs": GCSStore, "az": AzureStore}
-_SILENCE: Final = "30s"
+_READ_IDLE_TIMEOUT: Final = "30s"
 """The idle timeout: a read is abandoned after this long without receiving a byte."""
 _NO_LIMIT: Final = "1day"
 _BACKOFF: Final = {"init_backoff": timedelta(seconds=0.5), "base": 3, "max_backoff": timedelta(seconds=8)}
@@ -59,18 +59,18 @@ _CHECKSUM: Final = {"checksum_algorithm": "SHA256"}
 _PART_BYTES: Final = 8 << 20
 """Objects larger than this are uploaded in parts of this size, several at a time."""
 _PARTS_MAX: Final = 12
-_PIECE_BYTES: Final = 256 << 10
+_CHUNK_BYTES: Final = 256 << 10
 """Small buffers are joined up to this size before they are sent. Responses are read in chunks of this
 size.
 """
-_LISTED: Final = 1000
-_REMOVED_AT_ONCE: Final = 16
-_CONFLICT_PAUSES_S: Final = (0.1, 0.2, 0.4, 0.8, 1.6)
+_LIST_PAGE_SIZE: Final = 1000
+_CONCURRENT_DELETES: Final = 16
+_CONFLICT_BACKOFFS_S: Final = (0.1, 0.2, 0.4, 0.8, 1.6)
 """The backoff delays between attempts to create an object while another client writes or deletes the same
 name.
 """
-_QUESTION_S: Final = 10.0
-_ENDING_S: Final = 1.0
+_PROBE_TIMEOUT_S: Final = 10.0
+_EXIT_WAIT_S: Final = 1.0
 
 
 class ObjectStoreBucket:
@@ -85,13 +85,13 @@ class ObjectStoreBucket:
 
     def __init__(self, url: str) -> None:
         self._url = url.rstrip("/")
-        self._pace = Pace()
+        self._bandwidth = BandwidthEstimator()
         self.keeps_versions = False  # Updated after uploads. Google Cloud Storage does not reveal this.
         try:
             self._open(_settings(url))
         except (BaseError, ValueError) as error:
-            why = explain(self._url, "", error).message
-            raise ConfigError(f"archive={shown_address(url)!r}: {why}") from error
+            why = translate_error(self._url, "", error).message
+            raise ConfigError(f"archive={redact_address(url)!r}: {why}") from error
 
     def _open(self, settings: dict[str, Any]) -> None:
         parts = urlsplit(self._url)
@@ -101,9 +101,9 @@ class ObjectStoreBucket:
             config = settings | {"timeout": _NO_LIMIT} | more
             return _KINDS[parts.scheme](parts.netloc, prefix=folder, config=config, retry_config=retry)
 
-        self._store = store(_READING, read_timeout=_SILENCE)
+        self._store = store(_READING, read_timeout=_READ_IDLE_TIMEOUT)
         self._writer = store(_WRITING)
-        self._once = store({"max_retries": 0})
+        self._store_without_retries = store({"max_retries": 0})
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._url,)
@@ -115,18 +115,20 @@ class ObjectStoreBucket:
     # -- writing ---------------------------------------------------------------------------------------------
 
     async def create(self, name: str, data: Buffer) -> None:
-        data = _owned(data)
+        data = _immutable(data)
 
         def send() -> Awaitable[Any]:
-            return obstore.put_async(self._once, name, data, mode="create", use_multipart=False)
+            return obstore.put_async(
+                self._store_without_retries, name, data, mode="create", use_multipart=False
+            )
 
-        with self._explaining(name, FileExistsError):
-            for pause_s in (*_CONFLICT_PAUSES_S, None):
+        with self._translating_errors(name, FileExistsError):
+            for pause_s in (*_CONFLICT_BACKOFFS_S, None):
                 try:
                     await self._upload(name, len(data), send)
                     break
                 except AlreadyExistsError as error:
-                    if says_exists(error) or await self._exists(name):
+                    if is_already_exists_error(error) or await self._exists(name):
                         raise FileExistsError(f"{self._url}/{name}") from error
                     if pause_s is None:
                         raise
@@ -144,10 +146,10 @@ class ObjectStoreBucket:
                 _joined(parts),
                 use_multipart=size > _PART_BYTES,
                 chunk_size=_PART_BYTES,
-                max_concurrency=self._pace.parts(_PART_BYTES, _PARTS_MAX),
+                max_concurrency=self._bandwidth.parts(_PART_BYTES, _PARTS_MAX),
             )
 
-        with self._explaining(name):
+        with self._translating_errors(name):
             await self._upload(name, size, send)
 
     async def _upload(self, name: str, size: int, send: Callable[[], Awaitable[Any]]) -> None:
@@ -157,33 +159,33 @@ class ObjectStoreBucket:
             ArchiveUnavailable: The upload timed out.
             Exception: Any error that the obstore library raises.
         """
-        settings, began_s, limit_s = self._settings, time.monotonic(), self._pace.limit_s(size)
+        settings, began_s, timeout_s = self._settings, time.monotonic(), self._bandwidth.timeout_s(size)
         try:
-            async with asyncio.timeout(limit_s) as limit:
+            async with asyncio.timeout(timeout_s) as limit:
                 result = await send()
         except TimeoutError:
             if not limit.expired():
                 raise
-            if await self._answers():
-                self._pace.was_late()
-            text = f"{self._url}/{name}: no response within {limit_s:.0f} s to an upload of {size:,} bytes"
+            if await self._is_reachable():
+                self._bandwidth.record_timeout()
+            text = f"{self._url}/{name}: no response within {timeout_s:.0f} s to an upload of {size:,} bytes"
             raise ArchiveUnavailable(text, indeterminate=True) from None
         except Exception as error:  # Catch every class. Anything but a request for a checksum is re-raised.
-            if not wants_checksum(error) or _CHECKSUM.keys() <= settings.keys():
+            if not is_checksum_required_error(error) or _CHECKSUM.keys() <= settings.keys():
                 raise
             if settings is self._settings:  # Otherwise a concurrent upload has already enabled checksums.
                 self._open(settings | _CHECKSUM)
             await self._upload(name, size, send)
             return
-        self._pace.arrived(size, time.monotonic() - began_s)
+        self._bandwidth.record_upload(size, time.monotonic() - began_s)
         if not self._url.startswith("gs:") and result["version"] not in (None, "null"):
             self.keeps_versions = True
 
-    async def _answers(self) -> bool:
+    async def _is_reachable(self) -> bool:
         """Return whether the store responds at all, even if only with an error."""
         try:
-            async with asyncio.timeout(_QUESTION_S):
-                await obstore.head_async(self._once, "cuts")
+            async with asyncio.timeout(_PROBE_TIMEOUT_S):
+                await obstore.head_async(self._store_without_retries, "cuts")
         except FileNotFoundError:
             return True
         except (BaseError, TimeoutError) as error:
@@ -200,16 +202,16 @@ class ObjectStoreBucket:
     async def remove(self, names: Sequence[str]) -> None:
         if not names:
             return
-        with self._explaining(names[0]):
+        with self._translating_errors(names[0]):
             try:
                 await obstore.delete_async(self._store, list(names))
             except FileNotFoundError as error:
                 # S3 treats deleting a missing object as success. With other stores it aborts the bulk delete
                 # and may leave objects behind, so delete them one by one.
-                if says_no_bucket(error):
+                if is_missing_bucket_error(error):
                     raise
-                for start in range(0, len(names), _REMOVED_AT_ONCE):
-                    await asyncio.gather(*map(self._remove, names[start : start + _REMOVED_AT_ONCE]))
+                for start in range(0, len(names), _CONCURRENT_DELETES):
+                    await asyncio.gather(*map(self._remove, names[start : start + _CONCURRENT_DELETES]))
 
     async def _remove(self, name: str) -> None:
         with contextlib.suppress(FileNotFoundError):
@@ -223,37 +225,39 @@ class ObjectStoreBucket:
         while end is None or at < end:
             before = at
             try:
-                found = await obstore.get_async(self._store, name, options=_part(at, end, e_tag))
+                found = await obstore.get_async(self._store, name, options=_range_options(at, end, e_tag))
                 end, e_tag = found.range[1], found.meta["e_tag"]
-                stream = aiter(found.stream(_PIECE_BYTES))
+                stream = aiter(found.stream(_CHUNK_BYTES))
                 while at < end:
                     pieces.append(bytes(await anext(stream)))
                     at += len(pieces[-1])
             except FileNotFoundError as error:
-                if says_no_bucket(error):
-                    raise explain(self._url, name, error) from error
+                if is_missing_bucket_error(error):
+                    raise translate_error(self._url, name, error) from error
                 raise FileNotFoundError(f"{self._url}/{name}") from error
             except Exception as error:  # Catch every class, so that a read that made progress is resumed.
-                if status_of(error) == BEHIND_THE_END:
+                if status_of(error) == RANGE_NOT_SATISFIABLE:
                     break
                 if at == before:
-                    raise explain(self._url, name, error) from error
+                    raise translate_error(self._url, name, error) from error
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
-    async def list(self, folder: str, after: str = "") -> AsyncIterator[Sequence[Found]]:
-        parts = aiter(obstore.list(self._store, folder or None, offset=after or None, chunk_size=_LISTED))
+    async def list(self, folder: str, after: str = "") -> AsyncIterator[Sequence[ListedObject]]:
+        parts = aiter(
+            obstore.list(self._store, folder or None, offset=after or None, chunk_size=_LIST_PAGE_SIZE)
+        )
         while True:
-            with self._explaining(folder):
+            with self._translating_errors(folder):
                 part = await anext(parts, None)
             if part is None:
                 return
             yield [
-                Found(each["path"], each["size"], int(each["last_modified"].timestamp() * 1000))
+                ListedObject(each["path"], each["size"], int(each["last_modified"].timestamp() * 1000))
                 for each in part
             ]
 
     @contextmanager
-    def _explaining(self, name: str, expected: type[Exception] = RaftlogError) -> Iterator[None]:
+    def _translating_errors(self, name: str, expected: type[Exception] = RaftlogError) -> Iterator[None]:
         """Translate obstore's exceptions into the errors of :mod:`raftlog.archive.bucket`. Exceptions of type
         ``expected`` pass through unchanged.
         """
@@ -262,7 +266,7 @@ class ObjectStoreBucket:
         except (RaftlogError, expected):
             raise
         except Exception as error:  # BaseError is not enough: a panic in obstore does not derive from it.
-            raise explain(self._url, name, error) from error
+            raise translate_error(self._url, name, error) from error
 
 
 def _settings(url: str) -> dict[str, Any]:
@@ -273,7 +277,7 @@ def _settings(url: str) -> dict[str, Any]:
     return {} if is_signed or not url.startswith("s3:") else {"unsigned_payload": True}
 
 
-def _part(at: int, end: int | None, e_tag: str | None) -> Any:
+def _range_options(at: int, end: int | None, e_tag: str | None) -> Any:
     """Return the request options for reading bytes ``at`` to ``end`` of an object, provided that its ETag has
     not changed.
     """
@@ -290,7 +294,7 @@ def _joined(parts: Sequence[Buffer]) -> Iterator[Buffer]:
     small: list[Buffer] = []
     size = 0
     for part in parts:
-        if size and size + len(part) > _PIECE_BYTES:
+        if size and size + len(part) > _CHUNK_BYTES:
             yield small[0] if len(small) == 1 else b"".join(small)
             small, size = [], 0
         small.append(part)
@@ -298,7 +302,7 @@ def _joined(parts: Sequence[Buffer]) -> Iterator[Buffer]:
     yield small[0] if len(small) == 1 else b"".join(small)
 
 
-def _owned(data: Buffer) -> Buffer:
+def _immutable(data: Buffer) -> Buffer:
     """Return ``data`` if it is immutable, and a copy otherwise, because obstore reads it from other
     threads.
     """
@@ -307,12 +311,12 @@ def _owned(data: Buffer) -> Buffer:
 
 
 @atexit.register
-def _let_threads_return() -> None:
+def _wait_for_library_threads() -> None:
     """Wait until obstore's threads have stopped running Python code.
 
     Before Python 3.14, the process aborts if the interpreter exits while such a thread is still delivering
     the result of the last request.
     """
-    ours, deadline = {thread.ident for thread in threading.enumerate()}, time.monotonic() + _ENDING_S
+    ours, deadline = {thread.ident for thread in threading.enumerate()}, time.monotonic() + _EXIT_WAIT_S
     while sys._current_frames().keys() - ours and time.monotonic() < deadline:
         time.sleep(0.001)

@@ -25,16 +25,16 @@ from typing import Final
 
 import msgspec
 
-from raftlog.archive.bucket import Bucket, Found
+from raftlog.archive.bucket import Bucket, ListedObject
 from raftlog.archive.cuts import TAILS, TAKEOVER, Cut, cut_name, cut_number, encode_cut, list_cuts, read_cut
 from raftlog.errors import DamagedData
 
 KEPT_MS: Final = 3_600_000
-_READS_AT_ONCE: Final = 32
+_CONCURRENT_READS: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
-class _Known:
+class _CutInfo:
     """What the leader remembers about a cut (cluster snapshot).
 
     The defaults describe a damaged cut. It cannot be read, so it references nothing, but it is kept because
@@ -42,7 +42,7 @@ class _Known:
     """
 
     cluster_id: str = ""
-    stays: bool = True
+    is_permanent: bool = True
     takeover: Cut | None = None
     """The full cut, if it is a takeover that still references log segments (tails)."""
     created_s: float | None = None
@@ -66,10 +66,10 @@ class KeptCuts:
         self.oldest = 0
         self.taken = -1
         self._bucket = bucket
-        self._cuts: dict[int, _Known] = {}
-        self._named: dict[str, int] = {}
+        self._cuts: dict[int, _CutInfo] = {}
+        self._last_reference: dict[str, int] = {}
         """Maps the name of each log segment (tail) to the number of the last cut that references it."""
-        self._unnamed: set[str] = set()
+        self._unreferenced: set[str] = set()
         """The log segments (tails) that no cut referenced at the time of the last listing."""
         self._listed_s = 0.0
         self._garbage: set[str] = set()
@@ -81,16 +81,16 @@ class KeptCuts:
         """
         self._add(cut, asyncio.get_running_loop().time())
         if began_s > self._listed_s:
-            self._garbage |= self._unnamed - self._named.keys()
-            self._unnamed.clear()
+            self._garbage |= self._unreferenced - self._last_reference.keys()
+            self._unreferenced.clear()
 
     def _add(self, cut: Cut, created_s: float | None) -> None:
-        stays = cut.kind == TAKEOVER
-        self._cuts[cut.number] = _Known(
-            cut.cluster_id, stays, cut if stays and cut.tails else None, created_s
+        is_permanent = cut.kind == TAKEOVER
+        self._cuts[cut.number] = _CutInfo(
+            cut.cluster_id, is_permanent, cut if is_permanent and cut.tails else None, created_s
         )
         for tail in cut.tails:
-            self._named[tail.name] = max(cut.number, self._named.get(tail.name, 0))
+            self._last_reference[tail.name] = max(cut.number, self._last_reference.get(tail.name, 0))
 
     async def look(self) -> dict[str, int]:
         """List the archive to determine which cuts (cluster snapshots) to keep and which log segments (tails)
@@ -110,7 +110,7 @@ class KeptCuts:
         self.oldest = self._find_oldest(listed)
         self.taken = self._find_taken()
         sizes = {each.name: each.size async for part in self._bucket.list(TAILS) for each in part}
-        self._unnamed = sizes.keys() - self._named.keys() - self._garbage
+        self._unreferenced = sizes.keys() - self._last_reference.keys() - self._garbage
         self._listed_s = asyncio.get_running_loop().time()
         return sizes
 
@@ -121,14 +121,14 @@ class KeptCuts:
             try:
                 self._add(await read_cut(self._bucket, cut_name(number)), None)
             except DamagedData:
-                self._cuts[number] = _Known()
+                self._cuts[number] = _CutInfo()
             except FileNotFoundError:
                 pass  # The object was removed after it was listed.
 
-        for start in range(0, len(numbers), _READS_AT_ONCE):
-            await asyncio.gather(*map(read, numbers[start : start + _READS_AT_ONCE]))
+        for start in range(0, len(numbers), _CONCURRENT_READS):
+            await asyncio.gather(*map(read, numbers[start : start + _CONCURRENT_READS]))
 
-    def _find_oldest(self, listed: Sequence[Found]) -> int:
+    def _find_oldest(self, listed: Sequence[ListedObject]) -> int:
         """Return the number of the first cut (cluster snapshot) whose successor is less than an hour old.
 
         Cut numbers give the order of creation. If a timestamp is later than that of a following cut, the
@@ -143,7 +143,7 @@ class KeptCuts:
             times.append(time_ms)
         times.reverse()
         for (each, following), following_ms in zip(pairwise(listed), times[1:], strict=True):
-            known = self._cuts.get(cut_number(following.name), _Known())
+            known = self._cuts.get(cut_number(following.name), _CutInfo())
             if known.created_s is None:
                 is_old = following_ms < times[-1] - KEPT_MS
             else:
@@ -161,7 +161,7 @@ class KeptCuts:
         taken, before = 0, ""
         for number, known in sorted(self._cuts.items()):
             if known.cluster_id not in ("", before):
-                taken = number if before or known.stays else 0
+                taken = number if before or known.is_permanent else 0
                 before = known.cluster_id
         return taken
 
@@ -176,13 +176,15 @@ class KeptCuts:
             if number < self.oldest and known.takeover is not None:
                 bare = msgspec.structs.replace(known.takeover, tails=())
                 await self._bucket.put(cut_name(number), encode_cut(bare))
-                self._cuts[number] = _Known(known.cluster_id)
-        old = [number for number, known in self._cuts.items() if number < self.oldest and not known.stays]
+                self._cuts[number] = _CutInfo(known.cluster_id)
+        old = [
+            number for number, known in self._cuts.items() if number < self.oldest and not known.is_permanent
+        ]
         await self._bucket.remove([cut_name(number) for number in old])
         for number in old:
             del self._cuts[number]
-        tails = [name for name, last in self._named.items() if last < self.oldest]
+        tails = [name for name, last in self._last_reference.items() if last < self.oldest]
         await self._bucket.remove([*tails, *sorted(self._garbage)])
         for name in tails:
-            del self._named[name]
+            del self._last_reference[name]
         self._garbage.clear()

@@ -9,7 +9,7 @@ from urllib.parse import unquote, urlsplit
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.folder_bucket import FolderBucket
 from raftlog.errors import ConfigError
-from raftlog.telemetry.visible import has_password, shown_address
+from raftlog.telemetry.visible import has_password, redact_address
 
 NO_ARCHIVE: Final = "none"
 """Used in place of a URL to say that the cluster has no archive."""
@@ -31,7 +31,7 @@ def open_bucket(url: str, argument: str = "archive", private: bool = True, exist
     Raises:
         ConfigError: The URL is not a valid archive URL, or a required package is not installed.
     """
-    given = f"{argument}={shown_address(url)!r}"
+    given = f"{argument}={redact_address(url)!r}"
     try:
         parts = urlsplit(url)
     except ValueError:  # Do not chain this error: it quotes part of the URL, which may be secret.

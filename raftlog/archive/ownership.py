@@ -41,10 +41,10 @@ from raftlog.archive.open_bucket import NO_ARCHIVE
 from raftlog.archive.trial import FOLDER
 from raftlog.errors import ArchiveInUse, ArchiveTaken, ArchiveUnavailable, DamagedData, DataNotNew
 
-MARGIN_S: Final = 20
+OVERDUE_AFTER_S: Final = 20
 """A cluster is considered dead when its next cut (cluster snapshot) is this many seconds overdue."""
-_LOOK_AGAIN_S: Final = 5.0
-_SAVES_MAX: Final = 5
+_POLL_INTERVAL_S: Final = 5.0
+_CREATE_ATTEMPTS_MAX: Final = 5
 
 
 async def find_cut(
@@ -121,18 +121,18 @@ async def _wait_for_end(bucket: Bucket, cut: Cut) -> Cut:
     )
     if not cut.next_s:
         raise in_use
-    late_ones = 0
+    new_cuts = 0
     while True:
-        left_s = cut.next_s + MARGIN_S - await _age_s(bucket, cut)
+        left_s = cut.next_s + OVERDUE_AFTER_S - await _age_s(bucket, cut)
         if left_s <= 0:
             return cut
-        await asyncio.sleep(min(left_s, _LOOK_AGAIN_S))
+        await asyncio.sleep(min(left_s, _POLL_INTERVAL_S))
         newest = await newest_readable_cut(bucket, cut.cluster_id) or cut
         if newest.kind == CLEAN_STOP:
             return newest
-        late_ones += newest.number != cut.number
+        new_cuts += newest.number != cut.number
         # Tolerate one new cut: it may have been in flight when the cluster died.
-        if late_ones > 1 or newest.cluster_id != cut.cluster_id:
+        if new_cuts > 1 or newest.cluster_id != cut.cluster_id:
             raise in_use
         cut = newest
 
@@ -148,7 +148,7 @@ async def _age_s(bucket: Bucket, cut: Cut) -> float:
     return (now_ms - created_ms[0]) / 1000 if created_ms else 0.0
 
 
-async def check_new(bucket: Bucket, cluster_id: str) -> None:
+async def check_archive_unused(bucket: Bucket, cluster_id: str) -> None:
     """Check that no other cluster has used the archive.
 
     Raises:
@@ -200,7 +200,7 @@ async def take(
         newest = msgspec.structs.replace(newest, missing=(), ends=None)
     while newest is None or newest.kind == CLEAN_STOP or newest.cluster_id != cluster_id or newest.moved_to:
         cut = takeover(newest or Cut(0, b"", cluster_id, 1, TAKEOVER, 0, ()), cluster_id, now_ms)
-        found = await try_to_create(bucket, cut)
+        found = await try_create_cut(bucket, cut)
         if found is not None and not (
             take_over and found.kind == RUNNING and newest and found.cluster_id == newest.cluster_id
         ):
@@ -227,28 +227,28 @@ def takeover(before: Cut, cluster_id: str, now_ms: int) -> Cut:
     )
 
 
-async def leave(bucket: Bucket, cluster_id: str, moved_to: str, now_ms: int) -> None:
+async def record_archive_move(bucket: Bucket, cluster_id: str, moved_to: str, now_ms: int) -> None:
     """Record the cluster's new archive location in the old archive, so that no cluster is restored from the
     old one by mistake. Does nothing if the old archive does not belong to this cluster.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
-    for _ in range(_SAVES_MAX):
+    for _ in range(_CREATE_ATTEMPTS_MAX):
         newest = await newest_readable_cut(bucket, cluster_id)
         if newest is None or newest.cluster_id != cluster_id:
             return
         last = msgspec.structs.replace(
             takeover(newest, cluster_id, now_ms), moved_to=moved_to, follows_stop=False, ends=None
         )
-        if await try_to_create(bucket, last) is None:
+        if await try_create_cut(bucket, last) is None:
             return  # Otherwise an in-flight cut took this number first, so retry.
     raise ArchiveUnavailable(
         f"{bucket.url}: cannot create a cut, because other cuts keep taking the next number"
     )
 
 
-async def count_beginnings(bucket: Bucket, cut: Cut, cluster_id: str) -> int:
+async def count_restores(bucket: Bucket, cut: Cut, cluster_id: str) -> int:
     """Return how many clusters have been restored from the data in this cut (cluster snapshot), including
     ``cluster_id``. Each of the others has been lost, along with everything that it acknowledged.
 
@@ -273,20 +273,20 @@ async def save(bucket: Bucket, cluster_id: str, level: int, tails: Sequence[Tail
         ArchiveTaken: Another cluster has taken over the archive in the meantime.
         ArchiveUnavailable: The request failed, but the cut may have been created anyway.
     """
-    for _ in range(_SAVES_MAX):
+    for _ in range(_CREATE_ATTEMPTS_MAX):
         newest = await newest_readable_cut(bucket, cluster_id)
         if newest is not None and newest.cluster_id != cluster_id:
             raise taken(bucket, newest.cluster_id, " meanwhile")
         number = 1 if newest is None else newest.number + 1
         cut = Cut(number, token_bytes(16), cluster_id, level, CLEAN_STOP, now_ms, tuple(tails))
-        if await try_to_create(bucket, cut) is None:
+        if await try_create_cut(bucket, cut) is None:
             return  # Otherwise an in-flight cut took this number first, so retry.
     raise ArchiveUnavailable(
         f"{bucket.url}: cannot create a cut, because other cuts keep taking the next number"
     )
 
 
-async def try_to_create(bucket: Bucket, cut: Cut) -> Cut | None:
+async def try_create_cut(bucket: Bucket, cut: Cut) -> Cut | None:
     """Try to create a cut (cluster snapshot). If its number is in use, read the existing cut, which may be
     this same one from an earlier attempt.
 

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from raftlog.archive.bucket import Bucket
-from raftlog.archive.cuts import TAKEOVER, Contents, Cut, Group, Piece, Tail, read_indexes, read_piece
+from raftlog.archive.cuts import TAKEOVER, Cut, Group, GroupContents, Piece, Tail, read_indexes, read_piece
 from raftlog.errors import CorruptFrame, DamagedData
 from raftlog.raft.types import Entry
 from raftlog.record.frame import FRAME_HEADER_BYTES, frame_length
@@ -29,7 +29,7 @@ _CRC_AT: Final = 4
 _PREV_CRC_AT: Final = 8
 
 
-class Spare(msgspec.Struct, frozen=True, array_like=True):
+class SpareMetadata(msgspec.Struct, frozen=True, array_like=True):
     """A second copy of the cluster metadata, used if the archived metadata log is damaged."""
 
     cut: int
@@ -37,7 +37,7 @@ class Spare(msgspec.Struct, frozen=True, array_like=True):
     snapshot: LogSnapshot
 
 
-async def write_spare(bucket: Bucket, spare: Spare) -> None:
+async def write_spare(bucket: Bucket, spare: SpareMetadata) -> None:
     """Write the spare copy of the metadata, replacing the previous one.
 
     Raises:
@@ -46,19 +46,19 @@ async def write_spare(bucket: Bucket, spare: Spare) -> None:
     await bucket.put(SPARE, encode_checked(_SPARE_MAGIC, _VERSION, msgspec.msgpack.encode(spare)))
 
 
-async def read_spare(bucket: Bucket) -> Spare | None:
+async def read_spare(bucket: Bucket) -> SpareMetadata | None:
     """Return the spare copy of the metadata, or None if it is missing or damaged.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     try:
-        return decode_checked_as(Spare, _SPARE_MAGIC, _VERSION, await bucket.read(SPARE), SPARE)
+        return decode_checked_as(SpareMetadata, _SPARE_MAGIC, _VERSION, await bucket.read(SPARE), SPARE)
     except (FileNotFoundError, DamagedData):
         return None
 
 
-def ancestors(cut: Cut, cuts: Mapping[int, Cut | None]) -> list[Cut]:
+def cut_lineage(cut: Cut, cuts: Mapping[int, Cut | None]) -> list[Cut]:
     """Return the cut (cluster snapshot) and its predecessors, newest first. The list ends at a takeover that
     did not start from the cut directly before it.
     """
@@ -72,7 +72,7 @@ def ancestors(cut: Cut, cuts: Mapping[int, Cut | None]) -> list[Cut]:
     return found
 
 
-class Remains:
+class LogSalvager:
     """Salvages Raft logs from all log pieces that a series of cuts (cluster snapshots) references.
 
     Args:
@@ -84,9 +84,9 @@ class Remains:
         self._pieces = pieces
 
     @classmethod
-    async def read(cls, bucket: Bucket, cuts: list[Cut]) -> Remains:
+    async def read(cls, bucket: Bucket, cuts: list[Cut]) -> LogSalvager:
         """Read the segment indexes of these cuts (cluster snapshots), given in the order that
-        :func:`ancestors` returns.
+        :func:`cut_lineage` returns.
 
         Raises:
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
@@ -98,7 +98,7 @@ class Remains:
                 pieces[piece.group].append((tail, piece))
         return cls(bucket, pieces)
 
-    async def contents(self, group: Group) -> Contents:
+    async def contents(self, group: Group) -> GroupContents:
         """Return the group's newest valid snapshot and all valid entries after it. The entries may have
         holes.
 
@@ -122,7 +122,7 @@ class Remains:
             if entry.term >= term:  # An entry with a lower term was superseded by a later timeline.
                 entries.append(entry)
                 term = entry.term
-        return Contents(snapshot, entries)
+        return GroupContents(snapshot, entries)
 
     async def _newest_snapshot(self, pieces: list[tuple[Tail, Piece]]) -> LogSnapshot | None:
         for tail, piece in pieces:

@@ -19,12 +19,12 @@ from obstore.exceptions import (
 )
 
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, RaftlogError
-from raftlog.telemetry.visible import shown_error
+from raftlog.telemetry.visible import redact_error
 
 CONFLICT: Final = 409
-BEHIND_THE_END: Final = 416
+RANGE_NOT_SATISFIABLE: Final = 416
 
-_REFUSALS: Final = (
+_PERMANENT_ERRORS: Final = (
     PermissionDeniedError,
     UnauthenticatedError,
     UnknownConfigurationKeyError,
@@ -36,60 +36,60 @@ _NOT_PERMITTED: Final = re.compile(r"AccessDenied|BlobImmutableDueTo\w+|Authoriz
 """Error codes that mean "permission denied" even if the HTTP status does not, as in the response to a bulk
 delete.
 """
-_FILED_AWAY: Final = ("InvalidObjectState", "BlobArchived")
+_COLD_TIER_CODES: Final = ("InvalidObjectState", "BlobArchived")
 """Error codes for an object in a cold tier such as Glacier, from which it must be restored before it can be
 read.
 """
 _WANTS_CHECKSUM: Final = re.compile(r"\b400\b.*(Content-MD5|x-amz-checksum)", re.DOTALL)
 _STATUS: Final = re.compile(r"status(?: code)?:? (\d{3})\b")
-_ANSWER: Final = re.compile(r"<Code>([^<]*)</Code>\s*<Message>([^<]*)</Message>")
+_XML_ERROR: Final = re.compile(r"<Code>([^<]*)</Code>\s*<Message>([^<]*)</Message>")
 _ROLE_URLS: Final = ("/latest/api/token", "/latest/meta-data/", "/metadata/identity/", "/computeMetadata/")
 """The URL paths at which obstore requests the machine's role when the environment has no credentials."""
 
 
 def status_of(error: BaseException) -> int | None:
     """Return the HTTP status of the response, or None if there was no response."""
-    found = _STATUS.search(_words(error))
+    found = _STATUS.search(_error_text(error))
     return int(found[1]) if found else None
 
 
-def says_exists(error: BaseException) -> bool:
+def is_already_exists_error(error: BaseException) -> bool:
     """Return whether the response to a conditional write proves that the object exists.
 
     Status 409 alone does not: Azure uses it for an existing object, but S3 uses it to ask for a retry.
     """
-    is_certain = status_of(error) != CONFLICT or "BlobAlreadyExists" in _words(error)
+    is_certain = status_of(error) != CONFLICT or "BlobAlreadyExists" in _error_text(error)
     return isinstance(error, AlreadyExistsError) and is_certain
 
 
-def wants_checksum(error: BaseException) -> bool:
+def is_checksum_required_error(error: BaseException) -> bool:
     """Return whether S3 rejected an upload for lacking a checksum, which buckets with Object Lock require."""
-    return _WANTS_CHECKSUM.search(_words(error)) is not None
+    return _WANTS_CHECKSUM.search(_error_text(error)) is not None
 
 
-def says_no_bucket(error: BaseException) -> bool:
+def is_missing_bucket_error(error: BaseException) -> bool:
     """Return whether the error means that the whole bucket is missing, and not just the object."""
-    return any(code in _words(error) for code in _NO_BUCKET)
+    return any(code in _error_text(error) for code in _NO_BUCKET)
 
 
-def explain(bucket_url: str, name: str, error: Exception) -> RaftlogError:
+def translate_error(bucket_url: str, name: str, error: Exception) -> RaftlogError:
     """Convert an obstore exception into one of the errors of :mod:`raftlog.archive.bucket`."""
-    words, place = _words(error), f"{bucket_url}/{name}"
-    if says_no_bucket(error):
+    words, place = _error_text(error), f"{bucket_url}/{name}"
+    if is_missing_bucket_error(error):
         return ArchiveRefused(f"{bucket_url}: there is no such bucket")
-    if any(code in words for code in _FILED_AWAY):
+    if any(code in words for code in _COLD_TIER_CODES):
         return ArchiveRefused(
             f"{place}: {_reason(error)}",
             hint="a life-cycle rule has moved the object to an archive tier: disable the rule, and "
             "restore the objects that it moved",
         )
-    if isinstance(error, _REFUSALS) or _NOT_PERMITTED.search(words):
+    if isinstance(error, _PERMANENT_ERRORS) or _NOT_PERMITTED.search(words):
         return ArchiveRefused(f"{place}: {_reason(error)}")
     is_certain = status_of(error) == CONFLICT  # A conflict guarantees that nothing was written.
     return ArchiveUnavailable(f"{place}: {_reason(error)}", indeterminate=not is_certain)
 
 
-def _words(error: BaseException) -> str:
+def _error_text(error: BaseException) -> str:
     return str(error).partition("\n\nDebug source")[0]
 
 
@@ -97,11 +97,11 @@ def _reason(error: BaseException) -> str:
     """Return the error text from obstore and the store, without the rest of the response or debugging
     output.
     """
-    text = _words(error)
+    text = _error_text(error)
     if any(url in text for url in _ROLE_URLS):
         return "there are no credentials in the environment, and this machine has no role that provides any"
-    said = shown_error(text.partition("\n")[0].partition("<?xml")[0].partition("<Error>")[0]).rstrip(" :")[
+    said = redact_error(text.partition("\n")[0].partition("<?xml")[0].partition("<Error>")[0]).rstrip(" :")[
         :300
     ]
-    answer = _ANSWER.search(text)
+    answer = _XML_ERROR.search(text)
     return f"{said}: {answer[1]}: {answer[2][:300]}" if answer else said or type(error).__name__

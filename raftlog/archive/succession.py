@@ -13,7 +13,7 @@ from raftlog.archive.cuts import TAKEOVER, Group, read_cuts
 from raftlog.errors import DataNotFound
 
 
-class OnlyHere(msgspec.Struct, frozen=True):
+class OrphanedRange(msgspec.Struct, frozen=True):
     """A range of offsets [``start``, ``end``) in a partition that the successor cluster does not have."""
 
     topic: str
@@ -22,7 +22,7 @@ class OnlyHere(msgspec.Struct, frozen=True):
     end: int
 
 
-async def read_beginning(bucket: Bucket, cluster_id: str) -> dict[Group, int]:
+async def read_successor_offsets(bucket: Bucket, cluster_id: str) -> dict[Group, int]:
     """Return, for each partition, the end offset with which the successor of cluster ``cluster_id`` started.
 
     Takeover records are never removed from the archive, so this works at any time.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raftlog.archive.bucket import Bucket
-from raftlog.archive.cuts import Pieces, Place, newest_cut
+from raftlog.archive.cuts import CutIndex, ObjectRange, newest_cut
 from raftlog.errors import DataNotFound, IncompatibleVersion, UnknownTopic
 from raftlog.record.volume import Volume
 from raftlog.state.image import Topic
@@ -14,7 +14,7 @@ from raftlog.state.metadata import FEATURE_LEVEL_MAX, METADATA_TOPIC_ID, Metadat
 from raftlog.state.partition import PartitionState
 from raftlog.state.restored import restored_state
 
-_NAMED_MAX: Final = 20
+_LISTED_NAMES_MAX: Final = 20
 
 
 class NewestRecords(NamedTuple):
@@ -22,7 +22,7 @@ class NewestRecords(NamedTuple):
     files.
     """
 
-    places: tuple[Place, ...]
+    places: tuple[ObjectRange, ...]
     """The byte ranges that hold the log entries, in order."""
     aborted: tuple[tuple[int, int, int], ...]
     """(producer id, first offset, offset of the abort marker) of each aborted transaction. Readers skip the
@@ -59,7 +59,7 @@ class ArchivedTopics:
         at: When the cut was created, formatted for messages.
     """
 
-    def __init__(self, bucket: Bucket, pieces: Pieces, metadata: MetadataState, at: str) -> None:
+    def __init__(self, bucket: Bucket, pieces: CutIndex, metadata: MetadataState, at: str) -> None:
         self._bucket = bucket
         self._pieces = pieces
         self._metadata = metadata
@@ -92,7 +92,7 @@ class ArchivedTopics:
                 f"{bucket.url} was written at feature level {cut.level}, but this release supports only "
                 f"up to {FEATURE_LEVEL_MAX}"
             )
-        pieces = await Pieces.read(bucket, cut)
+        pieces = await CutIndex.read(bucket, cut)
         metadata = restored_state(MetadataState, *await pieces.contents(METADATA_TOPIC_ID, 0))
         return cls(bucket, pieces, metadata, cut.time)
 
@@ -106,7 +106,7 @@ class ArchivedTopics:
         if found is not None:
             return found
         names = sorted(topic.name for topic in self._metadata.topics.values() if not topic.internal)
-        there = ", ".join(names[:_NAMED_MAX]) + ", …" * (len(names) > _NAMED_MAX)
+        there = ", ".join(names[:_LISTED_NAMES_MAX]) + ", …" * (len(names) > _LISTED_NAMES_MAX)
         raise UnknownTopic(
             f"the archive {self._bucket.url} has no topic {name!r} (as of {self._at})",
             topic=name,
@@ -143,15 +143,15 @@ class ArchivedTopics:
         return ArchivedPartition(topic.name, topic_id, index, start, end, state.volumes, newest)
 
 
-async def clusters_in(bucket: Bucket) -> list[str]:
-    """Return the names of the clusters in an archive, up to ``_NAMED_MAX`` of them.
+async def list_clusters(bucket: Bucket) -> list[str]:
+    """Return the names of the clusters in an archive, up to ``_LISTED_NAMES_MAX`` of them.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     found: list[str] = []
     after = ""
-    while len(found) < _NAMED_MAX:
+    while len(found) < _LISTED_NAMES_MAX:
         async for first, *_ in bucket.list("", after):
             name = first.name.partition("/")[0]
             break

@@ -12,14 +12,14 @@ from typing import Final
 
 import msgspec
 
-from raftlog.archive.bucket import Bucket, Found
+from raftlog.archive.bucket import Bucket, ListedObject
 from raftlog.errors import ArchiveRefused, RaftlogError
 
 FOLDER: Final = "trials"
-_BYTES: Final = 1000
-_PARTS_MAX: Final = 10
+_TEST_OBJECT_BYTES: Final = 1000
+_LIST_PAGES_MAX: Final = 10
 """The maximum number of listing pages to search for the oldest object."""
-_VERSIONS: Final = (
+_VERSIONING_ADVICE: Final = (
     "the bucket keeps versions, so removed objects remain stored and billed: add a life-cycle rule that "
     "removes noncurrent versions after a few days"
 )
@@ -36,17 +36,17 @@ class Step(msgspec.Struct, frozen=True):
     """A recommendation for the user, which may be given even if the step succeeded."""
 
 
-class _Wrong(Exception):
+class _StoreMisbehaved(Exception):
     """Raised when the store responds, but behaves incorrectly."""
 
 
-async def try_bucket(bucket: Bucket) -> AsyncIterator[Step]:
+async def check_bucket(bucket: Bucket) -> AsyncIterator[Step]:
     """Test the store, and yield the result of each step.
 
     The test writes, reads, lists and removes one small object, and reads one byte of an old object. If the
     first step fails, the others are skipped.
     """
-    name, data = f"{FOLDER}/{token_hex(8)}", token_bytes(_BYTES)
+    name, data = f"{FOLDER}/{token_hex(8)}", token_bytes(_TEST_OBJECT_BYTES)
 
     async def create() -> None:
         await bucket.create(name, data)
@@ -56,7 +56,7 @@ async def try_bucket(bucket: Bucket) -> AsyncIterator[Step]:
             await bucket.create(name, data[::-1])
         except FileExistsError:
             return
-        raise _Wrong(
+        raise _StoreMisbehaved(
             "the store replaced an object that was to be created only if absent, so two clusters could "
             "both claim the same archive"
         )
@@ -64,18 +64,18 @@ async def try_bucket(bucket: Bucket) -> AsyncIterator[Step]:
     async def read() -> None:
         found = await bucket.read(name), await bucket.read(name, 10, 20)
         if found != (data, data[10:30]):
-            raise _Wrong("the store returned different bytes than were written")
+            raise _StoreMisbehaved("the store returned different bytes than were written")
 
     async def list_() -> None:
         async for part in bucket.list(FOLDER):
             if any((each.name, each.size) == (name, len(data)) for each in part):
                 return
-        raise _Wrong("an object that was written is not in the listing")
+        raise _StoreMisbehaved("an object that was written is not in the listing")
 
     async def replace() -> None:
         await bucket.put(name, data[:10])
         if await bucket.read(name) != data[:10]:
-            raise _Wrong("the store returned the old content of an object that had been replaced")
+            raise _StoreMisbehaved("the store returned the old content of an object that had been replaced")
 
     async def read_old() -> None:
         found = [each async for each in _first_objects(bucket) if each.name != name]
@@ -87,12 +87,14 @@ async def try_bucket(bucket: Bucket) -> AsyncIterator[Step]:
         try:
             await bucket.remove([name])
         except ArchiveRefused as error:
-            raise _Wrong(f"without permission to delete, old cuts pile up: {error.message}") from error
+            raise _StoreMisbehaved(
+                f"without permission to delete, old cuts pile up: {error.message}"
+            ) from error
         try:
             await bucket.read(name)
         except FileNotFoundError:
             return
-        raise _Wrong("an object that was removed can still be read")
+        raise _StoreMisbehaved("an object that was removed can still be read")
 
     first = await _try("create an object", create)
     yield first
@@ -104,16 +106,16 @@ async def try_bucket(bucket: Bucket) -> AsyncIterator[Step]:
     yield await _try("read the oldest object there", read_old)
     yield await _try("replace it", replace)
     removed = await _try("remove it", remove)
-    yield msgspec.structs.replace(removed, advice=_VERSIONS if bucket.keeps_versions else "")
+    yield msgspec.structs.replace(removed, advice=_VERSIONING_ADVICE if bucket.keeps_versions else "")
 
 
-async def _first_objects(bucket: Bucket) -> AsyncIterator[Found]:
+async def _first_objects(bucket: Bucket) -> AsyncIterator[ListedObject]:
     count = 0
     async for part in bucket.list(""):
         for each in part:
             yield each
         count += 1
-        if count == _PARTS_MAX:
+        if count == _LIST_PAGES_MAX:
             return
 
 
@@ -126,6 +128,6 @@ async def _try(name: str, work: Callable[[], Awaitable[None]]) -> Step:
         problem = str(error) if error.hint != type(error).hint else error.message
     except OSError as error:
         problem = f"{type(error).__name__}: {error}"
-    except _Wrong as wrong:
+    except _StoreMisbehaved as wrong:
         problem = str(wrong)
     return Step(name, time.monotonic() - start, problem)

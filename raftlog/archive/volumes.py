@@ -37,7 +37,7 @@ _BYTES_PER_INDEX_BYTE: Final = 1024
 least 32 KiB of data. If the index is larger, reading it takes one more request.
 """
 _SEARCH_BYTES: Final = 1 << 20
-_FIRST_BYTES: Final = 8 << 20
+_PREFETCH_BYTES_MAX: Final = 8 << 20
 """The maximum amount of record data to prefetch together with the index. It keeps the reader busy until the
 next request completes.
 """
@@ -68,7 +68,7 @@ def parse_volume_name(name: str) -> tuple[int, bytes] | None:
     return None if found is None else (int(found[1], 16), bytes.fromhex(found[2]))
 
 
-async def has_content(bucket: Bucket, topic_id: bytes, partition: int, volume: Volume) -> bool:
+async def is_volume_intact(bucket: Bucket, topic_id: bytes, partition: int, volume: Volume) -> bool:
     """Read a whole volume file from the archive, and return whether it exists and is intact.
 
     Raises:
@@ -87,7 +87,7 @@ Aborted: TypeAlias = tuple[int, int, int]
 """(producer id, first offset, offset of the marker) of an aborted transaction."""
 
 
-class Part(NamedTuple):
+class GranuleRange(NamedTuple):
     """A range of consecutive granules (indexed blocks) of a volume file, which is read with one request."""
 
     slot: int
@@ -98,7 +98,7 @@ class Part(NamedTuple):
     """The record offset after the last record in this range."""
 
 
-class _Object:
+class _PrefetchedObject:
     """An archive object of which some byte ranges have been prefetched.
 
     Args:
@@ -111,7 +111,7 @@ class _Object:
         self._name = name
         self._known = known
 
-    def known_end(self, position: int) -> int:
+    def prefetched_end(self, position: int) -> int:
         """Return the end of the prefetched range that contains ``position``, or ``position`` itself if none
         does.
         """
@@ -135,7 +135,7 @@ class ArchivedVolume:
         volume: The volume's description, from the partition's state.
     """
 
-    def __init__(self, content: _Object, volume: Volume, index: VolumeIndex) -> None:
+    def __init__(self, content: _PrefetchedObject, volume: Volume, index: VolumeIndex) -> None:
         self._object = content
         self._volume = volume
         self._index = index
@@ -164,12 +164,14 @@ class ArchivedVolume:
         size = length if length <= _SMALL_BYTES else length // _BYTES_PER_INDEX_BYTE + 2 * TRAILER_BYTES
         places = [(length - size, size)]
         if wanted is not None and size < length:
-            places.append(_probable_place(volume, *wanted))
+            places.append(_estimate_byte_range(volume, *wanted))
         read = await asyncio.gather(*(bucket.read(name, *place) for place in places))
-        content = _Object(bucket, name, [(at, data) for (at, _), data in zip(places, read, strict=True)])
+        content = _PrefetchedObject(
+            bucket, name, [(at, data) for (at, _), data in zip(places, read, strict=True)]
+        )
         return cls(content, volume, await read_index(content.read, content.path, length, volume.crc))
 
-    def parts(self, start: int, end: int, bytes_max: int) -> Iterator[Part]:
+    def parts(self, start: int, end: int, bytes_max: int) -> Iterator[GranuleRange]:
         """Yield the byte ranges that hold the records at offsets [start, end), each of about ``bytes_max``
         bytes.
         """
@@ -179,15 +181,17 @@ class ArchivedVolume:
         while slot < stop:
             position = index.positions[slot]
             after = min(index.slot_after(slot, position + bytes_max), stop)
-            known = bisect_right(index.positions, self._object.known_end(position)) - 1
+            known = bisect_right(index.positions, self._object.prefetched_end(position)) - 1
             # End the range with the prefetched data, so that it needs no request.
             after = known if slot < known < after else after
             is_last = after == len(index.positions)
             size = (index.end if is_last else index.positions[after]) - position
-            yield Part(slot, position, size, self._volume.end_offset if is_last else index.offsets[after])
+            yield GranuleRange(
+                slot, position, size, self._volume.end_offset if is_last else index.offsets[after]
+            )
             slot = after
 
-    async def read(self, part: Part) -> Buffer:
+    async def read(self, part: GranuleRange) -> Buffer:
         """Read and verify the log frames in a range of the volume. Raises the same errors as :meth:`open`."""
         data = await self._object.read(part.position, part.size)
         if self._index.valid_bytes(part.slot, part.size, data) < part.size:
@@ -233,12 +237,12 @@ def find_time_in(
     return None
 
 
-def _probable_place(volume: Volume, start: int, end: int) -> tuple[int, int]:
+def _estimate_byte_range(volume: Volume, start: int, end: int) -> tuple[int, int]:
     """Estimate (position, size) of the bytes that hold the records at offsets [start, end), assuming that all
-    records have about the same size. The size is capped at ``_FIRST_BYTES``.
+    records have about the same size. The size is capped at ``_PREFETCH_BYTES_MAX``.
     """
     record_bytes = volume.length / max(volume.end_offset - volume.base_offset, 1)
     skipped = int(max(start - volume.base_offset, 0) * record_bytes)
     position = max(skipped - _MARGIN_BYTES, 0)
     wanted = int((end - max(start, volume.base_offset)) * record_bytes) + skipped - position + _MARGIN_BYTES
-    return position, min(wanted, _FIRST_BYTES, volume.length - position)
+    return position, min(wanted, _PREFETCH_BYTES_MAX, volume.length - position)

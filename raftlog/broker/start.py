@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from raftlog.broker.broker import Broker, BrokerPlace
-from raftlog.broker.metadata.metadata_replica import found_metadata_replica
+from raftlog.broker.metadata.metadata_replica import bootstrap_metadata_replica
 from raftlog.broker.requests.dispatcher import RequestDispatcher
 from raftlog.config import BrokerConfig
 from raftlog.net.network import Runtime
@@ -39,7 +39,7 @@ async def start_broker(
         disk, storage or StorageConfig(), disk_id=identity.disk_id, progress=progress
     )
     try:
-        await found_metadata_replica(identity, store)
+        await bootstrap_metadata_replica(identity, store)
         identity = identity.next_incarnation()
         await store_identity(disk, identity)
         broker = broker_class(

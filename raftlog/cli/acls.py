@@ -8,7 +8,7 @@ import typer
 
 from raftlog.cli.completion import complete_acl_name, complete_operation, complete_resource, complete_user
 from raftlog.cli.flags import flag_option
-from raftlog.cli.security import YesOption, confirm, doubt_name, doubt_user
+from raftlog.cli.security import YesOption, confirm, warn_if_unknown_name, warn_if_unknown_user
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say, write_out
 from raftlog.errors import ConfigError
 
@@ -129,20 +129,20 @@ def allow_or_deny(
     new = parse_acls(permission, user, operation, resource, name, prefix=prefix, host=host)
     with connected(ctx, cluster) as log:
         found = log.describe_security()
-        _doubt(log, found, new[0])
+        _warn_of_unknown_names(log, found, new[0])
         confirm(find_consequences(found, acls=[*found.acls, *new]), yes)
         change = log.allow if permission is Permission.ALLOW else log.deny
         change(user, operation, resource, name, prefix=prefix, host=host)
     write_out("".join(f"{describe_acl(acl)}\n" for acl in new).encode())
 
 
-def _doubt(log: Log, found: SecurityDescription, acl: Acl) -> None:
+def _warn_of_unknown_names(log: Log, found: SecurityDescription, acl: Acl) -> None:
     """Warn if the ACL names a user without a password or a topic that does not exist, which may be a typo."""
     from raftlog.security.acls import ANY_NAME, Pattern, Resource
 
-    doubt_user(acl.principal, found.users)
+    warn_if_unknown_user(acl.principal, found.users)
     if acl.resource is Resource.TOPIC and acl.pattern is Pattern.LITERAL and acl.name != ANY_NAME:
-        doubt_name("topic", acl.name, log.topics())
+        warn_if_unknown_name("topic", acl.name, log.topics())
 
 
 @app.command()
@@ -230,10 +230,10 @@ def check(
         client = Client(acl.principal, host)
         question = client, acl.operation, acl.resource, acl.name
         allowed = authorizer.allows(*question)
-        rule = None if authorizer.is_free(client) else authorizer.find_decisive(*question)
+        rule = None if authorizer.is_unrestricted(client) else authorizer.find_deciding_acl(*question)
         if authorizer.is_open:
             reason = "there are no ACLs, so all users have full access"
-        elif authorizer.is_free(client):
+        elif authorizer.is_unrestricted(client):
             reason = "super users have full access"
         else:
             reason = "no ACL allows it" if rule is None else describe_acl(rule)

@@ -9,7 +9,7 @@ from raftlog import errors
 from raftlog.errors import RaftlogError
 from raftlog.telemetry.visible import shell_command
 
-_ADVICE: Final[dict[type[RaftlogError], str]] = {
+_SHELL_HINTS: Final[dict[type[RaftlogError], str]] = {
     errors.UnknownTopic: "create it with `raftlog topics create`; `raftlog topics list` shows all topics",
     errors.TopicExists: "pass --exist-ok to accept an existing topic",
     errors.UnknownGroup: "`raftlog groups list` shows the existing groups",
@@ -34,7 +34,7 @@ _ADVICE: Final[dict[type[RaftlogError], str]] = {
 """Command-line hints by error class. Classes that are not listed keep their own hints, which do not mention
 Python.
 """
-_WORDS: Final = (
+_SHELL_REWRITES: Final = (
     (re.compile(r"connect with transport='actor'"), "set RAFTLOG_TRANSPORT=actor"),
     (
         re.compile(r"give user= and password=, or token="),
@@ -48,29 +48,29 @@ _WORDS: Final = (
 )
 
 
-def for_shell(error: BaseException) -> str:
+def format_error_for_shell(error: BaseException) -> str:
     """Format an error as one line for the command line: what happened, followed by a hint on what to do."""
     if not isinstance(error, RaftlogError):
         return " ".join(f"{type(error).__name__}: {error}".split())
-    text = _in_words_of_shell(error.message)
+    text = _rewrite_for_shell(error.message)
     hint = error.hint
     if isinstance(error, errors.CorruptBatch) and "next_offset" in error.details:
-        go_on = shell_command(
+        resume_command = shell_command(
             "raftlog consume", error.topic, partition=error.partition, from_=error.next_offset
         )
         hint = (
-            f"run {go_on} to continue after these records, or pass --skip-unreadable to skip all "
+            f"run {resume_command} to continue after these records, or pass --skip-unreadable to skip all "
             "unreadable batches"
         )
     # A hint that was given for this specific error is kept; only the class's default hint is replaced.
     elif "hint" not in error.details:
-        hint = _ADVICE.get(type(error), hint)
+        hint = _SHELL_HINTS.get(type(error), hint)
     elif "(--" in hint:  # The hint names both a Python argument and its command-line option.
-        hint = _in_words_of_shell(hint)
+        hint = _rewrite_for_shell(hint)
     return " ".join((f"{text} ({hint})" if hint else text).split())
 
 
-def _in_words_of_shell(text: str) -> str:
-    for pattern, words in _WORDS:
+def _rewrite_for_shell(text: str) -> str:
+    for pattern, words in _SHELL_REWRITES:
         text = pattern.sub(words, text)
     return text

@@ -28,13 +28,13 @@ from raftlog.errors import (
     NotRunning,
     RequestTimeout,
 )
-from raftlog.telemetry.visible import shell_command, shown_address
+from raftlog.telemetry.visible import redact_address, shell_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftlog.archive.bucket import Bucket
-    from raftlog.archive.succession import OnlyHere
+    from raftlog.archive.succession import OrphanedRange
     from raftlog.archive.trial import Step
     from raftlog.client.admin.descriptions import TopicDescription
 
@@ -66,7 +66,7 @@ def check(
 
     bucket = open_bucket(url)
     with waiting_for(f"{bucket.url} to respond"):
-        steps = asyncio.run(_steps(bucket))
+        steps = asyncio.run(_run_store_checks(bucket))
     if as_json:
         print_json(steps)
     else:
@@ -105,7 +105,7 @@ def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: Json
             say(line or "this cluster has no archive: add one with `raftlog start --archive URL`")
         for problem in problems:
             say(str(problem))
-    only_here = _find_only_here(url, described.cluster_id, topics) if url else []
+    only_here = _find_unshared_ranges(url, described.cluster_id, topics) if url else []
     if as_json:
         print_json({"unsaved_s": unsaved_s(described), "problems": problems, "only_here": only_here})
     elif url:
@@ -120,20 +120,22 @@ def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: Json
         raise typer.Exit(1)
 
 
-def _find_only_here(url: str, cluster_id: str, topics: Sequence[TopicDescription]) -> list[OnlyHere]:
+def _find_unshared_ranges(
+    url: str, cluster_id: str, topics: Sequence[TopicDescription]
+) -> list[OrphanedRange]:
     import asyncio
 
     from raftlog.archive.open_bucket import open_bucket
-    from raftlog.archive.succession import OnlyHere, read_beginning
+    from raftlog.archive.succession import OrphanedRange, read_successor_offsets
 
-    with waiting_for(f"{shown_address(url)} to respond"):
-        ends = asyncio.run(read_beginning(open_bucket(url), cluster_id))
+    with waiting_for(f"{redact_address(url)} to respond"):
+        ends = asyncio.run(read_successor_offsets(open_bucket(url), cluster_id))
     found = []
     for topic in topics:
         for each in topic.partitions:
             start = max(ends.get((bytes.fromhex(topic.topic_id), each.index), 0), each.start_offset)
             if start < each.end_offset:
-                found.append(OnlyHere(topic.name, each.index, start, each.end_offset))
+                found.append(OrphanedRange(topic.name, each.index, start, each.end_offset))
     return found
 
 
@@ -215,7 +217,7 @@ def restore(
     from raftlog.archive.open_bucket import open_bucket
     from raftlog.client.cluster.start_options import StartOptions
 
-    running_id, options = _find_rest(ctx, cluster), StartOptions(name=cluster)
+    running_id, options = _find_minority_cluster_id(ctx, cluster), StartOptions(name=cluster)
     find_options = session(ctx).options
     if running_id and find_options is not None:
         options = find_options(cluster)
@@ -224,7 +226,7 @@ def restore(
         raise ConfigError("the location of the archive is unknown", hint="specify it with --archive URL")
     bucket = open_bucket(f"{str(url).rstrip('/')}/{cluster}")
     with waiting_for(f"{bucket.url} to be read"):
-        lines = asyncio.run(_describe(bucket, running_id, cut))
+        lines = asyncio.run(_describe_restore(bucket, running_id, cut))
     for line in lines:
         say(line)
     if not yes:
@@ -237,7 +239,7 @@ def restore(
     say(f"cluster {cluster} is running")
 
 
-def _find_rest(ctx: typer.Context, cluster: str) -> str:
+def _find_minority_cluster_id(ctx: typer.Context, cluster: str) -> str:
     """Return the id of the cluster if it is running without a majority of its brokers, or "" if it is not
     running.
 
@@ -258,7 +260,7 @@ def _find_rest(ctx: typer.Context, cluster: str) -> str:
     return described.cluster_id
 
 
-async def _describe(bucket: Bucket, running_id: str, number: int | None) -> list[str]:
+async def _describe_restore(bucket: Bucket, running_id: str, number: int | None) -> list[str]:
     """Read the archive cut (cluster snapshot) that would be restored, and return lines that describe it.
 
     Raises:
@@ -277,13 +279,13 @@ async def _describe(bucket: Bucket, running_id: str, number: int | None) -> list
         )
     if running_id and newest.cluster_id != running_id:
         raise taken(bucket, newest.cluster_id, f", and not {running_id}, which runs here")
-    cut = await Takeover(bucket, "", newest, number).prepare(mends=False)
+    cut = await Takeover(bucket, "", newest, number).prepare(repair=False)
     what = "what" if cut.missing else "all that"
     said = f"the archive has {what} was acknowledged until {cut.time}; later writes are lost"
     return [said, *cut.missing]
 
 
-async def _steps(bucket: Bucket) -> list[Step]:
-    from raftlog.archive.trial import try_bucket
+async def _run_store_checks(bucket: Bucket) -> list[Step]:
+    from raftlog.archive.trial import check_bucket
 
-    return [step async for step in try_bucket(bucket)]
+    return [step async for step in check_bucket(bucket)]

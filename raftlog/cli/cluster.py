@@ -11,14 +11,14 @@ import typer
 
 from raftlog.cli import session
 from raftlog.cli.flags import flag_option
-from raftlog.cli.health import LOOK_TIMEOUT_S
+from raftlog.cli.health import DESCRIBE_TIMEOUT_S
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
-from raftlog.cli.spans import span_option
+from raftlog.cli.spans import duration_option
 from raftlog.cli.status import brokers_table
 from raftlog.cli.tables import Table
 from raftlog.cli.topics import parse_settings
 from raftlog.errors import ConfigError
-from raftlog.units import about_size
+from raftlog.units import format_rounded_size
 
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import ClusterDescription
@@ -57,7 +57,7 @@ def start(
     ] = 1,
     replace_after: Annotated[
         float,
-        span_option(
+        duration_option(
             "--replace-after",
             least_s=0,
             help="Replace a broker that has been unreachable for this long, if another node is available.",
@@ -178,7 +178,7 @@ def start(
 
         for problem in certificates(described):
             say(f"warning: {problem}")
-        if is_open_to_others(described) and log.describe_security().settings.login != "required":
+        if is_kafka_port_exposed(described) and log.describe_security().settings.login != "required":
             say(
                 "warning: any client that can reach the Kafka port may read, write and delete everything: "
                 "restrict access with `raftlog users add` and `raftlog security --login required`"
@@ -187,7 +187,7 @@ def start(
         log.close()
 
 
-def is_open_to_others(described: ClusterDescription) -> bool:
+def is_kafka_port_exposed(described: ClusterDescription) -> bool:
     """Return whether any broker's Kafka port is bound to an address that other machines may reach."""
     hosts = {str((each.settings or {}).get("kafka_host", "localhost")) for each in described.brokers}
     return any(host not in ("localhost", "::1") and not host.startswith("127.") for host in hosts)
@@ -234,7 +234,7 @@ def drain(
     """
     with connected(ctx, cluster) as log:
         log.drain(brokers, undo=undo)
-        stuck = [] if undo else _stuck(log, brokers)
+        stuck = [] if undo else _drain_problems(log, brokers)
     if len(brokers) == 1:
         told = "stays" if undo else "is draining: it is empty when it holds 0 replicas"
         console().print(f"broker {brokers[0]} {told}")
@@ -245,7 +245,7 @@ def drain(
         say(str(problem))
 
 
-def _stuck(log: Log, draining: list[int]) -> list[Problem]:
+def _drain_problems(log: Log, draining: list[int]) -> list[Problem]:
     """Return the reasons why the given brokers cannot be drained.
 
     The brokers are treated as draining even if they do not report that state yet.
@@ -254,7 +254,7 @@ def _stuck(log: Log, draining: list[int]) -> list[Problem]:
 
     from raftlog.client.admin.health import judge, look_at
 
-    described, topics = look_at(log, LOOK_TIMEOUT_S)
+    described, topics = look_at(log, DESCRIBE_TIMEOUT_S)
     brokers = [
         msgspec.structs.replace(each, state="draining") if each.id in draining else each
         for each in described.brokers
@@ -287,7 +287,7 @@ def rebalance(
         "why",
         right=frozenset({"partition", "to copy"}),
         names=("topic",),
-        spare=("why",),
+        optional=("why",),
     )
     for move in moves:
         rows.add_row(
@@ -295,11 +295,11 @@ def rebalance(
             str(move.partition),
             " ".join(map(str, move.brokers)),
             " ".join(map(str, move.to)),
-            about_size(move.bytes),
+            format_rounded_size(move.bytes),
             move.reason,
         )
     out.print(rows)
     out.print()
     total = sum(move.bytes for move in moves)
     verb = "would change" if dry_run else "change"
-    out.print(f"{len(moves)} partitions {verb}, {about_size(total)} to copy")
+    out.print(f"{len(moves)} partitions {verb}, {format_rounded_size(total)} to copy")

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 import typer
 
-from raftlog.cli.session import connected, keep_terminal, stdout
+from raftlog.cli.session import connected, silence_library_stderr, stdout
 
 if TYPE_CHECKING:
     from raftlog.client.log import Log
 
-_HARMLESS: Final = re.compile(r"[\w@/.][\w@/.+-]*")
+_SHELL_SAFE_NAME: Final = re.compile(r"[\w@/.][\w@/.+-]*")
 """Matches names without shell metacharacters, which are the only names offered as completions.
 
 A shell may interpret a completion as part of the command, so a crafted group name could otherwise inject
@@ -69,20 +69,20 @@ def complete_acl_name(ctx: typer.Context, incomplete: str) -> list[str]:
 def _complete(ctx: typer.Context, incomplete: str, names: Callable[[Log], list[str]]) -> list[str]:
     cluster = ctx.params.get("cluster") or os.environ.get("RAFTLOG_CLUSTER") or "default"
     found: list[str] = []
-    keep_terminal(ctx)
+    silence_library_stderr(ctx)
     with (
         # Ignore all errors, so that no message disturbs the line being typed.
         contextlib.suppress(Exception),
-        _at_most(PATIENCE_S),
+        _time_limit(PATIENCE_S),
         connected(ctx, cluster, explain=False) as log,
     ):
         found = names(log)
     sys.stdout = stdout()  # Restore the real stdout, from which the shell reads the completions.
-    return [name for name in found if name.startswith(incomplete) and _HARMLESS.fullmatch(name)]
+    return [name for name in found if name.startswith(incomplete) and _SHELL_SAFE_NAME.fullmatch(name)]
 
 
 @contextlib.contextmanager
-def _at_most(seconds: float) -> Iterator[None]:
+def _time_limit(seconds: float) -> Iterator[None]:
     """Raise TimeoutError inside the block if it runs for longer than ``seconds``."""
 
     def end(number: int, frame: object) -> NoReturn:

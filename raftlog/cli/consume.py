@@ -17,9 +17,15 @@ import typer
 from raftlog.cli.completion import complete_group
 from raftlog.cli.flags import flag_option
 from raftlog.cli.format import FIELDS_HELP, Formatter, as_json, template
-from raftlog.cli.interrupts import at_stake
-from raftlog.cli.selection import PLACES_HELP, Places, Selection, make_filter, parse_places
-from raftlog.cli.session import ClusterOption, connected, for_terminal, reader_gone, say, stdout
+from raftlog.cli.interrupts import warn_if_interrupted
+from raftlog.cli.selection import (
+    PARTITION_RANGE_HELP,
+    PartitionRange,
+    Selection,
+    make_filter,
+    parse_partition_range,
+)
+from raftlog.cli.session import ClusterOption, connected, for_terminal, is_stdout_pipe_closed, say, stdout
 from raftlog.cli.times import TIMES_HELP, check_number, parse_time, say_time
 from raftlog.cli.topics import TopicArgument
 from raftlog.errors import ConfigError, CorruptBatch, RaftlogError, StaleMember
@@ -89,8 +95,10 @@ def consume(
     follow: Annotated[bool, flag_option("--follow", "-f", help="Keep waiting for new records.")] = False,
     count: Annotated[int | None, typer.Option("-n", "--count", min=0, help="Stop after N records.")] = None,
     partition: Annotated[
-        list[Places] | None,
-        typer.Option("--partition", "-p", parser=parse_places, metavar="PLACE", help=PLACES_HELP),
+        list[PartitionRange] | None,
+        typer.Option(
+            "--partition", "-p", parser=parse_partition_range, metavar="PLACE", help=PARTITION_RANGE_HELP
+        ),
     ] = None,
     key: Annotated[
         str | None,
@@ -138,7 +146,7 @@ def consume(
                 "--group cannot be used with --key or --search, because it commits only printed records"
             )
         with connected(ctx, cluster) as log:
-            _doubt_group(log, group)
+            _warn_if_group_mistyped(log, group)
             _consume_in_group(log, topic, group, output, follow, skip_unreadable)
         return
     selection = Selection(partition or [], make_filter(key, search))
@@ -147,17 +155,17 @@ def consume(
         typer.echo(f"starting at {say_time(position.number)}", err=True)
     with connected(ctx, cluster) as log, _consumer(log, topic, list(selection.places)) as consumer:
         if position.where is Where.OFFSET:
-            _doubt_offset(log, topic, position.number)
+            _warn_if_offset_beyond_end(log, topic, position.number)
         seek(log, consumer, position)
         for assigned in consumer.assignment():
-            if assigned.partition in selection.firsts:
-                _seek_offset(log, consumer, assigned, selection.firsts[assigned.partition])
-        read = partial(_follow if follow else _to_end, consumer)
-        chunks = _past_unreadable(consumer, read, say) if skip_unreadable else read()
+            if assigned.partition in selection.first_offsets:
+                _seek_offset(log, consumer, assigned, selection.first_offsets[assigned.partition])
+        read = partial(_follow if follow else _read_to_end, consumer)
+        chunks = _skip_unreadable_batches(consumer, read, say) if skip_unreadable else read()
         output.print_all(selection.select(consumer, chunks))
 
 
-def _doubt_offset(log: Log, topic: str, offset: int) -> None:
+def _warn_if_offset_beyond_end(log: Log, topic: str, offset: int) -> None:
     """Warn if the offset is beyond the end of every partition, because the user may have meant a
     timestamp.
     """
@@ -169,7 +177,7 @@ def _doubt_offset(log: Log, topic: str, offset: int) -> None:
         )
 
 
-def _doubt_group(log: Log, group: str) -> None:
+def _warn_if_group_mistyped(log: Log, group: str) -> None:
     """Warn if the group does not exist yet and its name closely resembles that of an existing group."""
     with contextlib.suppress(RaftlogError):  # If the error matters, consuming will raise it again.
         known = log.groups()
@@ -187,7 +195,7 @@ def _consume_in_group(
     """
     chunk: list[Record] = []
     printed: dict[tuple[str, int], int] = {}
-    is_cut_off = False
+    is_write_interrupted = False
 
     def commit(records: list[Record]) -> None:
         printed.update({(record.topic, record.partition): record.offset + 1 for record in records})
@@ -204,30 +212,34 @@ def _consume_in_group(
         printed.clear()
 
     # Print and commit the buffered records first, because the next owner starts at the committed offsets.
-    def give_up(_: object) -> None:
+    def flush_and_commit(_: object) -> None:
         commit(output.print(chunk))
         chunk.clear()
 
     def loss() -> str:
-        is_behind = printed or output.last or is_cut_off
+        is_behind = printed or output.last or is_write_interrupted
         return (
             f"group {group} may receive the last records again, because they were not committed"
             if is_behind
             else ""
         )
 
-    with at_stake(loss), log.consumer(topic, group=group, on_revoked=give_up) as consumer:
-        read = partial(_follow, consumer) if follow else partial(_to_end, consumer, chunk)
+    with warn_if_interrupted(loss), log.consumer(topic, group=group, on_revoked=flush_and_commit) as consumer:
+        read = partial(_follow, consumer) if follow else partial(_read_to_end, consumer, chunk)
         try:
-            output.print_all(_past_unreadable(consumer, read, say) if skip_unreadable else read(), commit)
+            output.print_all(
+                _skip_unreadable_batches(consumer, read, say) if skip_unreadable else read(), commit
+            )
         except (KeyboardInterrupt, SystemExit):
-            is_cut_off = bool(output.last) and not output.has_written_last
+            is_write_interrupted = bool(output.last) and not output.has_written_last
             # If the flush blocks for too long, the process exits without committing anything more.
             stdout().buffer.flush()
             commit(output.last if output.has_written_last else [])
             raise
         finally:
-            output.left = 0  # Closing the consumer calls ``give_up``, which must not print any more records.
+            output.remaining = (
+                0  # Closing the consumer calls ``flush_and_commit``, which must not print any more records.
+            )
 
 
 def _consumer(log: Log, topic: str, partitions: list[int]) -> Consumer:
@@ -279,7 +291,7 @@ def seek(log: Log, consumer: Consumer, start: Start) -> None:
             for assigned in consumer.assignment():
                 if start.where is Where.LAST:
                     partition = log.describe_topic(assigned.topic).partitions[assigned.partition]
-                    consumer.seek(assigned, _last(log, assigned, partition, start.number))
+                    consumer.seek(assigned, _offset_of_last_records(log, assigned, partition, start.number))
                 else:
                     _seek_offset(log, consumer, assigned, start.number)
 
@@ -293,7 +305,9 @@ def _seek_offset(log: Log, consumer: Consumer, place: TopicPartition, offset: in
     consumer.seek(place, max(partition.start_offset, min(offset, partition.committed)))
 
 
-def _last(log: Log, place: TopicPartition, partition: PartitionDescription, count: int) -> int:
+def _offset_of_last_records(
+    log: Log, place: TopicPartition, partition: PartitionDescription, count: int
+) -> int:
     """Return the offset at which the last ``count`` records of a partition begin.
 
     Transaction markers and aborted records also use up offsets. In partitions that contain them, the offset
@@ -305,7 +319,7 @@ def _last(log: Log, place: TopicPartition, partition: PartitionDescription, coun
         begin = max(end - back, first)
         with log.consumer(assign=[place]) as reader:
             reader.seek(place, begin)
-            chunks = _past_unreadable(reader, partial(_to_end, reader), lambda _: None)
+            chunks = _skip_unreadable_batches(reader, partial(_read_to_end, reader), lambda _: None)
             offsets = deque((record.offset for record in chain.from_iterable(chunks)), maxlen=count)
         if len(offsets) == count:
             return offsets[0]
@@ -316,11 +330,11 @@ def _last(log: Log, place: TopicPartition, partition: PartitionDescription, coun
 
 
 def _follow(consumer: Consumer) -> Iterator[list[Record]]:
-    while not reader_gone():
+    while not is_stdout_pipe_closed():
         yield consumer.poll(timeout=POLL_S)
 
 
-def _to_end(consumer: Consumer, chunk: list[Record] | None = None) -> Iterator[list[Record]]:
+def _read_to_end(consumer: Consumer, chunk: list[Record] | None = None) -> Iterator[list[Record]]:
     """Yield lists of records up to the current end. If an error occurs, yield the records read so far before
     raising it.
 
@@ -343,8 +357,8 @@ def _to_end(consumer: Consumer, chunk: list[Record] | None = None) -> Iterator[l
     chunk.clear()
 
 
-def _past_unreadable(
-    consumer: Consumer, read: Callable[[], Iterator[list[Record]]], tell: Callable[[str], None]
+def _skip_unreadable_batches(
+    consumer: Consumer, read: Callable[[], Iterator[list[Record]]], report: Callable[[str], None]
 ) -> Iterator[list[Record]]:
     """Yield the records from ``read``. At each unreadable batch, report it, seek past it and continue."""
     while True:
@@ -353,7 +367,7 @@ def _past_unreadable(
         except CorruptBatch as error:
             if "next_offset" not in error.details:
                 raise
-            tell(f"skipped: {error.message}")
+            report(f"skipped: {error.message}")
             consumer.seek((error.topic, error.partition), error.next_offset)
         else:
             return
@@ -369,7 +383,7 @@ class Output:
 
     def __init__(self, formatter: Formatter, count: int | None) -> None:
         self._formatter = formatter
-        self.left = count
+        self.remaining = count
         self.last: list[Record] = []
         """The records of the most recent write to stdout, which may have been interrupted."""
         self._bytes = 0
@@ -380,7 +394,7 @@ class Output:
 
         The output is flushed, so that a reader sees the records immediately.
         """
-        wanted = records if self.left is None else records[: self.left]
+        wanted = records if self.remaining is None else records[: self.remaining]
         if wanted:
             out = stdout().buffer
             data = b"".join(map(self._formatter, wanted))
@@ -392,8 +406,8 @@ class Output:
             # between, so Ctrl-C cannot separate the two steps.
             self._bytes_written.extend(map(out.write, (data,)))
             out.flush()
-        if self.left is not None:
-            self.left -= len(wanted)
+        if self.remaining is not None:
+            self.remaining -= len(wanted)
         return wanted
 
     @property
@@ -407,9 +421,9 @@ class Output:
         """Print chunks until the limit is reached. After each chunk, call ``printed`` with the records that
         were printed.
         """
-        if self.left == 0:
+        if self.remaining == 0:
             return
         for chunk in chunks:
             printed(self.print(chunk))
-            if self.left == 0:
+            if self.remaining == 0:
                 return

@@ -17,11 +17,11 @@ from typing import Final
 
 import msgspec
 
-from raftlog.cli.lines import LINE_MAX_BYTES, BadLine, Line, parse_moment
+from raftlog.cli.lines import LINE_MAX_BYTES, BadLine, Line, parse_timestamp_ms
 from raftlog.errors import ConfigError
 
 SEPARATORS: Final = {"comma": ",", "semicolon": ";", "tab": "\t", "pipe": "|"}
-_LOOKED_AT: Final = 50
+_DETECTION_ROWS: Final = 50
 """The number of leading rows that are examined to detect the separator and the header."""
 _NAMED_SEPARATOR: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 
@@ -59,28 +59,28 @@ class Rows:
             BadLine: A row does not match the header, or its timestamp is invalid.
             ConfigError: The header lacks the key column or the time column.
         """
-        looked_at = list(itertools.islice(self._lines, _LOOKED_AT))
-        named = _NAMED_SEPARATOR.fullmatch(looked_at[0]) if looked_at else None
+        first_lines = list(itertools.islice(self._lines, _DETECTION_ROWS))
+        named = _NAMED_SEPARATOR.fullmatch(first_lines[0]) if first_lines else None
         if named:
-            looked_at.pop(0)
-        separator = self._separator or (named[1] if named else _find_separator(looked_at))
+            first_lines.pop(0)
+        separator = self._separator or (named[1] if named else _find_separator(first_lines))
         csv.field_size_limit(LINE_MAX_BYTES)
         reader = csv.reader(
-            itertools.chain(looked_at, self._lines), delimiter=separator, skipinitialspace=True, strict=True
+            itertools.chain(first_lines, self._lines), delimiter=separator, skipinitialspace=True, strict=True
         )
         before = 1 if named else 0
-        rows = _numbered(reader, before)
-        begun = list(itertools.islice(rows, _LOOKED_AT))
-        at = _find_header(begun)
+        rows = _with_line_numbers(reader, before)
+        first_rows = list(itertools.islice(rows, _DETECTION_ROWS))
+        at = _find_header(first_rows)
         if at is None:
             return
-        self.above, names = begun[at][0] - 1 - before, [cell.strip() for cell in begun[at][1]]
+        self.above, names = first_rows[at][0] - 1 - before, [cell.strip() for cell in first_rows[at][1]]
         while names and not names[-1]:
             names.pop()
-        _check_names(names, begun[at][0])
+        _check_names(names, first_rows[at][0])
         places = [None if wanted is None else _column(names, wanted) for wanted in (self._key, self._time)]
         encode = msgspec.json.Encoder().encode
-        for number, cells in itertools.chain(begun[at + 1 :], rows):
+        for number, cells in itertools.chain(first_rows[at + 1 :], rows):
             if not any(map(str.strip, cells)):
                 continue
             if len(cells) < len(names) or any(map(str.strip, cells[len(names) :])):
@@ -94,7 +94,7 @@ class Rows:
             yield Line(
                 None if key is None else key.encode(),
                 encode(dict(zip(names, cells, strict=False))),
-                timestamp_ms=None if time is None else _moment(time, number),
+                timestamp_ms=None if time is None else _parse_timestamp(time, number),
             )
 
 
@@ -110,7 +110,7 @@ def _decoded(lines: Iterable[bytes]) -> Iterator[str]:
         yield text
 
 
-def _numbered(reader: Iterator[list[str]], before: int) -> Iterator[tuple[int, list[str]]]:
+def _with_line_numbers(reader: Iterator[list[str]], before: int) -> Iterator[tuple[int, list[str]]]:
     """Yield each row with the number of its last line. ``before`` counts the lines that preceded the reader's
     input.
     """
@@ -201,8 +201,8 @@ def _column(names: Sequence[str], wanted: str) -> int:
     return alike[0]
 
 
-def _moment(text: str, number: int) -> int:
+def _parse_timestamp(text: str, number: int) -> int:
     try:
-        return parse_moment(text)
+        return parse_timestamp_ms(text)
     except ValueError as error:
         raise BadLine(f"line {number}: {error}") from None

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from raftlog.cli.details import AfterOption, LimitOption, preview, print_details, say_more
+from raftlog.cli.details import AfterOption, LimitOption, preview, print_details, print_pagination_hint
 from raftlog.cli.flags import flag_option
 from raftlog.cli.format import json_of
 from raftlog.cli.names import QuietOption, print_names
-from raftlog.cli.queues import FromOption, TopicArgument, YesOption, say_refusals
+from raftlog.cli.queues import FromOption, TopicArgument, YesOption, report_failed_dead_letters
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json
 from raftlog.cli.tables import Table
 from raftlog.cli.times import say_time
@@ -54,14 +54,14 @@ def list_letters(
             *("letter", "task", "attempts", "value", "reason"),
             right=frozenset({"attempts"}),
             names=("value", "reason"),
-            spare=("attempts", "task"),
+            optional=("attempts", "task"),
         )
         for each in letters:
             attempts = "-" if each.attempts is None else str(each.attempts)
             rows.add_row(each.id, each.task or "-", attempts, preview(each.value), preview(each.reason))
         console().print(rows, markup=False)
     if len(found) > limit:
-        say_more(letters[-1].id)
+        print_pagination_hint(letters[-1].id)
 
 
 @app.command()
@@ -106,7 +106,7 @@ def retry(
     """Put dead letters back into their queue, each only once. They become new tasks with a full set of
     attempts.
     """
-    chosen = _chosen(letters, every)
+    chosen = _selected_dead_letters(letters, every)
     with connected(ctx, cluster) as log:
         outcomes = log.retry_dead_letters(topic, chosen, source=source)
     _print_outcomes(outcomes, f"were put back into {topic}" if every else None, as_json)
@@ -126,7 +126,7 @@ def remove(
     """Discard dead letters, so that they can no longer be listed or retried. Their records remain in the
     dead-letter topic until retention removes them.
     """
-    chosen = _chosen(letters, every)
+    chosen = _selected_dead_letters(letters, every)
     if every and not yes:
         typer.confirm(f"Remove all dead letters of queue {topic}?", abort=True, err=True)
     with connected(ctx, cluster) as log:
@@ -134,7 +134,7 @@ def remove(
     _print_outcomes(outcomes, "were removed" if every else None, as_json)
 
 
-def _chosen(letters: list[str] | None, every: bool) -> Literal["all"] | list[str]:
+def _selected_dead_letters(letters: list[str] | None, every: bool) -> Literal["all"] | list[str]:
     if bool(letters) == every:
         raise typer.BadParameter("specify either dead letter ids or --all, but not both")
     return letters or "all"
@@ -151,4 +151,4 @@ def _print_outcomes(outcomes: Sequence[LetterOutcome], summary: str | None, as_j
         for each in done:
             now = "removed" if each.task is None else f"now task {each.task}"
             console().print(f"dead letter {each.letter} is {now}", markup=False)
-    say_refusals(outcomes)
+    report_failed_dead_letters(outcomes)

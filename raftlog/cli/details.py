@@ -24,7 +24,7 @@ def preview(given: bytes | str | None) -> str:
     return text if len(text) <= _PREVIEW_CHARS else f"{text[: _PREVIEW_CHARS - 1]}…"
 
 
-def say_more(last_id: str) -> None:
+def print_pagination_hint(last_id: str) -> None:
     """Tell the user that the list was truncated, and how to see the rest."""
     say(f"there are more: raise --limit, or continue with --after and the last id, {last_id}")
 

@@ -53,7 +53,7 @@ def list_groups(
         "",
         right=frozenset({"members", "partitions", "lag"}),
         names=("group",),
-        spare=("members", "partitions"),
+        optional=("members", "partitions"),
     )
     for group in groups:
         rows.add_row(
@@ -95,7 +95,7 @@ def _print_group(group: GroupDescription) -> None:
             *("member", "client", "host", "state", "partitions"),
             right=frozenset({"partitions"}),
             names=("client", "host"),
-            spare=("host",),
+            optional=("host",),
         )
         for member in group.members:
             rows.add_row(
@@ -112,7 +112,7 @@ def _print_group(group: GroupDescription) -> None:
         *("topic", "partition", "committed", "end", "lag", "member", "metadata"),
         right=right,
         names=("metadata", "topic"),
-        spare=("metadata", "member"),
+        optional=("metadata", "member"),
     )
     for each in group.offsets:
         rows.add_row(

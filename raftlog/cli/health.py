@@ -14,17 +14,17 @@ from raftlog.errors import NotRunning
 if TYPE_CHECKING:
     from raftlog.client.admin.health import Health
 
-ANSWERS: Final = "all brokers to respond"
-FAILING: Final = 3
-ATTENTION: Final = 4
+WAITING_FOR_BROKERS: Final = "all brokers to respond"
+EXIT_FAILING: Final = 3
+EXIT_NEEDS_ATTENTION: Final = 4
 """The exit code of ``raftlog health`` when the cluster works but needs attention."""
-LOOK_TIMEOUT_S: Final = 10.0
+DESCRIBE_TIMEOUT_S: Final = 10.0
 """How long to wait for brokers to respond."""
 ELECTION_S: Final = 3.0
 """A failing check is retried for this many seconds before it is reported, because a leader election may be in
 progress.
 """
-AGAIN_S: Final = 0.5
+RETRY_INTERVAL_S: Final = 0.5
 
 
 def verdict(health: Health, *, in_detail: bool = False) -> list[str]:
@@ -78,38 +78,40 @@ def health(
     if ready:
         if probe:
             raise typer.BadParameter("--ready and --probe are mutually exclusive")
-        _say_whether_ready(ctx, cluster, as_json)
+        _report_readiness(ctx, cluster, as_json)
         return
     with connected(ctx, cluster, explain=False) as log:
-        with waiting_for(ANSWERS):
-            found = check(log, lag_max, LOOK_TIMEOUT_S)
+        with waiting_for(WAITING_FOR_BROKERS):
+            found = check(log, lag_max, DESCRIBE_TIMEOUT_S)
         until = time.monotonic() + ELECTION_S
         # Retry, because a leader election may be in progress.
         while found.state == "failing" and time.monotonic() < until:
-            time.sleep(AGAIN_S)
-            found = check(log, lag_max, LOOK_TIMEOUT_S)
+            time.sleep(RETRY_INTERVAL_S)
+            found = check(log, lag_max, DESCRIBE_TIMEOUT_S)
     if as_json:
         print_json(health_json(found))
     else:
         console().print(*verdict(found))
-    code = {"well": 0, "failing": FAILING, "attention": 0 if probe else ATTENTION}[found.state]
+    code = {"well": 0, "failing": EXIT_FAILING, "attention": 0 if probe else EXIT_NEEDS_ATTENTION}[
+        found.state
+    ]
     if code:
         raise typer.Exit(code)
 
 
-def _say_whether_ready(ctx: typer.Context, cluster: str, as_json: bool) -> None:
+def _report_readiness(ctx: typer.Context, cluster: str, as_json: bool) -> None:
     from raftlog.client.admin.health import look_at
     from raftlog.client.admin.readiness import why_not_ready
 
     says, why = "ready", ""
     try:
         with connected(ctx, cluster, explain=False) as log:
-            with waiting_for(ANSWERS):
-                why = why_not_ready(*look_at(log, LOOK_TIMEOUT_S))
+            with waiting_for(WAITING_FOR_BROKERS):
+                why = why_not_ready(*look_at(log, DESCRIBE_TIMEOUT_S))
             until = time.monotonic() + ELECTION_S
             while why and time.monotonic() < until:  # Retry, because a busy follower can lag briefly.
-                time.sleep(AGAIN_S)
-                why = why_not_ready(*look_at(log, LOOK_TIMEOUT_S))
+                time.sleep(RETRY_INTERVAL_S)
+                why = why_not_ready(*look_at(log, DESCRIBE_TIMEOUT_S))
     except NotRunning as error:
         if not error.details.get("is_absent"):
             raise
@@ -122,4 +124,4 @@ def _say_whether_ready(ctx: typer.Context, cluster: str, as_json: bool) -> None:
     else:
         console().print(says, markup=False)
     if why:
-        raise typer.Exit(ATTENTION)
+        raise typer.Exit(EXIT_NEEDS_ATTENTION)

@@ -22,15 +22,15 @@ from raftlog.telemetry.visible import visible
 
 GRACE_S: Final = 1.3
 """How many seconds a command has to exit by itself after a signal."""
-LAST_WORDS_S: Final = 0.4
+REPORT_TIMEOUT_S: Final = 0.4
 """How many seconds the watchdog thread waits, after GRACE_S, for the data-loss warnings to be printed."""
-LIMIT_S: Final = 1.9
+KILL_AFTER_S: Final = 1.9
 """This many seconds after the signal, SIGALRM kills the process, whatever it is doing."""
-_SIGNALLED: Final = 128
+_SIGNAL_EXIT_BASE: Final = 128
 """Shells report a process that was killed by a signal with this exit code plus the signal's number."""
 
-_stakes: dict[Callable[[], str], None] = {}
-"""The callbacks registered by :func:`at_stake` that have not been called yet. Each describes what an
+_pending_warnings: dict[Callable[[], str], None] = {}
+"""The callbacks registered by :func:`warn_if_interrupted` that have not been called yet. Each describes what an
 interruption would lose. The dict is used as an ordered set.
 """
 
@@ -39,14 +39,14 @@ def watch() -> None:
     """Start watching for SIGINT and SIGTERM. Call this from the main thread of a process that runs one
     command.
     """
-    heard, told = os.pipe()
-    os.set_blocking(told, False)
-    signal.set_wakeup_fd(told, warn_on_full_buffer=False)
+    read_fd, write_fd = os.pipe()
+    os.set_blocking(write_fd, False)
+    signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
     signal.signal(signal.SIGTERM, terminate)
-    threading.Thread(target=_end_late, args=(heard,), name="raftlog-interrupts", daemon=True).start()
+    threading.Thread(target=_watchdog, args=(read_fd,), name="raftlog-interrupts", daemon=True).start()
 
 
-def leave_to_command() -> None:
+def stop_watching_signals() -> None:
     """Stop watching for signals. Commands that handle signals themselves call this."""
     if signal.getsignal(signal.SIGTERM) is terminate:
         signal.set_wakeup_fd(-1)
@@ -55,48 +55,50 @@ def leave_to_command() -> None:
 
 def terminate(number: int, frame: object) -> NoReturn:
     """Handle SIGTERM by raising an exception in the main thread, as Python does for Ctrl-C."""
-    raise SystemExit(_SIGNALLED + number)
+    raise SystemExit(_SIGNAL_EXIT_BASE + number)
 
 
 @contextlib.contextmanager
-def at_stake(loss: Callable[[], str]) -> Iterator[None]:
+def warn_if_interrupted(describe_loss: Callable[[], str]) -> Iterator[None]:
     """Print a warning about what may be lost if the block is interrupted by a signal.
 
     The warning is printed when the block exits or, if the block hangs, when the grace period ends.
 
     Args:
-        loss: Returns the warning, or "" if nothing is lost. It may be called from any thread.
+        describe_loss: Returns the warning, or "" if nothing is lost. It may be called from any thread.
     """
-    _stakes[loss] = None
+    _pending_warnings[describe_loss] = None
     try:
         yield
     except (KeyboardInterrupt, SystemExit):
-        _tell(loss)
+        _print_warning(describe_loss)
         raise
     finally:
-        _stakes.pop(loss, None)
+        _pending_warnings.pop(describe_loss, None)
 
 
-def _tell(loss: Callable[[], str]) -> None:
+def _print_warning(describe_loss: Callable[[], str]) -> None:
     try:
-        del _stakes[loss]
+        del _pending_warnings[describe_loss]
     except KeyError:  # The other thread has already claimed this warning.
         return
-    if text := loss():
+    if text := describe_loss():
         with contextlib.suppress(OSError):  # Bypass sys.stderr, whose lock the main thread may be holding.
             os.write(2, f"interrupted: {visible(text)}\n".encode())
 
 
-def _end_late(heard: int) -> None:
+def _watchdog(read_fd: int) -> None:
     number = 0
     while number not in (signal.SIGINT, signal.SIGTERM):
-        (number,) = os.read(heard, 1)
+        (number,) = os.read(read_fd, 1)
     # The timer is a backstop, because no threads run during the last steps of Python's shutdown.
-    signal.setitimer(signal.ITIMER_REAL, LIMIT_S)
+    signal.setitimer(signal.ITIMER_REAL, KILL_AFTER_S)
     time.sleep(GRACE_S)
     try:  # Print from another thread, because stderr may be a full pipe.
-        telling = threading.Thread(target=lambda: [*map(_tell, list(_stakes))], daemon=True)
-        telling.start()
-        telling.join(LAST_WORDS_S)
+        reporter = threading.Thread(
+            target=lambda: [*map(_print_warning, list(_pending_warnings))], daemon=True
+        )
+        reporter.start()
+        reporter.join(REPORT_TIMEOUT_S)
     finally:  # Exit even if the interpreter is shutting down and cannot start a thread.
-        os._exit(_SIGNALLED + number)
+        os._exit(_SIGNAL_EXIT_BASE + number)

@@ -8,11 +8,11 @@ from typing import Any, BinaryIO, Final
 
 import msgspec
 
-from raftlog.cli.lines import LINE_MAX_BYTES, BadLine, Line, TextLines, parse_moment
+from raftlog.cli.lines import LINE_MAX_BYTES, BadLine, Line, TextLines, parse_timestamp_ms
 
-_NAMES: Final = {"payload": "value", "timestamp": "timestamp_ms", "ts": "timestamp_ms"}
+_FIELD_ALIASES: Final = {"payload": "value", "timestamp": "timestamp_ms", "ts": "timestamp_ms"}
 """Maps the field names that other tools use to raftlog's field names."""
-_TOLD: Final = frozenset({"topic", "offset", "tstype", "broker", "timestampType"})
+_IGNORED_FIELDS: Final = frozenset({"topic", "offset", "tstype", "broker", "timestampType"})
 """Fields that describe where the record was originally stored. They are ignored."""
 
 
@@ -61,23 +61,23 @@ def _objects(lines: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
     A multi-line object ends at the first line that starts with "}". That brace cannot be part of a string,
     because JSON strings cannot span lines.
     """
-    begun: list[bytes] = []
+    pending_lines: list[bytes] = []
     first = size = 0
     for number, text in enumerate(lines, 1):
-        if not begun:
+        if not pending_lines:
             if not text.strip():
                 continue
             if text.strip() != b"{":
                 yield number, text
                 continue
             first, size = number, 0
-        begun.append(text)
+        pending_lines.append(text)
         size += len(text)
         if text.startswith(b"}") or size > LINE_MAX_BYTES:
-            yield first, b"".join(begun)
-            begun = []
-    if begun:
-        yield first, b"".join(begun)
+            yield first, b"".join(pending_lines)
+            pending_lines = []
+    if pending_lines:
+        yield first, b"".join(pending_lines)
 
 
 def _translate(number: int, text: bytes, error: Exception) -> _Record:
@@ -92,16 +92,16 @@ def _translate(number: int, text: bytes, error: Exception) -> _Record:
     try:
         found = msgspec.json.decode(text)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        raise _no_record(number, error) from None
+        raise _invalid_record_error(number, error) from None
     if not isinstance(found, dict):
-        raise _no_record(number, error)
+        raise _invalid_record_error(number, error)
     fields: dict[str, Any] = {}
     for name, value in found.items():
-        ours = _NAMES.get(name, name)
-        if name in _TOLD:
+        ours = _FIELD_ALIASES.get(name, name)
+        if name in _IGNORED_FIELDS:
             continue
         if ours not in _Record.__struct_fields__:
-            known = [*_Record.__struct_fields__, *_NAMES]
+            known = [*_Record.__struct_fields__, *_FIELD_ALIASES]
             close = difflib.get_close_matches(name.lower(), known, n=1)
             raise BadLine(
                 f"line {number} has the unknown field {name!r}",
@@ -127,10 +127,10 @@ def _translate(number: int, text: bytes, error: Exception) -> _Record:
     try:
         fields["headers"] = _headers(fields.get("headers") or [])
         if isinstance(fields.get("timestamp_ms"), str):
-            fields["timestamp_ms"] = parse_moment(fields["timestamp_ms"])
+            fields["timestamp_ms"] = parse_timestamp_ms(fields["timestamp_ms"])
         return msgspec.convert(fields, _Record)
     except (ValueError, TypeError) as wrong:  # msgspec's ValidationError is a ValueError
-        raise _no_record(number, wrong) from None
+        raise _invalid_record_error(number, wrong) from None
 
 
 def _headers(given: Any) -> list[tuple[str, Any]]:
@@ -151,7 +151,7 @@ def _headers(given: Any) -> list[tuple[str, Any]]:
     raise ValueError('headers must be a list of ["name", "value"] pairs')
 
 
-def _no_record(number: int, error: Exception) -> BadLine:
+def _invalid_record_error(number: int, error: Exception) -> BadLine:
     return BadLine(
         f"line {number} is not a record in the format of `raftlog consume --json`: {error}",
         hint='keys and values must be strings, null, or {"base64": "…"}',
@@ -172,7 +172,7 @@ def partitions_needed(stream: BinaryIO) -> int:
     needed = 0
     begin = stream.tell()
     try:
-        for _, text in _objects(TextLines(stream, any_end=True)):
+        for _, text in _objects(TextLines(stream, universal_newlines=True)):
             needed = max(needed, (decoder.decode(text).partition or 0) + 1)
     except (BadLine, msgspec.DecodeError, UnicodeDecodeError):
         pass

@@ -8,15 +8,15 @@ from typing import Final
 
 import msgspec
 
-from raftlog.cli.lines import BadLine, Line, parse_moment
+from raftlog.cli.lines import BadLine, Line, parse_timestamp_ms
 
-_NO_JSON: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-_ITEMS: Final = "jq -c '.[]' FILE puts each item of a list on its own line"
-_ONE_A_LINE: Final = f"{_ITEMS}, and jq -c . FILE does the same for each value"
-_IS_LIST: Final = f"warning: line 1 is a list, which becomes a single record; {_ITEMS}"
+_JSON_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+_SPLIT_LIST_HINT: Final = "jq -c '.[]' FILE puts each item of a list on its own line"
+_ONE_PER_LINE_HINT: Final = f"{_SPLIT_LIST_HINT}, and jq -c . FILE does the same for each value"
+_LIST_WARNING: Final = f"warning: line 1 is a list, which becomes a single record; {_SPLIT_LIST_HINT}"
 _LIST_OF_OBJECTS: Final = re.compile(rb"\[\s*\{")
-_ANY: Final = msgspec.json.Decoder(msgspec.Raw)
-_FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
+_ANY_DECODER: Final = msgspec.json.Decoder(msgspec.Raw)
+_FIELDS_DECODER: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
 def json_values(
@@ -29,7 +29,7 @@ def json_values(
         lines: The lines of the input.
         key: The name of the field that holds the record's key. The field is a string, a number (used as
             written), or null for a record without a key.
-        time: The name of the field that holds the timestamp, in a format that :func:`parse_moment` accepts.
+        time: The name of the field that holds the timestamp, in a format that :func:`parse_timestamp_ms` accepts.
         warn: Prints a warning.
 
     Raises:
@@ -40,18 +40,18 @@ def json_values(
         if not value:
             continue
         try:
-            _ANY.decode(value.decode())
-        except _NO_JSON as error:
-            raise BadLine(f"line {number} is not valid JSON: {error}", hint=_ONE_A_LINE) from None
+            _ANY_DECODER.decode(value.decode())
+        except _JSON_ERRORS as error:
+            raise BadLine(f"line {number} is not valid JSON: {error}", hint=_ONE_PER_LINE_HINT) from None
         if key is None and time is None:
             if number == 1 and _LIST_OF_OBJECTS.match(value):
-                warn(_IS_LIST)
+                warn(_LIST_WARNING)
             yield Line(None, value)
             continue
         try:
-            fields = _FIELDS.decode(value)
+            fields = _FIELDS_DECODER.decode(value)
             name, moment = (None if each is None else _text(fields, each) for each in (key, time))
-            timestamp_ms = None if time is None else parse_moment(moment or "")
+            timestamp_ms = None if time is None else parse_timestamp_ms(moment or "")
         except ValueError as error:  # msgspec's errors are ValueErrors too.
             raise BadLine(f"line {number}: {error}") from None
         yield Line(None if name is None else name.encode(), value, timestamp_ms=timestamp_ms)
@@ -73,7 +73,7 @@ def _text(fields: dict[str, msgspec.Raw], name: str) -> str | None:
     return None if written == b"null" else written.decode()
 
 
-def warn_of_json(lines: Iterable[Line], key: str | None, warn: Callable[[str], None]) -> Iterator[Line]:
+def warn_if_json_input(lines: Iterable[Line], key: str | None, warn: Callable[[str], None]) -> Iterator[Line]:
     """Yield the lines unchanged, and warn if the first one looks like JSON that the user expects to be
     parsed.
     """
@@ -86,7 +86,7 @@ def warn_of_json(lines: Iterable[Line], key: str | None, warn: Callable[[str], N
                 "accept only JSON"
             )
         elif _LIST_OF_OBJECTS.match(value):
-            warn(_IS_LIST)
+            warn(_LIST_WARNING)
         elif key is not None and _has_field(value, key):
             warn(
                 f"warning: every record gets the literal key {key!r}; pass --jsonl to use the field "
@@ -99,6 +99,6 @@ def warn_of_json(lines: Iterable[Line], key: str | None, warn: Callable[[str], N
 
 def _has_field(value: bytes, name: str) -> bool:
     try:
-        return name in _FIELDS.decode(value)
-    except _NO_JSON:
+        return name in _FIELDS_DECODER.decode(value)
+    except _JSON_ERRORS:
         return False

@@ -19,9 +19,9 @@ LINE_MAX_BYTES: Final = 256 * 1024 * 1024
 """The maximum line length. A batch holds at most 32 MiB, so no record needs a longer line, even as escaped
 JSON.
 """
-_UTF8_MARK: Final = b"\xef\xbb\xbf"
-_UTF16_MARKS: Final = (b"\xff\xfe", b"\xfe\xff")
-_SHOWN: Final = 40
+_UTF8_BOM: Final = b"\xef\xbb\xbf"
+_UTF16_BOMS: Final = (b"\xff\xfe", b"\xfe\xff")
+_ERROR_PREVIEW_BYTES: Final = 40
 
 
 class Line(NamedTuple):
@@ -34,7 +34,7 @@ class Line(NamedTuple):
     partition: int | None = None
 
 
-def parse_moment(text: str) -> int:
+def parse_timestamp_ms(text: str) -> int:
     """Parse a timestamp, and return it in milliseconds since 1970.
 
     The text is either an ISO 8601 date and time (UTC unless it has an offset), or a Unix time with 10 digits
@@ -76,16 +76,16 @@ class TextLines:
 
     Args:
         stream: The input.
-        any_end: If true, \n, \r\n and \r all end a line and are converted to \n. Old Macs, and some
+        universal_newlines: If true, \n, \r\n and \r all end a line and are converted to \n. Old Macs, and some
             spreadsheet exports even today, end rows with \r and use \n within cells.
 
     Attributes:
         number: The number of the line that was read most recently.
     """
 
-    def __init__(self, stream: BinaryIO, *, any_end: bool = False) -> None:
+    def __init__(self, stream: BinaryIO, *, universal_newlines: bool = False) -> None:
         self._stream = stream
-        self._any_end = any_end
+        self._any_end = universal_newlines
         self.number = 0
 
     def __iter__(self) -> Iterator[bytes]:
@@ -95,12 +95,12 @@ class TextLines:
             BadLine: The input is UTF-16, or a line is longer than LINE_MAX_BYTES.
         """
         is_windows = False
-        read = _any_end_lines if self._any_end else _lines
+        read = _universal_newline_lines if self._any_end else _lines
         for line in read(self._stream):
             self.number += 1
             if self.number == 1:
                 _check_encoding(line)
-                line = line.removeprefix(_UTF8_MARK)
+                line = line.removeprefix(_UTF8_BOM)
                 if not line.endswith(b"\n") and b"\r" in line.rstrip(b"\r") and b"\0" not in line:
                     raise BadLine(  # The input is ambiguous: it could also be one record that contains \r.
                         "the lines end with a carriage return only, but must end with a line feed",
@@ -116,7 +116,7 @@ def _lines(stream: BinaryIO) -> Iterator[bytes]:
     return iter(partial(stream.readline, LINE_MAX_BYTES), b"")
 
 
-def _any_end_lines(stream: BinaryIO) -> Iterator[bytes]:
+def _universal_newline_lines(stream: BinaryIO) -> Iterator[bytes]:
     text = io.TextIOWrapper(stream, "latin-1", newline=None)  # Latin-1 maps each byte to one character.
     try:
         for line in iter(partial(text.readline, LINE_MAX_BYTES), ""):
@@ -129,7 +129,7 @@ def _check_encoding(first: bytes) -> None:
     """Reject UTF-16 input, whose lines would be split in the middle of a character."""
     text = first.rstrip(b"\n")
     zeros = [not any(text[start::2]) and all(text[1 - start :: 2]) for start in (0, 1)]
-    if first.startswith(_UTF16_MARKS) or (len(text) >= 6 and any(zeros)):
+    if first.startswith(_UTF16_BOMS) or (len(text) >= 6 and any(zeros)):
         raise BadLine(
             "the input is UTF-16, but must be UTF-8", hint="convert it: iconv -f UTF-16 -t UTF-8 FILE"
         )
@@ -156,7 +156,7 @@ def split_lines(lines: Iterable[bytes], separator: bytes | None) -> Iterator[Lin
             empty = empty or number
             continue
         if empty or not found:
-            shown = "" if empty else text[:_SHOWN].decode(errors="backslashreplace")
+            shown = "" if empty else text[:_ERROR_PREVIEW_BYTES].decode(errors="backslashreplace")
             raise MissingSeparator(
                 f"line {empty or number} has no key separator "
                 f"{separator.decode(errors='backslashreplace')!r}: {shown!r}"

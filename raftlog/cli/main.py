@@ -45,7 +45,7 @@ from raftlog.cli import (
     work,
 )
 from raftlog.cli.flags import flag_option
-from raftlog.cli.session import abandon_stdout, log_in, print_error, stdout
+from raftlog.cli.session import discard_stdout, log_in, print_error, stdout
 from raftlog.errors import RaftlogError
 
 INTERRUPTED = 130
@@ -62,7 +62,7 @@ class QuietGroup(TyperGroup):
         except RaftlogError as error:
             print_error(error)
         except BrokenPipeError:
-            abandon_stdout()
+            discard_stdout()
             raise typer.Exit(0) from None
         except KeyboardInterrupt:
             raise typer.Exit(INTERRUPTED) from None
@@ -112,20 +112,20 @@ app.command("rebalance")(cluster.rebalance)
 app.command("shutdown")(cluster.shutdown)
 
 
-def _flow(commands: typer.Typer) -> None:
+def _unwrap_help_paragraphs(commands: typer.Typer) -> None:
     """Join the lines of each paragraph in the commands' help, so that the text wraps at the terminal's width.
 
     Typer would otherwise keep the line breaks of the docstrings.
     """
     for group in commands.registered_groups:
         if group.typer_instance is not None:
-            _flow(group.typer_instance)
+            _unwrap_help_paragraphs(group.typer_instance)
     for command in commands.registered_commands:
         paragraphs = (inspect.getdoc(command.callback) or "").split("\n\n")
         command.help = "\n\n".join(" ".join(each.split()) for each in paragraphs)
 
 
-_flow(app)
+_unwrap_help_paragraphs(app)
 
 
 def _print_version(wanted: bool) -> None:

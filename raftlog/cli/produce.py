@@ -15,9 +15,9 @@ import typer
 from raftlog.cli.csv_rows import SEPARATORS, Rows
 from raftlog.cli.flags import flag_option
 from raftlog.cli.format import unescape
-from raftlog.cli.interrupts import at_stake
+from raftlog.cli.interrupts import warn_if_interrupted
 from raftlog.cli.json_records import json_records, partitions_needed
-from raftlog.cli.json_values import json_values, warn_of_json
+from raftlog.cli.json_values import json_values, warn_if_json_input
 from raftlog.cli.lines import (
     BadLine,
     Line,
@@ -153,15 +153,15 @@ def produce(
         None if key is None or csv or jsonl else os.fsencode(key)
     )  # ``fsencode`` recovers the exact bytes that the shell passed.
     separator = None if key_separator is None else unescape(key_separator)
-    source = TextLines(sys.stdin.buffer, any_end=csv or json or jsonl)
+    source = TextLines(sys.stdin.buffer, universal_newlines=csv or json or jsonl)
     names_partitions = json and partition is None and not by_key
     count = empty = 0
-    is_amid_send = False
+    was_sending = False
     with (
         connected(ctx, cluster, explain=False) as log,
         Progress(say, lambda: explain(log)) as progress,
         log.producer(compression=compression) as producer,
-        at_stake(lambda: _loss(producer, count, is_amid_send)),
+        warn_if_interrupted(lambda: _describe_interruption(producer, count, was_sending)),
     ):
         if names_partitions and sys.stdin.buffer.seekable():  # A file can be read twice, but a pipe cannot.
             _check_partitions(log, topic, partitions_needed(sys.stdin.buffer))
@@ -177,7 +177,7 @@ def produce(
         elif json:
             lines = json_records(source)
         else:
-            lines = warn_of_json(split_lines(source, separator), key, say)
+            lines = warn_if_json_input(split_lines(source, separator), key, say)
         try:
             for line in lines:
                 to = line.partition if partition is None and not by_key else partition
@@ -197,7 +197,7 @@ def produce(
                 log.describe_topic(topic)  # Report a mistyped topic name even if the input is empty.
             producer.flush()
         except (KeyboardInterrupt, SystemExit):
-            is_amid_send, progress.is_sending = progress.is_sending, False
+            was_sending, progress.is_sending = progress.is_sending, False
             # Wait without a timeout: the watchdog in ``interrupts`` ends the process if this takes too long.
             producer._wait_for_all(None)
             raise
@@ -208,8 +208,8 @@ def produce(
             # Reset the flag now, because the flush in ``_written`` may block too.
             progress.is_sending = False
             if names_partitions and isinstance(error, UnknownPartition):
-                error = UnknownPartition(error.message, hint=_more_partitions(topic, "N"))
-            raise _stopped(error, source.number, _written(producer, count)) from error
+                error = UnknownPartition(error.message, hint=_too_few_partitions_hint(topic, "N"))
+            raise _line_error(error, source.number, _written(producer, count)) from error
         finally:
             progress.is_sending = False
     if not quiet:
@@ -244,16 +244,16 @@ def _check_partitions(log: Log, topic: str, needed: int) -> None:
         raise UnknownPartition(
             f"the records refer to partitions up to {needed - 1}, but topic {topic!r} has only {there}: "
             "nothing was written",
-            hint=_more_partitions(topic, str(needed)),
+            hint=_too_few_partitions_hint(topic, str(needed)),
         )
 
 
-def _more_partitions(topic: str, count: str) -> str:
+def _too_few_partitions_hint(topic: str, count: str) -> str:
     alter = shell_command("raftlog topics alter", topic, partitions=count)
     return f"pass --by-key to partition by key instead, or add partitions with {alter}"
 
 
-def _loss(producer: Producer, count: int, is_amid_send: bool) -> str:
+def _describe_interruption(producer: Producer, count: int, was_sending: bool) -> str:
     """Describe what happened to the input of a command that was interrupted after sending ``count``
     records.
     """
@@ -261,12 +261,12 @@ def _loss(producer: Producer, count: int, is_amid_send: bool) -> str:
     text = f"{count - missing} record{'' if count - missing == 1 else 's'} acknowledged"
     if missing:
         text += f", and {missing} unacknowledged, which may or may not have been written"
-    if is_amid_send:
+    if was_sending:
         text += "; the next one was being sent"
     return f"{text}; the rest of the input was not sent"
 
 
-def _stopped(error: RaftlogError, number: int, written: int) -> RaftlogError:
+def _line_error(error: RaftlogError, number: int, written: int) -> RaftlogError:
     """Return the error for a rejected input line, with a hint that says how many records were written before
     it.
     """

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 PATIENCE_S: Final = 3.0
 """The user is warned after this many seconds without an acknowledgement."""
-_LOOK_S: Final = 0.5
+_CHECK_INTERVAL_S: Final = 0.5
 
 
 class Progress:
@@ -38,11 +38,11 @@ class Progress:
         self.latest: Delivery | None = None
         self.is_sending = False
         self._say = say
-        self._why = why
+        self._diagnose = why
         self._clock = clock
         self._watched: Delivery | None = None
         self._since = clock()
-        self._told = False
+        self._has_warned = False
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="raftlog-progress", daemon=True)
 
@@ -52,14 +52,14 @@ class Progress:
         """
         now, watched = self._clock(), self._watched
         if (watched is None or watched.done()) and not (self.is_sending and self.latest is watched):
-            self._watched, self._since, self._told = self.latest, now, False
-        elif not self._told and now - self._since >= PATIENCE_S:
-            self._told = True
+            self._watched, self._since, self._has_warned = self.latest, now, False
+        elif not self._has_warned and now - self._since >= PATIENCE_S:
+            self._has_warned = True
             seconds = f"{now - self._since:.0f} s"
-            self._say(f"nothing was acknowledged for {seconds}, still trying: {self._why()}")
+            self._say(f"nothing was acknowledged for {seconds}, still trying: {self._diagnose()}")
 
     def _run(self) -> None:
-        while not self._stopped.wait(_LOOK_S):
+        while not self._stopped.wait(_CHECK_INTERVAL_S):
             self.look()
 
     def __enter__(self) -> Self:

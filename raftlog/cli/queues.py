@@ -13,7 +13,7 @@ from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade
-from raftlog.units import about_span
+from raftlog.units import format_rounded_duration
 
 if TYPE_CHECKING:
     from raftlog.client.admin.queues import QueueDescription
@@ -58,7 +58,7 @@ def list_queues(
         *("topic", "group", "waiting", "running", "delayed", "failed", "dead", "oldest", "workers"),
         right=right,
         names=("topic", "group"),
-        spare=("failed", "delayed"),
+        optional=("failed", "delayed"),
     )
     for each in queues:
         rows.add_row(
@@ -69,7 +69,7 @@ def list_queues(
             str(each.delayed),
             str(each.failed),
             "?" if each.dead is None else str(each.dead),
-            "-" if each.oldest_s is None else about_span(each.oldest_s),
+            "-" if each.oldest_s is None else format_rounded_duration(each.oldest_s),
             str(len(each.workers)),
         )
     console().print(rows, markup=False)
@@ -98,7 +98,7 @@ def _print_queue(queue: QueueDescription) -> None:
     out = console()
     facts = [f"{queue.size:,} tasks are not finished"]
     if queue.oldest_s is not None:
-        facts.append(f"the oldest is {about_span(queue.oldest_s)} old")
+        facts.append(f"the oldest is {format_rounded_duration(queue.oldest_s)} old")
     if queue.dead:
         facts.append(f"[yellow]{queue.dead:,} dead letter{'s' * (queue.dead > 1)}[/yellow]")
     if not queue.workers:
@@ -113,7 +113,7 @@ def _print_queue(queue: QueueDescription) -> None:
         out.print(rows, markup=False)
         out.print()
     columns = ("partition", "finished below", "end", "waiting", "running", "delayed", "failed")
-    rows = Table(*columns, right=frozenset(columns), names=(), spare=("failed",))
+    rows = Table(*columns, right=frozenset(columns), names=(), optional=("failed",))
     for each in queue.partitions:
         numbers = (
             each.partition,
@@ -191,7 +191,7 @@ def revive(
         except (NeedsUpgrade, IncompatibleVersion):
             outcomes, count = [], _revive_without_queues(log, topic, dead_letters)
     console().print(f"{count} dead letters were put back into {topic}", markup=False)
-    say_refusals(outcomes)
+    report_failed_dead_letters(outcomes)
 
 
 def _revive_without_queues(log: Log, topic: str, source: str | None) -> int:
@@ -200,14 +200,16 @@ def _revive_without_queues(log: Log, topic: str, source: str | None) -> int:
     Such a cluster has no queues, but ``log.process`` still writes dead letters. A consumer group copies all
     of them back, and its committed offsets remain valid after the upgrade.
     """
-    from raftlog.client.processing.dead_letters import revived, topic_for
-    from raftlog.record.task_records import revive_group
+    from raftlog.client.processing.dead_letters import dead_letter_topic_for, revived
+    from raftlog.record.task_records import dead_letter_admin_group
 
-    with log.process(source or topic_for(topic), topic, revive_group(topic), revived, until="end") as work:
+    with log.process(
+        source or dead_letter_topic_for(topic), topic, dead_letter_admin_group(topic), revived, until="end"
+    ) as work:
         return work.wait().records_out
 
 
-def say_refusals(outcomes: Sequence[LetterOutcome]) -> None:
+def report_failed_dead_letters(outcomes: Sequence[LetterOutcome]) -> None:
     """Report the dead letters that could not be retried or removed, and exit with 1 if there are any."""
     refused = [each for each in outcomes if each.refusal is not None]
     for each in refused:

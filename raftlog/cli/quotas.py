@@ -9,12 +9,12 @@ import typer
 
 from raftlog.cli.completion import complete_user
 from raftlog.cli.flags import flag_option
-from raftlog.cli.security import doubt_user
+from raftlog.cli.security import warn_if_unknown_user
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.cli.topics import parse_settings
 from raftlog.errors import ConfigError, PermissionDenied
-from raftlog.units import number_in, say_size
+from raftlog.units import format_size, number_in
 
 if TYPE_CHECKING:
     from raftlog.client.admin.security import QuotaDescription
@@ -70,12 +70,12 @@ def list_quotas(ctx: typer.Context, cluster: ClusterOption = "default", as_json:
         return
     rows = Table("user", "client id", *LIMITS, right=frozenset(LIMITS), names=("client id", "user"))
     for quota in sorted(quotas, key=lambda each: (each.user or "", each.client_id or "")):
-        limits = [_shown(name, quota.limits[name]) if name in quota.limits else "" for name in LIMITS]
-        rows.add_row(_who(quota.user), _who(quota.client_id), *limits)
+        limits = [_format_limit(name, quota.limits[name]) if name in quota.limits else "" for name in LIMITS]
+        rows.add_row(_format_entity(quota.user), _format_entity(quota.client_id), *limits)
     console().print(rows, markup=False)
 
 
-def _who(name: str | None) -> str:
+def _format_entity(name: str | None) -> str:
     return "" if name is None else name or "(each)"
 
 
@@ -158,14 +158,14 @@ def _change(
         if key.user and limits is not None and any(limits.values()):
             # A user who may set quotas is not necessarily allowed to list users.
             with contextlib.suppress(PermissionDenied):
-                doubt_user(f"User:{key.user}", log.describe_security().users)
+                warn_if_unknown_user(f"User:{key.user}", log.describe_security().users)
         if limits is None:
             limits = dict.fromkeys(_limits_of(log.describe_security().quotas, key))
         found = log.set_quota(limits, user=key.user, client_id=key.client_id)
     if as_json:
         print_json({**key._asdict(), "limits": found})
         return
-    shown = ", ".join(f"{name} {_shown(name, value)}" for name, value in found.items())
+    shown = ", ".join(f"{name} {_format_limit(name, value)}" for name, value in found.items())
     console().print(shown or "no limits are left", markup=False)
 
 
@@ -176,10 +176,10 @@ def _limits_of(quotas: list[QuotaDescription], key: _Key) -> list[str]:
     raise ConfigError("there is no such quota: `raftlog quotas list` shows the existing quotas")
 
 
-def _shown(name: str, limit: float) -> str:
+def _format_limit(name: str, limit: float) -> str:
     from raftlog.client.admin.security import is_byte_rate
 
-    return say_size(int(limit)) if is_byte_rate(name) and limit % 1 == 0 else f"{limit:,.10g}"
+    return format_size(int(limit)) if is_byte_rate(name) and limit % 1 == 0 else f"{limit:,.10g}"
 
 
 def _parse_number(name: str, text: str) -> float:

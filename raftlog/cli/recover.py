@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftlog.cli.flags import flag_option
-from raftlog.cli.interrupts import at_stake
+from raftlog.cli.interrupts import warn_if_interrupted
 from raftlog.cli.session import console
 from raftlog.cli.tables import Table
 from raftlog.cli.verify import broker_folders
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from raftlog.broker.bootstrap.loss_assessment import GroupAssessment, LossAssessment
     from raftlog.storage.offline import OfflineStore
 
-NUMBERS = frozenset({"from broker", "term", "index", "known committed", "records up to", "new term"})
-_STATEMENT = """\
+NUMERIC_COLUMNS = frozenset({"from broker", "term", "index", "known committed", "records up to", "new term"})
+_CONSEQUENCES = """\
 [bold]If you proceed:[/bold]
 - Each partition continues from the most recent surviving log, which ends at "records up to". Where a majority
   is lost, records that were acknowledged after that are lost too; [bold]how many is unknown[/bold], because
@@ -66,7 +66,7 @@ def recover(
 
     if dry_run and yes:
         raise typer.BadParameter("--dry-run and --yes are mutually exclusive")
-    with at_stake(
+    with warn_if_interrupted(
         lambda: "a recovery that has started must be finished: run this command again" if yes else ""
     ):
         asyncio.run(_recover(_folders(data_dir), yes))
@@ -106,7 +106,7 @@ async def _recover(folders: list[Path], yes: bool) -> None:
         stores, by_broker, loss = await examine(disks)
         await check_stopped(real_runtime(), {each: store.identity for each, store in stores.items()})
         begun = any(store.identity.recovering for store in stores.values())
-        _check_due(loss, begun)
+        _check_recovery_needed(loss, begun)
         _print(out, loss, stores)
         if begun:
             out.print(
@@ -123,8 +123,8 @@ async def _recover(folders: list[Path], yes: bool) -> None:
             await disk.close()
 
 
-def _check_due(loss: LossAssessment, begun: bool) -> None:
-    if loss.is_due or begun:
+def _check_recovery_needed(loss: LossAssessment, begun: bool) -> None:
+    if loss.needs_recovery or begun:
         return
     survivors = ", ".join(map(str, loss.survivors))
     raise RecoveryRefused(
@@ -150,7 +150,7 @@ def _print(out: Console, loss: LossAssessment, stores: Mapping[int, OfflineStore
         "records up to",
         "new term",
         "fate",
-        right=NUMBERS,
+        right=NUMERIC_COLUMNS,
         names=("partition",),
     )
     for group in (loss.metadata, *loss.groups):
@@ -160,7 +160,7 @@ def _print(out: Console, loss: LossAssessment, stores: Mapping[int, OfflineStore
     for what in loss.unusable:
         out.print(f"cannot be used as it is: {what}", style="yellow", markup=False)
     out.print()
-    out.print(_STATEMENT)
+    out.print(_CONSEQUENCES)
 
 
 def _row(group: GroupAssessment) -> tuple[str, ...]:

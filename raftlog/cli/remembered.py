@@ -33,15 +33,15 @@ from raftlog.raylets import raylets
 
 logger = logging.getLogger("raftlog.cli")
 
-KEPT_S: Final = 24 * 3600.0
+MAX_AGE_S: Final = 24 * 3600.0
 _FOLDER_MODE: Final = 0o700
-_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
+_GROUP_AND_OTHER_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
 _NONCE_BYTES: Final = 16
 
 
-class _Known(msgspec.Struct, frozen=True):
+class _CacheEntry(msgspec.Struct, frozen=True):
     ray: str
-    """Identifies the Ray cluster through which this cluster was found; see :func:`_present_ray`."""
+    """Identifies the Ray cluster through which this cluster was found; see :func:`_current_ray_identity`."""
     name: str
     cluster_id: str
     addresses: tuple[tuple[str, int], ...]
@@ -58,11 +58,11 @@ def remember(bootstrap: Bootstrap) -> None:
 
     Write errors are ignored, because the next command can query Ray again.
     """
-    ray = _present_ray()
+    ray = _current_ray_identity()
     if ray is None:
         return
     nonce = secrets.token_bytes(_NONCE_BYTES)
-    known = _Known(
+    known = _CacheEntry(
         ray,
         bootstrap.name,
         bootstrap.cluster_id,
@@ -89,12 +89,14 @@ def recall(name: str) -> Bootstrap | None:
     cluster.
     """
     try:
-        known = msgspec.json.decode(_read_own(_file_of(name)), type=_Known)
+        known = msgspec.json.decode(_read_private_file(_file_of(name)), type=_CacheEntry)
     except (OSError, msgspec.DecodeError) as error:
         logger.debug("no usable cached connection details for cluster %r: %s", name, error)
         return None
     secret = _seal(known.sealed, known.nonce)
-    if known.ray != _present_ray() or not hmac.compare_digest(_check(secret, known.nonce), known.check):
+    if known.ray != _current_ray_identity() or not hmac.compare_digest(
+        _check(secret, known.nonce), known.check
+    ):
         return None
     return Bootstrap(
         known.name, known.cluster_id, secret, known.addresses, transport="streams", uses_tls=known.uses_tls
@@ -120,7 +122,7 @@ def _file_of(name: str) -> Path:
     return folder / f"{digest.hexdigest()[:16]}.json"
 
 
-def _read_own(file: Path) -> bytes:
+def _read_private_file(file: Path) -> bytes:
     """Read a cache file, provided that only the current user has access to it.
 
     Raises:
@@ -128,9 +130,9 @@ def _read_own(file: Path) -> bytes:
     """
     with open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC), "rb") as opened:
         found = os.fstat(opened.fileno())
-        if found.st_uid != os.geteuid() or found.st_mode & _OTHERS:
+        if found.st_uid != os.geteuid() or found.st_mode & _GROUP_AND_OTHER_BITS:
             raise PermissionError(f"other users have access to {file}")
-        if not 0 <= time.time() - found.st_mtime < KEPT_S:
+        if not 0 <= time.time() - found.st_mtime < MAX_AGE_S:
             raise FileNotFoundError(f"{file} is too old")
         return opened.read()
 
@@ -138,7 +140,7 @@ def _read_own(file: Path) -> bytes:
 def _drop_old(folder: Path) -> None:
     for file in folder.iterdir():
         with contextlib.suppress(FileNotFoundError):  # Another command may have just removed the file.
-            if time.time() - file.stat().st_mtime >= KEPT_S:
+            if time.time() - file.stat().st_mtime >= MAX_AGE_S:
                 file.unlink()
 
 
@@ -167,7 +169,7 @@ def _ray_token() -> bytes:
         return b""
 
 
-def _present_ray() -> str | None:
+def _current_ray_identity() -> str | None:
     """Return a string that identifies the Ray cluster that a command would connect to, or None if there is
     none.
 

@@ -16,7 +16,7 @@ from raftlog.cli.tables import Table
 from raftlog.cli.times import say_time
 from raftlog.errors import ConfigError
 from raftlog.telemetry.visible import visible
-from raftlog.units import parse_span, say_span
+from raftlog.units import format_duration, parse_span
 
 if TYPE_CHECKING:
     from raftlog.client.admin.schedules import Missed
@@ -120,13 +120,13 @@ def list_schedules(
     rows = Table(
         *("topic", "name", "when", "missed", "next", "last", "last task"),
         names=("topic", "name"),
-        spare=("last task", "missed", "last"),
+        optional=("last task", "missed", "last"),
     )
     for each in schedules:
         rows.add_row(
             each.topic,
             each.name,
-            f"{each.cron} ({each.timezone})" if each.cron else f"every {say_span(each.every_s or 0)}",
+            f"{each.cron} ({each.timezone})" if each.cron else f"every {format_duration(each.every_s or 0)}",
             {0: "skip", 1: "once"}.get(each.missed_max, f"up to {each.missed_max}"),
             _time(each.next_ms),
             _time(each.last_ms),

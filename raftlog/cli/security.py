@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftlog.cli.flags import flag_option
-from raftlog.cli.interrupts import at_stake
+from raftlog.cli.interrupts import warn_if_interrupted
 from raftlog.cli.session import (
-    IN_DOUBT,
+    INTERRUPTED_CHANGE_WARNING,
     ClusterOption,
     JsonOption,
     coloured,
@@ -25,7 +25,7 @@ from raftlog.cli.session import (
 from raftlog.cli.tables import Table
 from raftlog.cli.topics import parse_settings
 from raftlog.errors import ConfigError
-from raftlog.units import say_setting
+from raftlog.units import format_setting
 
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig
@@ -85,9 +85,9 @@ def security(
             before = settings.model_dump(exclude_unset=True, mode="json")
             settings = SecurityConfig(**changed_settings(before, changes))
             for principal in set(settings.super_users).difference(found.settings.super_users):
-                doubt_user(principal, found.users)
+                warn_if_unknown_user(principal, found.users)
             confirm(find_consequences(found, settings=settings), yes)
-            with at_stake(lambda: IN_DOUBT):
+            with warn_if_interrupted(lambda: INTERRUPTED_CHANGE_WARNING):
                 settings = log.alter_security(changes)
         # After a change, ``alter_security`` has already logged this warning.
         elif settings.doubt is not None:
@@ -128,22 +128,22 @@ def ca(
 def _print_settings(settings: SecurityConfig) -> None:
     rows = Table("setting", "value", "")
     for name, value in settings.model_dump(mode="json").items():
-        text = ", ".join(map(str, value)) if isinstance(value, list) else say_setting(name, value or "")
+        text = ", ".join(map(str, value)) if isinstance(value, list) else format_setting(name, value or "")
         rows.add_row(name, text or "-", "" if name in settings.model_fields_set else "default")
     console().print(rows, markup=False)
 
 
-def doubt_user(principal: str, users: Collection[str]) -> None:
+def warn_if_unknown_user(principal: str, users: Collection[str]) -> None:
     """Warn if the principal is not a user with a password, because the name may be a typo."""
     from raftlog.security.users import ANYONE
 
     name = principal.removeprefix("User:")
     # A name with "=" is a certificate subject, which has no password.
     if principal != ANYONE and "=" not in name:
-        doubt_name("user", name, users)
+        warn_if_unknown_name("user", name, users)
 
 
-def doubt_name(kind: str, name: str, known: Collection[str]) -> None:
+def warn_if_unknown_name(kind: str, name: str, known: Collection[str]) -> None:
     """Warn if ``name`` is not in ``known``, and suggest the closest match."""
     import difflib
 

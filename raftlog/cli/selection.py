@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from raftlog.client.sync.consumer import Consumer
     from raftlog.record.types import Record
 
-PLACES_HELP: Final = (
+PARTITION_RANGE_HELP: Final = (
     "Only this partition (3), or only one of its offsets (3:100), a range (3:100-199) or an open range "
     "(3:100-). Repeatable."
 )
-_PLACES: Final = re.compile(r"(\d{1,9})(?::(\d{1,18})(-(\d{1,18})?)?)?", re.ASCII)
+_PARTITION_RANGE: Final = re.compile(r"(\d{1,9})(?::(\d{1,18})(-(\d{1,18})?)?)?", re.ASCII)
 
 
-class Places(NamedTuple):
+class PartitionRange(NamedTuple):
     """A partition, optionally restricted to a range of offsets."""
 
     partition: int
@@ -35,23 +35,23 @@ class Places(NamedTuple):
     """The last offset to print (inclusive), or None if the range is open-ended."""
 
 
-def parse_places(text: str) -> Places:
+def parse_partition_range(text: str) -> PartitionRange:
     """Parse the value of ``--partition``.
 
     Raises:
         BadParameter: The value is invalid.
     """
-    found = _PLACES.fullmatch(text)
+    found = _PARTITION_RANGE.fullmatch(text)
     if found is None:
         raise typer.BadParameter(
             f"expected a partition number with optional offsets, such as 3 or 3:100-199, got {text!r}"
         )
     partition, first, has_end, last = found.groups()
     if first is None:
-        return Places(int(partition))
+        return PartitionRange(int(partition))
     if not has_end:
-        return Places(int(partition), int(first), int(first))
-    return Places(int(partition), int(first), None if last is None else int(last))
+        return PartitionRange(int(partition), int(first), int(first))
+    return PartitionRange(int(partition), int(first), None if last is None else int(last))
 
 
 def make_filter(key: str | None, search: str | None) -> Filter:
@@ -78,34 +78,34 @@ class Selection:
         ConfigError: A partition is listed with several different ranges.
     """
 
-    def __init__(self, places: list[Places], wanted: Filter) -> None:
+    def __init__(self, places: list[PartitionRange], wanted: Filter) -> None:
         distinct = dict.fromkeys(places)
-        self.places: dict[int, Places] = {each.partition: each for each in distinct}
+        self.places: dict[int, PartitionRange] = {each.partition: each for each in distinct}
         if len(self.places) < len(distinct):
             raise ConfigError("--partition lists the same partition several times with different offsets")
         self._wanted = wanted
-        self._open = {each.partition for each in distinct if each.last is not None}
+        self._unfinished_partitions = {each.partition for each in distinct if each.last is not None}
         """The partitions that have a last offset and have not reached it yet."""
-        self._ends = bool(distinct) and len(self._open) == len(distinct)
+        self._all_ranges_bounded = bool(distinct) and len(self._unfinished_partitions) == len(distinct)
 
     @property
-    def firsts(self) -> dict[int, int]:
+    def first_offsets(self) -> dict[int, int]:
         """The first offset to read, for each partition whose range specifies one."""
         return {each.partition: each.first for each in self.places.values() if each.first is not None}
 
     def select(self, consumer: Consumer, chunks: Iterable[list[Record]]) -> Iterator[list[Record]]:
         """Yield the selected records of each chunk, and stop once no further record can match."""
-        if not self._wanted and not self.firsts:
+        if not self._wanted and not self.first_offsets:
             yield from chunks
             return
         for chunk in chunks:
-            yield [record for record in chunk if self._has(record)]
-            if self._open:
-                self._close_passed(consumer)
-            if self._ends and not self._open:
+            yield [record for record in chunk if self._selects(record)]
+            if self._unfinished_partitions:
+                self._stop_finished_partitions(consumer)
+            if self._all_ranges_bounded and not self._unfinished_partitions:
                 return
 
-    def _close_passed(self, consumer: Consumer) -> None:
+    def _stop_finished_partitions(self, consumer: Consumer) -> None:
         """Stop reading the partitions whose last requested offset has been passed.
 
         This checks the consumer's position instead of the records, because the last offset may belong to a
@@ -113,11 +113,15 @@ class Selection:
         """
         for each in consumer.assignment():
             last = self.places[each.partition].last
-            if each.partition in self._open and last is not None and consumer.position(each) > last:
-                self._open.discard(each.partition)
+            if (
+                each.partition in self._unfinished_partitions
+                and last is not None
+                and consumer.position(each) > last
+            ):
+                self._unfinished_partitions.discard(each.partition)
                 consumer.seek_to_end(each)
 
-    def _has(self, record: Record) -> bool:
+    def _selects(self, record: Record) -> bool:
         place = self.places.get(record.partition)
         if place is not None:
             if place.first is not None and record.offset < place.first:

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
 import typer
 
 from raftlog.cli.flags import flag_option
-from raftlog.cli.interrupts import at_stake, terminate
+from raftlog.cli.interrupts import terminate, warn_if_interrupted
 from raftlog.errors import ConfigError, RaftlogError
-from raftlog.telemetry.visible import shown_address, visible
+from raftlog.telemetry.visible import redact_address, visible
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -36,12 +36,12 @@ EXPLAIN_TIMEOUT_S: Final = 3.0
 """How long the health check that explains a slow command waits for brokers to respond."""
 PIPE_WIDTH = 200
 """The width of tables written to pipes and files. It is large so that nothing is wrapped or truncated."""
-CHANGING: Final = frozenset(
+MUTATING_COMMANDS: Final = frozenset(
     {"abort", "add", "allow", "alter", "create", "delete", "delete-records", "deny", "drain", "passwd"}
     | {"remove", "reset", "restore", "retry", "revive", "set", "upgrade"}
 )
 """The names of the subcommands that modify a cluster."""
-IN_DOUBT: Final = "the cluster may still carry out the request"
+INTERRUPTED_CHANGE_WARNING: Final = "the cluster may still carry out the request"
 """The warning that is printed when a command that modifies the cluster is interrupted."""
 
 ClusterOption = Annotated[
@@ -74,10 +74,10 @@ class Session:
     options: Callable[[str], StartOptions] | None = None
 
 
-_kept: TextIO | None = None
+_real_stdout: TextIO | None = None
 """The real stdout, saved when :func:`session` redirects ``sys.stdout`` to stderr."""
-_errors: TextIO | None = None
-"""A private duplicate of stderr, created by :func:`keep_terminal` before it silences the original."""
+_real_stderr: TextIO | None = None
+"""A private duplicate of stderr, created by :func:`silence_library_stderr` before it silences the original."""
 
 
 def session(ctx: typer.Context) -> Session:
@@ -86,11 +86,11 @@ def session(ctx: typer.Context) -> Session:
     The real session also reserves stdout for the command's result (see :func:`stdout`). Otherwise a Ray
     thread could print that a node has died, perhaps in the middle of a line of ``--json`` output.
     """
-    global _kept
+    global _real_stdout
     if isinstance(ctx.obj, Session):
         return ctx.obj
-    if _kept is None:
-        _kept, sys.stdout = sys.stdout, sys.stderr
+    if _real_stdout is None:
+        _real_stdout, sys.stdout = sys.stdout, sys.stderr
     return Session(
         connect=_connect, start=_start, shutdown=_shutdown, plan=_plan, origin=_origin, options=_options
     )
@@ -107,7 +107,7 @@ def _attach() -> None:
     if servers:
         # --servers refers to a remote cluster. Attaching would start or stop the brokers of a different
         # cluster, on the local Ray.
-        shown = shown_address(servers)
+        shown = redact_address(servers)
         raise ConfigError(
             f"this command works only inside the Ray cluster, and cannot be used with --servers {shown}"
         )
@@ -123,7 +123,7 @@ def _attach_quietly() -> None:
     attach_ray(log_to_driver=False)
 
 
-def _attach_late() -> None:
+def _attach_from_thread() -> None:
     """Connect to Ray from a non-main thread, and silence Ray's warning that it cannot install a SIGTERM
     handler there.
     """
@@ -160,19 +160,19 @@ def _connect(name: str) -> Log:
 
         warn_of_unused_name(name, environment)
         return raftlog.connect(timeout=CONNECT_TIMEOUT_S)
-    is_usual = not (environment.user or environment.token) and environment.transport == "streams"
-    log = _connect_as_before(name) if is_usual else None
+    can_use_cache = not (environment.user or environment.token) and environment.transport == "streams"
+    log = _connect_from_cache(name) if can_use_cache else None
     if log is None:
         _attach()
         log = raftlog.connect(name, timeout=CONNECT_TIMEOUT_S)
-        if is_usual:
+        if can_use_cache:
             from raftlog.cli import remembered
 
             remembered.remember(log.bootstrap)
     return log
 
 
-def _connect_as_before(name: str) -> Log | None:
+def _connect_from_cache(name: str) -> Log | None:
     """Connect to the cluster's cached addresses, without Ray. Return None if none are cached or none
     respond.
     """
@@ -190,7 +190,7 @@ def _connect_as_before(name: str) -> Log | None:
     except RaftlogError:
         return None
     # If all brokers move while this command runs, the client needs Ray to find them again.
-    process_client.attach = _attach_late
+    process_client.attach = _attach_from_thread
     return Log(bootstrap)
 
 
@@ -206,23 +206,23 @@ def _start(options: StartOptions) -> Log:
     from raftlog.client import connect as clusters
 
     _attach()
-    with at_stake(lambda: "the cluster may be partly started; check with `raftlog status`"):
+    with warn_if_interrupted(lambda: "the cluster may be partly started; check with `raftlog status`"):
         log = clusters.start(options)
     remembered.remember(log.bootstrap)
     return log
 
 
 def _origin(name: str) -> object:
-    from raftlog.actors.launch import origin_of
+    from raftlog.actors.launch import start_report_of
 
-    return origin_of(name)
+    return start_report_of(name)
 
 
 def _options(name: str) -> StartOptions:
     _attach()
-    from raftlog.actors.launch import options_of
+    from raftlog.actors.launch import start_options_of
 
-    return options_of(name)
+    return start_options_of(name)
 
 
 def _shutdown(name: str, force: bool) -> str | None:
@@ -233,7 +233,7 @@ def _shutdown(name: str, force: bool) -> str | None:
     from raftlog.actors.launch import data_dir_of
 
     data_dir = data_dir_of(name)
-    with at_stake(lambda: "the cluster may still shut down; check with `raftlog status`"):
+    with warn_if_interrupted(lambda: "the cluster may still shut down; check with `raftlog status`"):
         raftlog.shutdown(name, force=force)
     remembered.forget(name)
     return data_dir
@@ -254,17 +254,17 @@ def connected(ctx: typer.Context, cluster: str, explain: bool = True) -> Iterato
     log = session(ctx).connect(cluster)
     ended = threading.Event()
     if explain:
-        threading.Thread(target=_explain_late, args=(log, ended), daemon=True).start()
-    doubt = IN_DOUBT if ctx.info_name in CHANGING else ""
+        threading.Thread(target=_explain_if_slow, args=(log, ended), daemon=True).start()
+    warning = INTERRUPTED_CHANGE_WARNING if ctx.info_name in MUTATING_COMMANDS else ""
     try:
-        with at_stake(lambda: doubt):
+        with warn_if_interrupted(lambda: warning):
             yield log
     finally:
         ended.set()
         log.close()
 
 
-def _explain_late(log: Log, ended: threading.Event) -> None:
+def _explain_if_slow(log: Log, ended: threading.Event) -> None:
     """Print a diagnosis if the command is still running after two health checks that both found the cluster
     failing.
     """
@@ -309,17 +309,17 @@ def say(text: str) -> None:
     typer.echo(visible(text, lines=True), err=True)
 
 
-def keep_terminal(ctx: typer.Context) -> None:
+def silence_library_stderr(ctx: typer.Context) -> None:
     """Redirect stderr to /dev/null, keeping a private duplicate for this command's errors.
 
     Ray's libraries write log lines to stderr, and dump the stacks of all threads when they are stopped. That
     output would corrupt what the command draws on the terminal.
     """
-    global _errors
-    if isinstance(ctx.obj, Session) or _errors is not None:
+    global _real_stderr
+    if isinstance(ctx.obj, Session) or _real_stderr is not None:
         return
     sys.stderr.flush()
-    _errors = os.fdopen(os.dup(2), "w", buffering=1)
+    _real_stderr = os.fdopen(os.dup(2), "w", buffering=1)
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, 2)
     os.close(null)
@@ -327,7 +327,7 @@ def keep_terminal(ctx: typer.Context) -> None:
 
 def stdout() -> TextIO:
     """Return the stream for the command's result. Nothing else is written to it."""
-    return _kept or sys.stdout
+    return _real_stdout or sys.stdout
 
 
 def console(*, stderr: bool = False) -> Console:
@@ -385,9 +385,9 @@ def write_out(data: bytes) -> None:
 
 def print_error(error: BaseException) -> None:
     """Print one red line on stderr: what happened, and what to do."""
-    from raftlog.cli.advice import for_shell
+    from raftlog.cli.advice import format_error_for_shell
 
-    coloured(f"error: {visible(for_shell(error), lines=True)}", typer.colors.RED, _errors)
+    coloured(f"error: {visible(format_error_for_shell(error), lines=True)}", typer.colors.RED, _real_stderr)
 
 
 def coloured(text: str, colour: str, file: TextIO | None = None) -> None:
@@ -397,7 +397,7 @@ def coloured(text: str, colour: str, file: TextIO | None = None) -> None:
     typer.secho(text, file=file, fg=None if os.environ.get("NO_COLOR") else colour, err=True)
 
 
-def abandon_stdout() -> None:
+def discard_stdout() -> None:
     """Redirect stdout to /dev/null after a broken pipe, so that Python's flush at exit does not fail."""
     with contextlib.suppress(io.UnsupportedOperation, OSError, ValueError):
         null = os.open(os.devnull, os.O_WRONLY)
@@ -405,7 +405,7 @@ def abandon_stdout() -> None:
         os.close(null)
 
 
-def reader_gone() -> bool:
+def is_stdout_pipe_closed() -> bool:
     """Return whether stdout is a pipe whose reader has closed it.
 
     Without this check, ``consume --follow`` would not notice until it had something to write.

@@ -8,10 +8,10 @@ from typing import Any
 import typer
 
 from raftlog.errors import ConfigError
-from raftlog.units import say_span, seconds_of
+from raftlog.units import format_duration, seconds_of
 
 
-def span_parser(least_s: float = 0.0) -> Callable[[Any], float]:
+def duration_parser(least_s: float = 0.0) -> Callable[[Any], float]:
     """Return a Typer ``parser=`` that converts a duration to seconds, and rejects values below
     ``least_s``.
     """
@@ -22,13 +22,13 @@ def span_parser(least_s: float = 0.0) -> Callable[[Any], float]:
         except ConfigError as error:
             raise typer.BadParameter(error.message.removeprefix("=")) from None
         if not seconds >= least_s:
-            raise typer.BadParameter(f"must be at least {say_span(least_s)}, got {given}")
+            raise typer.BadParameter(f"must be at least {format_duration(least_s)}, got {given}")
         return seconds
 
     return span
 
 
-def span_option(*names: str, help: str, least_s: float = 0.0, **options: Any) -> Any:
+def duration_option(*names: str, help: str, least_s: float = 0.0, **options: Any) -> Any:
     """Return a Typer option, for use in ``Annotated[float, …]``, that parses a duration into seconds."""
     text = f"{help} For example 90s, 30m or 2h; a bare number means seconds."
-    return typer.Option(*names, metavar="TIME", parser=span_parser(least_s), help=text, **options)
+    return typer.Option(*names, metavar="TIME", parser=duration_parser(least_s), help=text, **options)

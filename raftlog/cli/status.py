@@ -14,22 +14,22 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from raftlog.cli.advice import for_shell
+from raftlog.cli.advice import format_error_for_shell
 from raftlog.cli.flags import flag_option
-from raftlog.cli.health import ANSWERS, LOOK_TIMEOUT_S, health_json, verdict
+from raftlog.cli.health import DESCRIBE_TIMEOUT_S, WAITING_FOR_BROKERS, health_json, verdict
 from raftlog.cli.session import (
     ClusterOption,
     JsonOption,
     connected,
     console,
-    keep_terminal,
     print_json,
+    silence_library_stderr,
     waiting_for,
 )
-from raftlog.cli.spans import span_parser
+from raftlog.cli.spans import duration_parser
 from raftlog.cli.tables import Table
 from raftlog.errors import RaftlogError
-from raftlog.units import about_size, about_span
+from raftlog.units import format_rounded_duration, format_rounded_size
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 INTERVAL_S: Final = 2.0
 _INTERVAL_MIN_S: Final = 0.1
 _NODES_NAMED_MAX: Final = 3
-_NUMBERS: Final = frozenset(
+_NUMERIC_COLUMNS: Final = frozenset(
     {"partition", "partitions", "term", "start", "committed", "end", "replicas held", "leads", "pid"}
     | {"records/s", "MB/s in", "MB/s out", "elections", "dirty"}
 )
@@ -60,7 +60,7 @@ def status(
         float | None,
         typer.Argument(
             metavar="[TIME]",
-            parser=span_parser(_INTERVAL_MIN_S),
+            parser=duration_parser(_INTERVAL_MIN_S),
             help="With --watch: the refresh interval. Default: 2s.",
         ),
     ] = None,
@@ -77,26 +77,26 @@ def status(
         raise typer.BadParameter("TIME can only be used with --watch")
     with connected(ctx, cluster, explain=False) as log:
         if watch:
-            keep_terminal(ctx)
+            silence_library_stderr(ctx)
         from raftlog.client.admin.health import groups_of, look_at, queues_of
 
         def look() -> tuple[ClusterDescription, list[TopicDescription]]:
-            with waiting_for(ANSWERS):
-                return look_at(log, LOOK_TIMEOUT_S)
+            with waiting_for(WAITING_FOR_BROKERS):
+                return look_at(log, DESCRIBE_TIMEOUT_S)
 
         watcher = Watcher(
-            partial(look_at, log, LOOK_TIMEOUT_S) if watch else look,
+            partial(look_at, log, DESCRIBE_TIMEOUT_S) if watch else look,
             partial(time.sleep, seconds or INTERVAL_S),
-            groups=lambda seen: groups_of(log, seen, LOOK_TIMEOUT_S),
-            queues=lambda seen: queues_of(log, seen, LOOK_TIMEOUT_S),
+            groups=lambda seen: groups_of(log, seen, DESCRIBE_TIMEOUT_S),
+            queues=lambda seen: queues_of(log, seen, DESCRIBE_TIMEOUT_S),
         )
         if as_json:
-            for seen in watcher.looks(forever=watch):
+            for seen in watcher.snapshots(forever=watch):
                 print_json(seen.as_json())
         elif watch:
             _watch(console(), watcher)
         else:
-            for seen in watcher.looks(forever=False):
+            for seen in watcher.snapshots(forever=False):
                 for block in seen.blocks():
                     console().print(block)
 
@@ -105,7 +105,7 @@ def status(
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class StatusSnapshot:
     """A snapshot of a cluster's status.
 
     Args:
@@ -137,14 +137,16 @@ class Look:
 
         return judge(self.cluster, self.topics, self.groups, queues=self.queues)
 
-    def since(self, before: Look) -> Look:
+    def since(self, before: StatusSnapshot) -> StatusSnapshot:
         """Return a copy of this snapshot that includes the rates since the snapshot ``before``."""
         from raftlog.client.admin.rates import broker_rates, partition_rates
 
         seconds = max(self.at - before.at, 1e-3)
         rates = broker_rates(before.cluster, self.cluster, seconds)
         records = partition_rates(before.topics, self.topics, seconds)
-        return Look(self.at, self.cluster, self.topics, "", rates, records, self.groups, self.queues)
+        return StatusSnapshot(
+            self.at, self.cluster, self.topics, "", rates, records, self.groups, self.queues
+        )
 
     def as_json(self) -> dict[str, Any]:
         """Return the value that ``--json`` prints. The first snapshot has no rates."""
@@ -161,7 +163,7 @@ class Look:
     def blocks(self) -> Iterator[RenderableType]:
         """Yield the lines and tables to print."""
         if self.trouble:
-            yield _no_answer(self.trouble)
+            yield _format_no_response(self.trouble)
         else:
             yield from verdict(self.health, in_detail=True)
         yield f"cluster [bold]{self.cluster.name}[/bold]  {self.cluster.cluster_id}"
@@ -196,10 +198,10 @@ def archive_line(cluster: ClusterDescription) -> str | None:
     """
     from raftlog.client.admin.health import knows_cut, unsaved_s
 
-    lacking_s = unsaved_s(cluster)
-    if lacking_s is None:
+    missing_s = unsaved_s(cluster)
+    if missing_s is None:
         return None
-    span = f"{'the' if knows_cut(cluster) else 'at least the'} last {about_span(lacking_s)}"
+    span = f"{'the' if knows_cut(cluster) else 'at least the'} last {format_rounded_duration(missing_s)}"
     return f"if all disks were lost now, {span} would be missing in the archive"
 
 
@@ -229,25 +231,25 @@ class Watcher:
         self._groups = groups
         self._queues = queues
 
-    def _see(self) -> Look:
+    def _take_snapshot(self) -> StatusSnapshot:
         at, (cluster, topics) = self._clock(), self._look()
-        return Look(at, cluster, topics, groups=self._groups(cluster), queues=self._queues(cluster))
+        return StatusSnapshot(at, cluster, topics, groups=self._groups(cluster), queues=self._queues(cluster))
 
-    def looks(self, *, forever: bool) -> Iterator[Look]:
+    def snapshots(self, *, forever: bool) -> Iterator[StatusSnapshot]:
         """Yield a status snapshot. With ``forever``, keep yielding snapshots, each with the rates since the
         last successful one.
 
         Raises:
             RaftlogError: No broker responded to the first poll.
         """
-        before = self._see()
+        before = self._take_snapshot()
         yield before
         while forever:
             self._sleep()
             try:
-                now = self._see()
+                now = self._take_snapshot()
             except RaftlogError as error:
-                yield Look(before.at, before.cluster, before.topics, for_shell(error))
+                yield StatusSnapshot(before.at, before.cluster, before.topics, format_error_for_shell(error))
             else:
                 yield now.since(before)
                 before = now
@@ -255,7 +257,7 @@ class Watcher:
 
 def _watch(out: Console, watcher: Watcher) -> None:
     if not out.is_terminal:
-        for seen in watcher.looks(forever=True):
+        for seen in watcher.snapshots(forever=True):
             for block in seen.blocks():
                 out.print(block)
             out.print()
@@ -264,7 +266,7 @@ def _watch(out: Console, watcher: Watcher) -> None:
     from rich.live import Live
 
     with Live(console=out, auto_refresh=False, vertical_overflow="ellipsis") as live:
-        for seen in watcher.looks(forever=True):
+        for seen in watcher.snapshots(forever=True):
             live.update(Group(*seen.blocks()), refresh=True)
 
 
@@ -279,7 +281,9 @@ def brokers_table(described: ClusterDescription, rates: dict[int, Rates] | None 
         names.insert(3, "for Kafka clients")
     if rates is not None:
         names += ["records/s", "MB/s in", "MB/s out", "elections"]
-    rows = Table(*names, right=_NUMBERS, spare=("pid", "node", "replicas held", "for Kafka clients"))
+    rows = Table(
+        *names, right=_NUMERIC_COLUMNS, optional=("pid", "node", "replicas held", "for Kafka clients")
+    )
     for broker in described.brokers:
         colour = {"alive": "green", "draining": "yellow"}.get(broker.state, "red")
         passed = None if rates is None else rates.get(broker.id)
@@ -323,7 +327,9 @@ def partitions_table(
     has_dirty = any(is_compacted(topic.config) for topic in topics)
     if has_dirty:
         names.insert(-1, "dirty")
-    rows = Table(*names, right=_NUMBERS, names=("topic",), spare=("term", "dirty", "start", "replicas"))
+    rows = Table(
+        *names, right=_NUMERIC_COLUMNS, names=("topic",), optional=("term", "dirty", "start", "replicas")
+    )
     for topic in topics:
         for partition in topic.partitions:
             cells = [
@@ -362,12 +368,12 @@ def replicas_table(topics: list[TopicDescription], cluster: ClusterDescription |
     for name, partition in partitions:
         for each in partition.replica_states:
             if not each.is_well:
-                cells = str(each.broker), each.state, _how_far(each), each.reason
+                cells = str(each.broker), each.state, _format_lag(each), each.reason
                 alike.setdefault(cells, []).append(name)
     if not alike:
         return None
     rows = Table(
-        "replica of", "broker", "state", "behind by", "reason", right=_NUMBERS, names=("replica of",)
+        "replica of", "broker", "state", "behind by", "reason", right=_NUMERIC_COLUMNS, names=("replica of",)
     )
     for (broker, state, lag, reason), names in alike.items():
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""
@@ -375,7 +381,7 @@ def replicas_table(topics: list[TopicDescription], cluster: ClusterDescription |
     return rows
 
 
-def _how_far(replica: ReplicaDescription) -> str:
+def _format_lag(replica: ReplicaDescription) -> str:
     if replica.lag:
         return f"{replica.lag:,} offset{'s' * (replica.lag > 1)}"
     if replica.lag_entries:
@@ -386,7 +392,7 @@ def _how_far(replica: ReplicaDescription) -> str:
 def _dirty(partition: PartitionDescription) -> str:
     """Format the share of a compacted partition that was written since its last compaction."""
     size = partition.clean_bytes + partition.dirty_bytes
-    return f"{partition.dirty_bytes / max(size, 1):.0%} of {about_size(size)}"
+    return f"{partition.dirty_bytes / max(size, 1):.0%} of {format_rounded_size(size)}"
 
 
 def is_under_replicated(partition: PartitionDescription) -> bool:
@@ -394,9 +400,9 @@ def is_under_replicated(partition: PartitionDescription) -> bool:
     return partition.leader is None or bool(partition.lagging)
 
 
-def _summary(seen: Look) -> str:
+def _summary(seen: StatusSnapshot) -> str:
     if seen.trouble:
-        return _no_answer(seen.trouble)
+        return _format_no_response(seen.trouble)
     partitions = [partition for topic in seen.topics for partition in topic.partitions]
     behind = sum(map(is_under_replicated, partitions))
     states = [broker.state for broker in seen.cluster.brokers]
@@ -414,7 +420,7 @@ def _summary(seen: Look) -> str:
     return f"{counts}, [green]none under-replicated[/green]"
 
 
-def _no_answer(why: str) -> str:
+def _format_no_response(why: str) -> str:
     from rich.markup import escape
 
     return f"[red]no response: {escape(why)}[/red]"

@@ -27,13 +27,13 @@ _GAP: Final = 2
 """The number of spaces between two columns."""
 _INDENT: Final = 4
 """The indentation of a row's continuation lines."""
-_NAME: Final = 24
+_NAME_PREFERRED_WIDTH: Final = 24
 """Names are not shortened below this width as long as an optional column can be dropped instead."""
-_NAME_MIN: Final = 8
+_NAME_MIN_WIDTH: Final = 8
 
 
 @runtime_checkable
-class Flexible(Protocol):
+class ShrinkableCell(Protocol):
     """A table cell that knows how to shorten its own text. The text has no markup."""
 
     def within(self, width: int) -> str:
@@ -42,7 +42,7 @@ class Flexible(Protocol):
         """
 
 
-Cell: TypeAlias = str | Flexible
+Cell: TypeAlias = str | ShrinkableCell
 
 
 def width_of(text: str) -> int:
@@ -74,7 +74,7 @@ class Table:
         columns: The column headers.
         right: The columns to align to the right.
         names: The columns whose text may be shortened, in the order in which they are shortened.
-        spare: The columns that may be dropped, least important first.
+        optional: The columns that may be dropped, least important first.
     """
 
     def __init__(
@@ -82,12 +82,12 @@ class Table:
         *columns: str,
         right: frozenset[str] = frozenset(),
         names: Sequence[str] = (),
-        spare: Sequence[str] = (),
+        optional: Sequence[str] = (),
     ) -> None:
         self._headers = columns
         self._right = right
         self._names = names
-        self._spare = spare
+        self._optional = optional
         self._rows: list[tuple[Cell, ...]] = []
 
     def add_row(self, *cells: Cell) -> None:
@@ -96,7 +96,7 @@ class Table:
         self._rows.append(cells)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        def text_of(cell: Cell) -> Text | Flexible:
+        def text_of(cell: Cell) -> Text | ShrinkableCell:
             if isinstance(cell, str):
                 cell = visible(cell)
                 return console.render_str(cell, markup=options.markup, highlight=False)
@@ -107,26 +107,26 @@ class Table:
             for at, name in enumerate(self._headers)
         ]
         if console.is_terminal:
-            yield from self._fitted(columns, options.max_width)
+            yield from self._render_fitted(columns, options.max_width)
         else:
-            yield from _printed([columns])
+            yield from _render_lines([columns])
 
-    def _fitted(self, columns: list[_Column], width: int) -> Iterator[Text]:
+    def _render_fitted(self, columns: list[_Column], width: int) -> Iterator[Text]:
         from rich.text import Text
 
         left_out = []
-        if _total(columns) > width and self._rows:
+        if _total_width(columns) > width and self._rows:
             columns = [each for each in columns if each.longest]
-            for name in self._spare:
-                if _total(columns, _NAME) <= width:
+            for name in self._optional:
+                if _total_width(columns, _NAME_PREFERRED_WIDTH) <= width:
                     break
                 left_out += [each.header for each in columns if each.header == name]
                 columns = [each for each in columns if each.header != name]
         in_order = sorted(columns, key=lambda each: self._rank(each.header))
-        for name_max in (None, _NAME, _NAME_MIN):
+        for name_max in (None, _NAME_PREFERRED_WIDTH, _NAME_MIN_WIDTH):
             for each in in_order:
-                each.width = max(each.width - max(_total(columns) - width, 0), each.least(name_max))
-        for line in _printed(_folded(columns, width)):
+                each.width = max(each.width - max(_total_width(columns) - width, 0), each.min_width(name_max))
+        for line in _render_lines(_split_into_lines(columns, width)):
             if line.cell_len > width:  # The line holds a single cell that is too wide, so wrap it.
                 line.no_wrap, line.overflow = False, "fold"
             yield line
@@ -140,7 +140,9 @@ class Table:
 class _Column:
     """A table column and the width that is allotted to it."""
 
-    def __init__(self, header: str, cells: Sequence[Text | Flexible], is_right: bool, is_name: bool) -> None:
+    def __init__(
+        self, header: str, cells: Sequence[Text | ShrinkableCell], is_right: bool, is_name: bool
+    ) -> None:
         self.header = header
         self._cells = cells
         self._is_right = is_right
@@ -148,7 +150,7 @@ class _Column:
         self.longest = max(map(_length, cells), default=0)
         self.width = max(len(header), self.longest)
 
-    def least(self, name_max: int | None) -> int:
+    def min_width(self, name_max: int | None) -> int:
         """Return the column's minimum width if names are shortened to ``name_max``, or kept whole if that is
         None.
         """
@@ -174,7 +176,7 @@ class _Column:
         from rich.text import Text
 
         found = self._cells[row]
-        if isinstance(found, Flexible):
+        if isinstance(found, ShrinkableCell):
             return self._aligned(Text(found.within(self.width)))
         if found.cell_len > self.width:
             found = Text(shortened(found.plain, self.width), style=found.style)
@@ -194,13 +196,13 @@ class _Column:
         return text
 
 
-def _length(cell: Text | Flexible, most: int | None = None) -> int:
-    """Return a cell's width in terminal columns when it is shortened to ``most``, or its full width if that
+def _length(cell: Text | ShrinkableCell, max_width: int | None = None) -> int:
+    """Return a cell's width in terminal columns when it is shortened to ``max_width``, or its full width if that
     is None.
     """
-    if isinstance(cell, Flexible):
-        return width_of(cell.within(sys.maxsize if most is None else most))
-    return cell.cell_len if most is None else min(cell.cell_len, most)
+    if isinstance(cell, ShrinkableCell):
+        return width_of(cell.within(sys.maxsize if max_width is None else max_width))
+    return cell.cell_len if max_width is None else min(cell.cell_len, max_width)
 
 
 def _words(header: str) -> list[str]:
@@ -208,26 +210,26 @@ def _words(header: str) -> list[str]:
     return re.findall(r"[^ -]+[ -]?", header) or [""]
 
 
-def _total(columns: Sequence[_Column], name_max: int | None = None) -> int:
+def _total_width(columns: Sequence[_Column], name_max: int | None = None) -> int:
     """Return the table's current width or, with ``name_max``, its minimum width with names shortened to that
     length.
     """
-    widths = (each.width if name_max is None else each.least(name_max) for each in columns)
+    widths = (each.width if name_max is None else each.min_width(name_max) for each in columns)
     return sum(widths) + _GAP * (len(columns) - 1)
 
 
-def _folded(columns: Sequence[_Column], width: int) -> list[list[_Column]]:
+def _split_into_lines(columns: Sequence[_Column], width: int) -> list[list[_Column]]:
     """Split the columns into groups that each fit on one line of the given width."""
     lines: list[list[_Column]] = [[]]
     for each in columns:
         indent = _INDENT if len(lines) > 1 else 0
-        if lines[-1] and indent + _total([*lines[-1], each]) > width:
+        if lines[-1] and indent + _total_width([*lines[-1], each]) > width:
             lines.append([])
         lines[-1].append(each)
     return lines
 
 
-def _printed(lines: Sequence[Sequence[_Column]]) -> Iterator[Text]:
+def _render_lines(lines: Sequence[Sequence[_Column]]) -> Iterator[Text]:
     """Yield the lines of the header and of every row. ``lines`` lists the columns that go on each line of a
     row.
     """

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from raftlog.cli.details import AfterOption, LimitOption, preview, print_details, say_more
+from raftlog.cli.details import AfterOption, LimitOption, preview, print_details, print_pagination_hint
 from raftlog.cli.format import json_of
 from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.queues import FromOption, GroupOption, TopicArgument
@@ -53,14 +53,14 @@ def list_tasks(
             *("task", "state", "failed", "due", "progress", "value"),
             right=frozenset({"failed"}),
             names=("value", "progress"),
-            spare=("due", "failed"),
+            optional=("due", "failed"),
         )
         for each in tasks:
             due, progress = _time(each.due_ms) or "-", preview(_progress(each))
             rows.add_row(each.id, each.state, str(each.failed), due, progress, preview(each.value))
         console().print(rows, markup=False)
     if len(found) > limit:
-        say_more(tasks[-1].id)
+        print_pagination_hint(tasks[-1].id)
 
 
 @app.command()

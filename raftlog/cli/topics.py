@@ -11,7 +11,7 @@ import typer
 
 from raftlog.cli.completion import complete_topic
 from raftlog.cli.flags import flag_option
-from raftlog.cli.health import ANSWERS, LOOK_TIMEOUT_S
+from raftlog.cli.health import DESCRIBE_TIMEOUT_S, WAITING_FOR_BROKERS
 from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.session import (
     ClusterOption,
@@ -26,7 +26,7 @@ from raftlog.cli.status import is_under_replicated, partitions_table, replicas_t
 from raftlog.cli.tables import Cell, Table, shortened, width_of
 from raftlog.cli.times import TIMES_HELP, check_number, parse_time, say_time
 from raftlog.errors import ConfigError
-from raftlog.units import about_size, say_setting
+from raftlog.units import format_rounded_size, format_setting
 
 if TYPE_CHECKING:
     from raftlog.client.admin.activity import TopicActivity
@@ -39,7 +39,7 @@ GROUPS_SHOWN: Final = 3
 """The maximum number of groups that `raftlog topics list` shows per topic. Groups with the most lag come
 first.
 """
-_GROUP_MIN: Final = 12
+_GROUP_NAME_MIN_WIDTH: Final = 12
 """On narrow terminals, group names are not shortened below this many characters."""
 
 TopicArgument = Annotated[
@@ -69,14 +69,14 @@ def list_topics(
         if not (wide or as_json or console().is_terminal):
             from raftlog.client.admin.health import look_at
 
-            with waiting_for(ANSWERS):
-                described = look_at(log, LOOK_TIMEOUT_S)[1]
+            with waiting_for(WAITING_FOR_BROKERS):
+                described = look_at(log, DESCRIBE_TIMEOUT_S)[1]
             console().print(topics_table(described))
             return
         from raftlog.client.admin.activity import activity_of
 
-        with waiting_for(ANSWERS):
-            found = activity_of(log, LOOK_TIMEOUT_S)
+        with waiting_for(WAITING_FOR_BROKERS):
+            found = activity_of(log, DESCRIBE_TIMEOUT_S)
     if as_json:
         print_json([_activity_json(each) for each in found])
     else:
@@ -115,7 +115,7 @@ def topics_table(topics: list[TopicDescription], activities: list[TopicActivity]
         *names,
         right=frozenset({"partitions", "records", "size", "records/s"}),
         names=("lag", "topic"),
-        spare=("replicas", "under-replicated", "partitions", "size", "records/s"),
+        optional=("replicas", "under-replicated", "partitions", "size", "records/s"),
     )
     for number, topic in enumerate(topics):
         factors = {len(partition.replicas) for partition in topic.partitions}
@@ -133,13 +133,13 @@ def topics_table(topics: list[TopicDescription], activities: list[TopicActivity]
 def _activity_cells(activity: TopicActivity) -> list[Cell]:
     rate, readers = activity.records_per_s, activity.readers
     return [
-        about_size(_size(activity.topic)),
+        format_rounded_size(_size(activity.topic)),
         "?" if rate is None else f"{rate:,.1f}",
-        "?" if readers is None else Behind(readers),
+        "?" if readers is None else GroupLagCell(readers),
     ]
 
 
-class Behind:
+class GroupLagCell:
     """A table cell that lists a topic's consumer groups and their lag, largest lag first, as far as space
     allows.
     """
@@ -149,7 +149,7 @@ class Behind:
 
     def within(self, width: int) -> str:
         """Return the text with as many groups as fit in ``width``. See
-        :class:`raftlog.cli.tables.Flexible`.
+        :class:`raftlog.cli.tables.ShrinkableCell`.
         """
         for shown in range(min(GROUPS_SHOWN, len(self._readers)), 0, -1):
             text = self._text(shown)
@@ -158,7 +158,7 @@ class Behind:
         if not self._readers:
             return ""
         others = width_of(self._text(1)) - width_of(self._readers[0].group)
-        return self._text(1, max(width - others, _GROUP_MIN))
+        return self._text(1, max(width - others, _GROUP_NAME_MIN_WIDTH))
 
     def _text(self, shown: int, name_max: int = sys.maxsize) -> str:
         parts = [
@@ -192,7 +192,7 @@ def create(
     exist_ok: Annotated[bool, flag_option("--exist-ok", help="Do not fail if the topic exists.")] = False,
 ) -> None:
     """Create a topic, and wait until each partition has a leader."""
-    factor, settings = _factor(replication_factor), parse_settings(config or [])
+    factor, settings = _parse_replication_factor(replication_factor), parse_settings(config or [])
     with connected(ctx, cluster) as log, waiting_for(f"each partition of {topic} to have a leader"):
         log.create_topic(
             topic,
@@ -235,7 +235,7 @@ def alter(
     ] = None,
 ) -> None:
     """Add partitions to a topic, or change its replication factor or settings. The topic can stay in use."""
-    factor = None if replication_factor is None else _factor(replication_factor)
+    factor = None if replication_factor is None else _parse_replication_factor(replication_factor)
     settings: dict[str, str | None] = {**parse_settings(config or [])}
     for name in reset or []:
         if name in settings:
@@ -280,7 +280,7 @@ def describe(
     out = console()
     out.print(f"topic [bold]{described.name}[/bold]")
     for key, value in sorted(described.config.items()):
-        out.print(f"  {key} = {say_setting(key, value)}", markup=False)
+        out.print(f"  {key} = {format_setting(key, value)}", markup=False)
     out.print()
     out.print(partitions_table([described]))
     if (lagging := replicas_table([described])) is not None:
@@ -309,7 +309,7 @@ def delete_records(
     yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Delete a topic's oldest records."""
-    target = _before(before, topic, partitions)
+    target = _parse_before(before, topic, partitions)
     what = {"latest": "every record"}.get(before, f"the records below offset {before}")
     if isinstance(target, int):
         what = f"the records from before {say_time(target)}"
@@ -324,7 +324,7 @@ def delete_records(
     console().print(rows)
 
 
-def _before(text: str, topic: str, partitions: list[int] | None) -> Before:
+def _parse_before(text: str, topic: str, partitions: list[int] | None) -> Before:
     check_number(text, "--before")
     if text.isdecimal():
         if not partitions:
@@ -358,7 +358,7 @@ def delete(
     console().print(f"topic {topic} is deleted")
 
 
-def _factor(text: str) -> int | Literal["auto"]:
+def _parse_replication_factor(text: str) -> int | Literal["auto"]:
     if text == "auto":
         return "auto"
     if not text.isdecimal() or not int(text):

@@ -11,7 +11,7 @@ from raftlog.cli.flags import flag_option
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError
-from raftlog.units import about_span, say_span
+from raftlog.units import format_duration, format_rounded_duration
 
 if TYPE_CHECKING:
     from raftlog.client.admin.transactions import TransactionDescription
@@ -54,14 +54,14 @@ def list_transactions(
         "groups",
         right=frozenset({"open for", "timeout", "partitions", "groups"}),
         names=("transactional id",),
-        spare=("groups", "partitions", "timeout"),
+        optional=("groups", "partitions", "timeout"),
     )
     for each in found:
         rows.add_row(
             each.transactional_id,
             each.state,
             _since(each.start_ms),
-            say_span(each.timeout_ms / 1000),
+            format_duration(each.timeout_ms / 1000),
             str(len(each.partitions)),
             str(len(each.groups)),
         )
@@ -123,7 +123,9 @@ def _print(found: TransactionDescription) -> None:
         + ("unknown" if found.coordinator is None else f"broker {found.coordinator}")
     )
     if found.state in OPEN:
-        out.print(f"open for {_since(found.start_ms)}, aborted after {say_span(found.timeout_ms / 1000)}")
+        out.print(
+            f"open for {_since(found.start_ms)}, aborted after {format_duration(found.timeout_ms / 1000)}"
+        )
     rows = Table("enlisted", "partition", right=frozenset({"partition"}), names=("enlisted",))
     for topic, index in found.partitions:
         rows.add_row(topic, str(index))
@@ -184,4 +186,4 @@ def abort(
 
 
 def _since(start_ms: int) -> str:
-    return "-" if not start_ms else about_span(max(time.time() - start_ms / 1000, 0.0))
+    return "-" if not start_ms else format_rounded_duration(max(time.time() - start_ms / 1000, 0.0))

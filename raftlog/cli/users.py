@@ -34,7 +34,7 @@ PASSWORD_VARIABLE: Final = "RAFTLOG_NEW_PASSWORD"
 UserArgument = Annotated[
     str, typer.Argument(metavar="USER", help="Name of the user.", autocompletion=complete_user)
 ]
-_TAKES_PASSWORD: Final = {"allow_extra_args": True}
+_ALLOW_EXTRA_ARGS: Final = {"allow_extra_args": True}
 """Lets extra arguments through, so that :func:`_password` can reject a password on the command line.
 
 Click's own usage error would echo the password.
@@ -71,7 +71,7 @@ def list_users(
     console().print(rows, markup=False)
 
 
-@app.command(context_settings=_TAKES_PASSWORD)
+@app.command(context_settings=_ALLOW_EXTRA_ARGS)
 def add(ctx: typer.Context, user: UserArgument, cluster: ClusterOption = "default") -> None:
     """Add a user. The password is prompted for, or read from a pipe or from RAFTLOG_NEW_PASSWORD."""
     password = _password(user, ctx.args)
@@ -86,7 +86,7 @@ def add(ctx: typer.Context, user: UserArgument, cluster: ClusterOption = "defaul
                 say(f"clients can still connect without logging in until you run {require}")
 
 
-@app.command(context_settings=_TAKES_PASSWORD)
+@app.command(context_settings=_ALLOW_EXTRA_ARGS)
 def passwd(ctx: typer.Context, user: UserArgument, cluster: ClusterOption = "default") -> None:
     """Change a user's password. It is prompted for, or read from a pipe or from RAFTLOG_NEW_PASSWORD."""
     password = _password(user, ctx.args)

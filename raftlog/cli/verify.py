@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
     from raftlog.storage.verify import VerifyReport
 
-NUMBERS = frozenset({"partition", "replica", "indexes", "offsets", "bytes"})
-DEPTH = 2
+NUMERIC_COLUMNS = frozenset({"partition", "replica", "indexes", "offsets", "bytes"})
+SEARCH_DEPTH = 2
 """How many levels below the given directory to search for broker directories."""
 
 
@@ -62,7 +62,7 @@ def broker_folders(data_dir: Path) -> list[Path]:
     """
     from raftlog.storage.identity import IDENTITY_PATH
 
-    patterns = ["/".join(["*"] * depth + [IDENTITY_PATH]) for depth in range(DEPTH + 1)]
+    patterns = ["/".join(["*"] * depth + [IDENTITY_PATH]) for depth in range(SEARCH_DEPTH + 1)]
     found = sorted({path.parent for pattern in patterns for path in data_dir.glob(pattern)})
     if not found:
         raise NoData(f"no broker data was found in {data_dir}")
@@ -97,7 +97,7 @@ def _print_report(out: Console, folder: str, report: VerifyReport) -> None:
         "offsets",
         "bytes",
         "sha256",
-        right=NUMBERS,
+        right=NUMERIC_COLUMNS,
         names=("sha256", "topic"),
     )
     for replica in report.replicas:

@@ -16,25 +16,27 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 import typer
 
 from raftlog.cli.completion import complete_topic
-from raftlog.cli.interrupts import leave_to_command
+from raftlog.cli.interrupts import stop_watching_signals
 from raftlog.cli.session import ClusterOption, connected, print_error, stdout
-from raftlog.cli.spans import span_option
+from raftlog.cli.spans import duration_option
 from raftlog.errors import ConfigError, RequestTimeout
 
 if TYPE_CHECKING:
     from raftlog.client.queue.blocking import Queue
 
-_SETTINGS: Final = "Settings of the queue"
+_SETTINGS_PANEL: Final = "Settings of the queue"
 _INTERRUPTED: Final = 130
-_GOODBYE_S: Final = 1.0
+_CLOSE_TIMEOUT_S: Final = 1.0
 
 
 def _setting(metavar: str, text: str, *names: str) -> Any:
-    return typer.Option(*names, metavar=metavar, help=text, rich_help_panel=_SETTINGS, show_default=False)
+    return typer.Option(
+        *names, metavar=metavar, help=text, rich_help_panel=_SETTINGS_PANEL, show_default=False
+    )
 
 
-def _span(text: str) -> Any:
-    return span_option(help=text, rich_help_panel=_SETTINGS, show_default=False)
+def _duration_setting(text: str) -> Any:
+    return duration_option(help=text, rich_help_panel=_SETTINGS_PANEL, show_default=False)
 
 
 def work(
@@ -53,7 +55,7 @@ def work(
     ],
     threads: Annotated[int, typer.Option(metavar="N", min=1, help="Number of tasks to run at a time.")] = 8,
     stop_timeout: Annotated[
-        float, span_option(help="How long running tasks may continue after a stop signal.")
+        float, duration_option(help="How long running tasks may continue after a stop signal.")
     ] = 25,
     group: Annotated[
         str | None,
@@ -67,10 +69,12 @@ def work(
         int | None, _setting("N", "How many times a failed task is retried. Default: 3.")
     ] = None,
     retry_delay: Annotated[
-        float | None, _span("Delay before the first retry, doubled for each further one. Default: 1s.")
+        float | None,
+        _duration_setting("Delay before the first retry, doubled for each further one. Default: 1s."),
     ] = None,
     time_limit: Annotated[
-        float | None, _span("A task that runs longer than this counts as failed, and is delivered again.")
+        float | None,
+        _duration_setting("A task that runs longer than this counts as failed, and is delivered again."),
     ] = None,
     dead_letters: Annotated[
         str | None,
@@ -102,7 +106,7 @@ def work(
     code is 0. A second Ctrl-C exits immediately with 130. Unfinished tasks go to other workers, and the
     interruption does not count as a failed attempt.
     """
-    leave_to_command()
+    stop_watching_signals()
     from raftlog.client.queue.running import check_work
     from raftlog.config import QueueConfig
 
@@ -122,12 +126,12 @@ def work(
         stack.enter_context(contextlib.redirect_stdout(stdout()))
         try:
             if tasks.work(fn, threads, stop_timeout):
-                _end_now(tasks, 0)
+                _exit_immediately(tasks, 0)
         except KeyboardInterrupt:
-            _end_now(tasks, _INTERRUPTED)
+            _exit_immediately(tasks, _INTERRUPTED)
         except RequestTimeout as error:
             print_error(error)
-            _end_now(tasks, 1)
+            _exit_immediately(tasks, 1)
 
 
 @contextlib.contextmanager
@@ -166,7 +170,7 @@ def _load(path: str) -> Any:
                 f"cannot find module {module!r} in {os.getcwd()} or among the installed packages"
             ) from None
         trace = error.__traceback__
-        while trace is not None and _is_ours(trace.tb_frame.f_globals.get("__name__", "")):
+        while trace is not None and _is_import_machinery(trace.tb_frame.f_globals.get("__name__", "")):
             trace = trace.tb_next
         traceback.print_exception(type(error), error, trace)
         raise ConfigError(f"module {module!r} cannot be imported: {error!r}") from None
@@ -178,7 +182,7 @@ def _load(path: str) -> Any:
     return found
 
 
-def _is_ours(module: str) -> bool:
+def _is_import_machinery(module: str) -> bool:
     return module == __name__ or module.partition(".")[0] == "importlib"
 
 
@@ -194,7 +198,7 @@ def _show_logs() -> None:
         configure(environment.log_format, environment.log_level, None)
 
 
-def _end_now(queue: Queue, code: int) -> NoReturn:
+def _exit_immediately(queue: Queue, code: int) -> NoReturn:
     """Try briefly to close the queue, then exit the process without waiting for other threads.
 
     A normal exit could hang: tasks that were already handed to other workers may still be running in this
@@ -206,7 +210,7 @@ def _end_now(queue: Queue, code: int) -> NoReturn:
     try:
         closing = threading.Thread(target=queue.close, daemon=True)
         closing.start()
-        closing.join(_GOODBYE_S)
+        closing.join(_CLOSE_TIMEOUT_S)
         logging.shutdown()
         sys.stdout.flush()
         sys.stderr.flush()

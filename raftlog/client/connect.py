@@ -33,13 +33,13 @@ from raftlog.names import parse_servers
 from raftlog.net.network import real_runtime
 from raftlog.net.tls import CLUSTER_NAME, trust
 from raftlog.security.credentials import Credentials, check_credentials
-from raftlog.telemetry.visible import shown_address
+from raftlog.telemetry.visible import redact_address
 
 logger = logging.getLogger("raftlog.client")
 
-_LOOK_S: Final = 2.0
+_LOOKUP_TIMEOUT_S: Final = 2.0
 _lock = threading.Lock()
-_given: WeakSet[Log] = WeakSet()
+_returned_logs: WeakSet[Log] = WeakSet()
 """The Logs that ``start`` and ``connect`` have returned to programs in the Ray cluster."""
 _logs: dict[tuple[int, str], Log] = {}
 """The shared Logs that ``log_of`` returns, keyed by (process id, cluster name)."""
@@ -47,7 +47,7 @@ _keepers: dict[tuple[int, str], Log] = {}
 """Template Logs, keyed by (process id, cluster name). ``connect`` derives new Logs from a template without
 querying Ray, until one of those Logs is closed.
 """
-_found_on: dict[tuple[int, str], str | None] = {}
+_ray_addresses: dict[tuple[int, str], str | None] = {}
 """The address of the Ray cluster on which each cluster was found, keyed by (process id, cluster name). The
 process may have switched to another Ray cluster since then.
 """
@@ -60,7 +60,7 @@ def start(options: StartOptions) -> Log:
     from raftlog.actors import launch
 
     bootstrap = launch.start(options)
-    log = _found(msgspec.structs.replace(bootstrap, transport=Environment.read().transport))
+    log = _cache_and_open(msgspec.structs.replace(bootstrap, transport=Environment.read().transport))
     if options.tls is not None:
         log.alter_security({"tls": "required"})
     return log
@@ -81,7 +81,7 @@ def _check_options(options: StartOptions) -> None:
     if "/" in name:
         logger.warning(
             "%r is used as the cluster's name; if you meant a path or URL, pass it as data_dir or archive",
-            shown_address(name),
+            redact_address(name),
         )
     if options.ephemeral and options.data_dir and Path(options.data_dir) != Environment.read().data_dir:
         logger.warning(
@@ -100,7 +100,7 @@ def _check_environment(call: str, name: str) -> None:
     servers = environment.servers
     if servers:
         raise ConfigError(
-            f"RAFTLOG_SERVERS names a cluster at {shown_address(servers)}, but {call}() works only on the "
+            f"RAFTLOG_SERVERS names a cluster at {redact_address(servers)}, but {call}() works only on the "
             "local Ray cluster",
             hint="call raftlog.connect() to use that cluster, or unset the variable to use a local one",
         )
@@ -127,7 +127,7 @@ def connect(
     name = name or Environment.read().cluster
     key = os.getpid(), name
     with _lock:
-        present, address = _keepers.get(key), _found_on.get(key)
+        present, address = _keepers.get(key), _ray_addresses.get(key)
     if (
         present is not None
         and not present.closed
@@ -135,12 +135,12 @@ def connect(
         and (transport is None or present.bootstrap.transport == transport)
         and not _is_outdated(present)
     ):
-        log = _give(present)
+        log = _new_log_from(present)
     else:
-        log = _found(find(name, timeout, transport))
+        log = _cache_and_open(find(name, timeout, transport))
     if log.bootstrap.transport == "auto":
         client = log._connected()
-        client.io.call(settle(client.cluster, timeout))
+        client.io.call(resolve_transport(client.cluster, timeout))
     return log
 
 
@@ -152,11 +152,11 @@ def _is_outdated(keeper: Log) -> bool:
     from raftlog.actors import launch
 
     with _lock:
-        logs = [keeper, *(each for each in _given if each._keeper is keeper)]
+        logs = [keeper, *(each for each in _returned_logs if each._keeper is keeper)]
     if any(each._has_connections() for each in logs):
         return False
     try:
-        found = launch.find(keeper.name, _LOOK_S)
+        found = launch.find(keeper.name, _LOOKUP_TIMEOUT_S)
     except NotRunning:  # keep the cached Log: its handles wait for the cluster to come back
         return False
     return (found.cluster_id, found.addresses) != (keeper.cluster_id, keeper.bootstrap.addresses)
@@ -223,7 +223,7 @@ def warn_of_unused_name(name: str | None, environment: Environment) -> None:
         logger.warning(
             "the cluster name %r is ignored, because RAFTLOG_SERVERS selects the cluster at %s",
             name,
-            shown_address(environment.servers),
+            redact_address(environment.servers),
         )
 
 
@@ -264,7 +264,7 @@ async def reach(bootstrap: Bootstrap, timeout: float) -> str:
         await connections.close()
 
 
-async def settle(cluster: ClusterClient, timeout: float) -> None:
+async def resolve_transport(cluster: ClusterClient, timeout: float) -> None:
     """Resolve the "auto" transport to streams or actor calls, by connecting to any broker.
 
     Raises:
@@ -304,7 +304,7 @@ def shutdown(name: str = "default", force: bool = False) -> None:
     launch.stop(name, force, (process_client_id(),))
     with _lock:
         key = os.getpid(), name
-        logs = [each for each in _given if each.name == name]
+        logs = [each for each in _returned_logs if each.name == name]
         logs += filter(None, (_logs.pop(key, None), _keepers.pop(key, None)))
     first = FirstError()
     for log in logs:
@@ -313,7 +313,7 @@ def shutdown(name: str = "default", force: bool = False) -> None:
     first.reraise()
 
 
-def _found(bootstrap: Bootstrap) -> Log:
+def _cache_and_open(bootstrap: Bootstrap) -> Log:
     """Cache a cluster that was just found on the current Ray cluster, and return a new Log for it."""
     from raftlog.actors import launch
 
@@ -322,15 +322,15 @@ def _found(bootstrap: Bootstrap) -> Log:
         keeper = _keepers.get(key)
         if keeper is None or keeper.closed or keeper.bootstrap != bootstrap:
             keeper = _keepers[key] = Log(bootstrap)
-        _found_on[key] = address
-    return _give(keeper)
+        _ray_addresses[key] = address
+    return _new_log_from(keeper)
 
 
-def _give(keeper: Log) -> Log:
+def _new_log_from(keeper: Log) -> Log:
     """Create a private Log for the caller, and register it so that ``shutdown`` closes it."""
-    log = keeper._another()
+    log = keeper._derive()
     with _lock:
-        _given.add(log)
+        _returned_logs.add(log)
     return log
 
 

@@ -40,16 +40,16 @@ from raftlog.client.consumer.offsets import (
     UNKNOWN_TERM,
     OffsetFinder,
     PartitionName,
-    place_of,
     to_ms,
+    to_topic_partition,
 )
 from raftlog.client.log import Log
-from raftlog.client.processing.dead_letters import DeadLetterTopics, dead_letter, topic_for
+from raftlog.client.processing.dead_letters import DeadLetterTopics, dead_letter, dead_letter_topic_for
 from raftlog.client.producer.accumulator import RECORD_OVERHEAD
 from raftlog.client.producer.core import too_large
 from raftlog.client.queue.core import DELAY_MAX_S
 from raftlog.client.queue.dead_letter_admin import DeadLetter, LetterOutcome
-from raftlog.client.queue.running import TELL_S
+from raftlog.client.queue.running import FLUSH_GRACE_S
 from raftlog.client.queue.task import TaskId
 from raftlog.client.queue.task_admin import TaskDetails, Unfinished
 from raftlog.client.queue.work_threads import WorkThreads
@@ -80,7 +80,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "RpcConnection", "PartitionView", "TopicView", "partition_of", "Backoff", "retry", "ignore_exception",
     "LOOKUP_TIMEOUT_S", "UNKNOWN_TOPIC_GRACE_S",
     # offsets and groups
-    "OffsetFinder", "PartitionName", "place_of", "to_ms", "GroupOffset", "GROUPS_TOPIC", "OFFSET_EARLIEST",
+    "OffsetFinder", "PartitionName", "to_topic_partition", "to_ms", "GroupOffset", "GROUPS_TOPIC", "OFFSET_EARLIEST",
     "OFFSET_LATEST", "UNKNOWN_TERM",
     # reading frames
     "FetchPartition", "FetchRequest", "FetchResponse", "ArchivedVolumesRequest", "Fetcher",
@@ -88,9 +88,9 @@ __all__ = [  # noqa: RUF022 - by subject
     "READ_UNCOMMITTED",
     # writing
     "send_encoded", "send_offsets", "identity_of", "wait_for_markers", "Identity", "too_large",
-    "RECORD_OVERHEAD", "DeadLetterTopics", "dead_letter", "topic_for",
+    "RECORD_OVERHEAD", "DeadLetterTopics", "dead_letter", "dead_letter_topic_for",
     # queues
-    "TaskId", "WorkThreads", "DELAY_MAX_S", "RUNNING", "TELL_S", "DeadLetter", "LetterOutcome",
+    "TaskId", "WorkThreads", "DELAY_MAX_S", "RUNNING", "FLUSH_GRACE_S", "DeadLetter", "LetterOutcome",
     "TaskDetails", "Unfinished",
 ]  # fmt: skip
 
@@ -142,12 +142,14 @@ def wait_for_markers(log: Log, topic: str, identity: Identity, timeout: float) -
     async def ended(view: PartitionView) -> None:
         request = OpenTransactionsRequest(view.topic_id, view.index)
 
-        async def look() -> None:
+        async def check_ended() -> None:
             answer, _ = await cluster.call_leader(view, request, timeout=timeout)
             if any((row.producer_id, row.epoch) == identity for row in answer.open):
                 raise UnstableOffsets(f"{view} does not have the commit marker yet")
 
-        await retry(look, random=cluster.runtime.random, deadline=asyncio.get_running_loop().time() + timeout)
+        await retry(
+            check_ended, random=cluster.runtime.random, deadline=asyncio.get_running_loop().time() + timeout
+        )
 
     async def all_ended() -> None:
         views = (await cluster.topic(topic, timeout=timeout)).partitions

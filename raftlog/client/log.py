@@ -29,10 +29,10 @@ from raftlog.client.settings import (
     ProcessSettings,
     ProducerSettings,
     QueueSettings,
-    explains,
+    documents_settings,
 )
 from raftlog.errors import Closed, ConfigError
-from raftlog.names import names_of, validate_topic_name
+from raftlog.names import flatten_topic_names, validate_topic_name
 
 if TYPE_CHECKING:
     from raftlog.client.processing.outcome import Processing
@@ -83,7 +83,7 @@ class Log(BlockingMethods):
         """
         self._keeper: Log | None = None
         """The Log that inherits this Log's connections if it is garbage-collected without being closed. See
-        :meth:`_another`.
+        :meth:`_derive`.
         """
 
     @property
@@ -123,7 +123,7 @@ class Log(BlockingMethods):
 
     # -- handles ---------------------------------------------------------------------------------------------
 
-    @explains(ProducerSettings)
+    @documents_settings(ProducerSettings)
     def producer(self, **settings: Unpack[ProducerSettings]) -> Producer:
         """Create a producer. Use it in a ``with`` block, which flushes and closes it on exit.
 
@@ -143,7 +143,7 @@ class Log(BlockingMethods):
         client.handles.add(producer)
         return producer
 
-    @explains(ConsumerSettings)
+    @documents_settings(ConsumerSettings)
     def consumer(
         self, *topics: str | Iterable[str], **settings: Unpack[ConsumerSettings[ReadT]]
     ) -> Consumer[ReadT]:
@@ -169,11 +169,11 @@ class Log(BlockingMethods):
 
         config = ConsumerConfig.model_validate(settings)
         client = self._connected()
-        consumer = Consumer(self, client, names_of(topics), config)
+        consumer = Consumer(self, client, flatten_topic_names(topics), config)
         client.handles.add(consumer)
         return consumer
 
-    @explains(ProcessSettings)
+    @documents_settings(ProcessSettings)
     def process(
         self,
         source: str | Sequence[str],
@@ -246,7 +246,7 @@ class Log(BlockingMethods):
         client.handles.add(processing)
         return processing
 
-    @explains(QueueSettings)
+    @documents_settings(QueueSettings)
     def queue(self, topic: str, **settings: Unpack[QueueSettings[ReadT]]) -> Queue[ReadT]:
         """Use a topic as a task queue, in which each record is delivered to one worker at a time until it is
         done.
@@ -435,7 +435,7 @@ class Log(BlockingMethods):
         Raises:
             ConfigError, UnknownTopic, ConnectionLost, RequestTimeout.
         """
-        return self._call(self._letters(topic, source).some(limit, after))
+        return self._call(self._dead_letter_admin(topic, source).some(limit, after))
 
     def describe_dead_letter(self, topic: str, letter: str, *, source: str | None = None) -> DeadLetter:
         """Describe the dead letter whose id is ``letter``. See :meth:`dead_letters`.
@@ -444,7 +444,7 @@ class Log(BlockingMethods):
             UnknownTask: The dead letter does not exist, or was retried or removed.
             ConfigError, UnknownTopic, ConnectionLost, RequestTimeout.
         """
-        return self._call(self._letters(topic, source).one(letter))
+        return self._call(self._dead_letter_admin(topic, source).one(letter))
 
     def retry_dead_letters(
         self, topic: str, letters: Letters, *, source: str | None = None
@@ -468,7 +468,7 @@ class Log(BlockingMethods):
         Raises:
             ConfigError, UnknownTopic, NeedsUpgrade, ConnectionLost, RequestTimeout.
         """
-        return self._call(self._letters(topic, source).finish(letters, retry=True))
+        return self._call(self._dead_letter_admin(topic, source).finish(letters, retry=True))
 
     def remove_dead_letters(
         self, topic: str, letters: Letters, *, source: str | None = None
@@ -477,9 +477,9 @@ class Log(BlockingMethods):
 
         The arguments, result and errors are those of :meth:`retry_dead_letters`.
         """
-        return self._call(self._letters(topic, source).finish(letters, retry=False))
+        return self._call(self._dead_letter_admin(topic, source).finish(letters, retry=False))
 
-    def _letters(self, topic: str, source: str | None) -> DeadLetterAdmin:
+    def _dead_letter_admin(self, topic: str, source: str | None) -> DeadLetterAdmin:
         from raftlog.client.queue.dead_letter_admin import DeadLetterAdmin
 
         return DeadLetterAdmin(self._connected().cluster, topic, source)
@@ -525,7 +525,7 @@ class Log(BlockingMethods):
         if keeper is None or keeper.closed or keeper._clients.setdefault(pid, client) is not client:
             client.close_soon()
 
-    def _another(self) -> Log:
+    def _derive(self) -> Log:
         """Create an independent Log for the same cluster, reusing the connections of a garbage-collected one.
 
         Ray tasks that each call ``connect`` and never close the Log therefore connect only once per process.

@@ -19,7 +19,7 @@ from raftlog.units import Size, Span
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def explains(settings: type[Any]) -> Callable[[F], F]:
+def documents_settings(settings: type[Any]) -> Callable[[F], F]:
     """Return a decorator that adds these settings to a method's docstring and signature.
 
     IPython and Jupyter use the signature for autocompletion.

@@ -43,7 +43,7 @@ and its equivalent shell command, and compares their effects.
 
 The modules form layers, and each imports only from the layers below it. From top to bottom: ``server``; the
 pages, ``acting`` and ``guard``; ``actions``; helpers shared by pages, such as ``listing`` and ``site``;
-``answers``, ``commands`` and ``sampler``; ``series``. The ``records`` page reads with ``record_scan`` and
+``response_cache``, ``commands`` and ``sampler``; ``series``. The ``records`` page reads with ``record_scan`` and
 ``record_follow``, which use ``record_rows`` to turn batches into rows.
 """
 

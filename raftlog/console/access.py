@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 
 from raftlog.client.admin.security import is_byte_rate
-from raftlog.console.listing import page_of
-from raftlog.console.site import SITE, answer
+from raftlog.console.listing import paginate
+from raftlog.console.site import SITE, json_response
 from raftlog.security.acls import ANY_HOST, Acl, Pattern
 from raftlog.security.words import (
     describe_acl,
@@ -18,14 +18,14 @@ from raftlog.security.words import (
     describe_principal,
     describe_resource,
 )
-from raftlog.units import say_size
+from raftlog.units import format_size
 
 if TYPE_CHECKING:
     from raftlog.client.admin.security import QuotaDescription, SecurityDescription
 
 routes = web.RouteTableDef()
 
-KEPT_S: Final = 1.5
+CACHE_TTL_S: Final = 1.5
 _SORTS: Final = {
     "users": ("name", "permissions"),
     "permissions": ("user", "permission", "operation", "resource"),
@@ -37,7 +37,7 @@ _SORTS: Final = {
 async def access(request: web.Request) -> web.Response:
     """Return one page of the users, permissions or quotas, together with the total number of each."""
     site, kind = request.app[SITE], request.match_info["kind"]
-    found = await site.answers.get("security", KEPT_S, site.log.describe_security)
+    found = await site.response_cache.get("security", CACHE_TTL_S, site.log.describe_security)
     if kind == "users":
         rows = _users(found)
     elif kind == "permissions":
@@ -45,8 +45,8 @@ async def access(request: web.Request) -> web.Response:
     else:
         rows = [_quota(each) for each in found.quotas]
     sorts = {name: itemgetter(name) for name in _SORTS[kind]}
-    return answer(
-        page_of(request, rows, itemgetter("text"), sorts)
+    return json_response(
+        paginate(request, rows, itemgetter("text"), sorts)
         | {
             "counts": {
                 "users": len(found.users),
@@ -61,12 +61,12 @@ async def access(request: web.Request) -> web.Response:
 
 
 def _users(found: SecurityDescription) -> list[dict[str, Any]]:
-    named = Counter(acl.principal for acl in found.acls)
+    acl_counts = Counter(acl.principal for acl in found.acls)
     return [
         {
             "text": name,
             "name": name,
-            "permissions": named[f"User:{name}"],
+            "permissions": acl_counts[f"User:{name}"],
             "is_super": f"User:{name}" in found.settings.super_users,
             "is_me": found.me.principal == f"User:{name}",
         }
@@ -94,12 +94,12 @@ def _quota(quota: QuotaDescription) -> dict[str, Any]:
         "text": f"{quota.user or ''} {quota.client_id or ''}",
         "user": quota.user,
         "client_id": quota.client_id,
-        "limits": {name: _said(name, value) for name, value in quota.limits.items()},
+        "limits": {name: _format_limit(name, value) for name, value in quota.limits.items()},
     }
 
 
-def _said(name: str, limit: float) -> str:
+def _format_limit(name: str, limit: float) -> str:
     """Format a quota limit in a form that the quota dialog accepts as input, such as "1GiB"."""
     if not limit.is_integer():
         return str(limit)
-    return say_size(int(limit)) if is_byte_rate(name) else str(int(limit))
+    return format_size(int(limit)) if is_byte_rate(name) else str(int(limit))

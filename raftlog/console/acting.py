@@ -11,7 +11,7 @@ from aiohttp import web
 
 from raftlog.console.actions import access, queues, records, topics, transactions
 from raftlog.console.actions.action import Action
-from raftlog.console.site import PLANS, SITE, answer, told
+from raftlog.console.site import PLAN_PATH_PREFIX, SITE, decode_body, json_response
 from raftlog.errors import ConfigError
 
 routes = web.RouteTableDef()
@@ -24,8 +24,8 @@ ACTIONS: Final[dict[str, type[Action]]] = {
     "send-again": records.SendAgain,
     "retry-task": queues.RetryTask,
     "remove-task": queues.RemoveTask,
-    "revive-letters": queues.ReviveLetters,
-    "remove-letters": queues.RemoveLetters,
+    "revive-letters": queues.ReviveDeadLetters,
+    "remove-letters": queues.RemoveDeadLetters,
     "add-user": access.AddUser,
     "set-password": access.SetPassword,
     "remove-user": access.RemoveUser,
@@ -37,14 +37,14 @@ ACTIONS: Final[dict[str, type[Action]]] = {
 }
 
 
-@routes.post(PLANS + "{action}")
+@routes.post(PLAN_PATH_PREFIX + "{action}")
 async def plan(request: web.Request) -> web.Response:
     """Return the plan (preview) of the action in the request body.
 
     This endpoint changes nothing. It uses POST only because an action can be too large for a URL.
     """
     found = await (await _action(request)).plan(request.app[SITE])
-    return answer({"plan": found, "seal": found.seal})
+    return json_response({"plan": found, "seal": found.seal})
 
 
 @routes.post("/api/do/{action}")
@@ -64,13 +64,13 @@ async def run(request: web.Request) -> web.Response:
     if found.asks and request.query.get("typed") != found.asks:
         raise ConfigError(f"nothing was done: type {found.asks!r} to confirm")
     try:
-        return answer({"said": await action.run(site)})
+        return json_response({"said": await action.run(site)})
     finally:  # a failed action may still have been partly applied
-        await site.changed()
+        await site.refresh_after_change()
 
 
 async def _action(request: web.Request) -> Action:
     name = request.match_info["action"]
     if name not in ACTIONS:
         raise ConfigError(f"unknown action {name[:40]!r}")
-    return await told(request, ACTIONS[name])
+    return await decode_body(request, ACTIONS[name])

@@ -11,35 +11,35 @@ from raftlog.client.extension import ignore_exception
 T = TypeVar("T")
 
 
-class SharedAnswers:
+class ResponseCache:
     """Caches broker responses for a few seconds, and lets concurrent callers share one request."""
 
     def __init__(self) -> None:
-        self._known: dict[str, tuple[float, asyncio.Task[Any]]] = {}
+        self._entries: dict[str, tuple[float, asyncio.Task[Any]]] = {}
 
-    async def get(self, name: str, kept_s: float, ask: Callable[[], Awaitable[T]]) -> T:
-        """Return the cached response for the key ``name``, or call ``ask`` to fetch it.
+    async def get(self, name: str, ttl_s: float, fetch: Callable[[], Awaitable[T]]) -> T:
+        """Return the cached response for the key ``name``, or call ``fetch`` to fetch it.
 
-        A response expires ``kept_s`` seconds after it was requested. A request that is still in flight is
+        A response expires ``ttl_s`` seconds after it was requested. A request that is still in flight is
         shared, however old it is.
         """
         now = asyncio.get_running_loop().time()
-        self._known = {
-            each: (asked_at, task)
-            for each, (asked_at, task) in self._known.items()
-            if not task.done() or now - asked_at < kept_s
+        self._entries = {
+            each: (requested_at, task)
+            for each, (requested_at, task) in self._entries.items()
+            if not task.done() or now - requested_at < ttl_s
         }
-        if name not in self._known:
-            asking = asyncio.ensure_future(_call(ask))
-            asking.add_done_callback(ignore_exception)  # the browser may have disconnected by then
-            self._known[name] = (now, asking)
-        answer: T = await asyncio.shield(self._known[name][1])
-        return answer
+        if name not in self._entries:
+            request = asyncio.ensure_future(_call(fetch))
+            request.add_done_callback(ignore_exception)  # the browser may have disconnected by then
+            self._entries[name] = (now, request)
+        response: T = await asyncio.shield(self._entries[name][1])
+        return response
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Clear the cache. Called after the console has changed the cluster."""
-        self._known.clear()
+        self._entries.clear()
 
 
-async def _call(ask: Callable[[], Awaitable[T]]) -> T:
-    return await ask()
+async def _call(fetch: Callable[[], Awaitable[T]]) -> T:
+    return await fetch()

@@ -11,21 +11,21 @@ from typing import Final
 from aiohttp import web
 
 from raftlog.client.admin.health import archive_problems, knows_cut, unsaved_s
-from raftlog.console.site import SITE, answer
+from raftlog.console.site import SITE, json_response
 from raftlog.errors import ConnectionLost
-from raftlog.telemetry.visible import shown_address
+from raftlog.telemetry.visible import redact_address
 
 routes = web.RouteTableDef()
 
-KEPT_S: Final = 1.5
+CACHE_TTL_S: Final = 1.5
 
 
 @routes.get("/api/archive")
 async def archive(request: web.Request) -> web.Response:
     """Return the state of the archive. ``url`` is None if the cluster has no archive."""
     site = request.app[SITE]
-    seen = await site.look()
-    cluster = seen.cluster
+    sample = await site.latest_sample()
+    cluster = sample.cluster
     urls = [each.archive for each in cluster.brokers]
     urls += [
         (each.settings or {}).get("archive", "") for each in cluster.brokers
@@ -36,16 +36,16 @@ async def archive(request: web.Request) -> web.Response:
             raise ConnectionLost("cannot tell whether the cluster has an archive, because no broker responds")
         # Brokers hide the archive from users who may not describe the cluster. This request needs the same
         # permission, so such a user gets PermissionDenied instead of being told that there is no archive.
-        await site.answers.get("security", KEPT_S, site.log.describe_security)
-        return answer({"url": None})
-    return answer(
+        await site.response_cache.get("security", CACHE_TTL_S, site.log.describe_security)
+        return json_response({"url": None})
+    return json_response(
         {
-            "url": shown_address(url or ""),
+            "url": redact_address(url or ""),
             "unsaved_s": unsaved_s(cluster),
             "is_exact": knows_cut(cluster),
-            "history": site.sampler.unsaved.points(),
+            "history": site.sampler.archive_lag.points(),
             "left_out": max(each.left_out for each in cluster.brokers),
-            "waiting_topics": sum(each.config.get("flush") == "archive" for each in seen.topics.values()),
+            "waiting_topics": sum(each.config.get("flush") == "archive" for each in sample.topics.values()),
             "problems": list(archive_problems(cluster)),
             "brokers": [
                 {

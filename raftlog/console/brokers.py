@@ -8,10 +8,10 @@ from typing import Any, Final
 from aiohttp import web
 
 from raftlog.config import BrokerConfig
-from raftlog.console.listing import page_of, parse_number
+from raftlog.console.listing import paginate, parse_number
 from raftlog.console.replicas import ReplicaRow, replica_rows
 from raftlog.console.settings import setting_rows
-from raftlog.console.site import SITE, answer
+from raftlog.console.site import SITE, json_response
 from raftlog.errors import ConfigError
 
 routes = web.RouteTableDef()
@@ -26,14 +26,17 @@ _SORTS: Final[dict[str, Callable[[ReplicaRow], Any]]] = {
 @routes.get("/api/brokers/{broker}")
 async def broker(request: web.Request) -> web.Response:
     """Return the details of one broker, with one page of its replicas."""
-    seen, number = await request.app[SITE].look(), parse_number(request.match_info["broker"], "broker")
-    found = next((each for each in seen.cluster.brokers if each.id == number), None)
+    sample, number = (
+        await request.app[SITE].latest_sample(),
+        parse_number(request.match_info["broker"], "broker"),
+    )
+    found = next((each for each in sample.cluster.brokers if each.id == number), None)
     if found is None:
         raise ConfigError(f"broker {number} does not exist")
-    mine = [row for row in replica_rows(seen) if row.replica.broker == number]
+    mine = [row for row in replica_rows(sample) if row.replica.broker == number]
     of_topics = [row.replica for row in mine if row.topic]
     shown = [row for row in mine if row.topic or not row.replica.is_well]
-    return answer(
+    return json_response(
         {
             "state": found.state,
             "address": found.address,
@@ -44,7 +47,7 @@ async def broker(request: web.Request) -> web.Response:
             "holds": len(of_topics),
             "leads": sum(each.state == "leader" for each in of_topics),
             "behind": sum(not each.is_well for each in of_topics),
-            "replicas": page_of(request, shown, lambda row: f"{row.topic} {row.replica.state}", _SORTS),
+            "replicas": paginate(request, shown, lambda row: f"{row.topic} {row.replica.state}", _SORTS),
             "settings": None if found.settings is None else setting_rows(BrokerConfig, found.settings),
         }
     )

@@ -15,7 +15,7 @@ Option: TypeAlias = tuple[str, object]
 """A command-line option as (name, value). True gives a bare flag, and None or False omits the option."""
 
 
-class Shell:
+class CommandBuilder:
     """Builds shell commands that address the console's cluster as the console's user.
 
     The commands never contain a password or a token.
@@ -28,12 +28,12 @@ class Shell:
         self.variables = "".join(f"{name}={shell_word(value)} " for name, value in _variables(bootstrap))
         """The environment variable assignments to put in front of each ``raftlog`` command."""
 
-    def command(self, fixed: str, values: Sequence[object] = (), options: Iterable[Option] = ()) -> str:
+    def command(self, prefix: str, values: Sequence[object] = (), options: Iterable[Option] = ()) -> str:
         """Build a command line in which each value is quoted as one word and cannot be mistaken for an
         option.
 
         Args:
-            fixed: The command's first words, such as "raftlog topics create".
+            prefix: The command's first words, such as "raftlog topics create".
             values: The positional arguments.
             options: The options as (name, value) pairs. A name may be repeated.
         """
@@ -42,7 +42,7 @@ class Shell:
             if value is not None and value is not False:
                 named += [name] if value is True else [name, str(value)]
         words = [*named, "--", *given] if any(each.startswith("-") for each in given) else [*given, *named]
-        return self.variables + " ".join([fixed, *map(shell_word, words)])
+        return self.variables + " ".join([prefix, *map(shell_word, words)])
 
 
 def piped(line: str, command: str) -> str:

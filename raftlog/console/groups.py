@@ -14,18 +14,18 @@ from msgspec import Meta
 from raftlog.client.admin.descriptions import GroupDescription, GroupOffsetDescription
 from raftlog.client.admin.groups import GroupAdmin, ResetTo
 from raftlog.client.extension import cluster_of
-from raftlog.console.listing import OFFSET_MAX, number, page_of
+from raftlog.console.listing import OFFSET_MAX, int_param, paginate
 from raftlog.console.sampler import Sampler
 from raftlog.console.series import POINTS_MAX, Series
-from raftlog.console.site import SITE, answer, told
+from raftlog.console.site import SITE, decode_body, json_response
 from raftlog.errors import ConfigError, UnknownGroup
 from raftlog.record.gap import offsets_between
 
 routes = web.RouteTableDef()
 
-SPARK_POINTS: Final = 40
+SPARKLINE_POINTS: Final = 40
 """The maximum number of points in a sparkline in a table."""
-TREND_S: Final = 60.0
+TREND_WINDOW_S: Final = 60.0
 """The time window over which the trend of a group's lag is computed."""
 
 
@@ -52,7 +52,7 @@ class GroupRow(msgspec.Struct, frozen=True):
 async def groups(request: web.Request) -> web.Response:
     """Return one page of the list of consumer groups."""
     site = request.app[SITE]
-    seen = await site.look()
+    sample = await site.latest_sample()
     sorts = {
         "name": lambda group: group.name,
         "state": lambda group: group.state,
@@ -60,21 +60,21 @@ async def groups(request: web.Request) -> web.Response:
         "lag": lambda group: group.lag,
         "trend": lambda group: _trend(site.sampler.lag.get(group.name)),
     }
-    found = page_of(
+    found = paginate(
         request,
-        seen.groups.values(),
+        sample.groups.values(),
         lambda group: " ".join([group.name, *_topics(group)]),
         sorts,
         lambda group: _row(group, site.sampler),
     )
-    return answer(found)
+    return json_response(found)
 
 
 def _topics(group: GroupDescription) -> list[str]:
     return sorted({each.topic for each in group.offsets})
 
 
-def _row(group: GroupDescription, sampler: Sampler, history: int = SPARK_POINTS) -> GroupRow:
+def _row(group: GroupDescription, sampler: Sampler, history: int = SPARKLINE_POINTS) -> GroupRow:
     series = sampler.lag.get(group.name)
     return GroupRow(
         group.name,
@@ -97,7 +97,7 @@ def _trend(series: Series | None) -> float | None:
     earlier = [each for each in points if each[0] < to]
     if not earlier:
         return None
-    since, first = next((each for each in earlier if each[0] >= to - TREND_S), earlier[-1])
+    since, first = next((each for each in earlier if each[0] >= to - TREND_WINDOW_S), earlier[-1])
     return (last - first) / (to - since)
 
 
@@ -124,11 +124,11 @@ async def group(request: web.Request) -> web.Response:
     The group's name is a query parameter, not part of the path, because it can contain any character.
     """
     site = request.app[SITE]
-    seen = await site.look()
+    sample = await site.latest_sample()
     name = request.query.get("name", "")
     # The group may have been created after the last sample.
-    found = seen.groups.get(name) or await site.log.describe_group(name)
-    offsets = page_of(
+    found = sample.groups.get(name) or await site.log.describe_group(name)
+    offsets = paginate(
         request,
         found.offsets,
         lambda each: f"{each.topic} {each.partition}",
@@ -140,7 +140,7 @@ async def group(request: web.Request) -> web.Response:
     for each in found.offsets:
         by_topic[each.topic] += each.lag
         by_member[each.member_id] += each.lag
-    return answer(
+    return json_response(
         {
             "summary": _row(found, site.sampler, POINTS_MAX),
             "epoch": found.epoch,
@@ -178,7 +178,7 @@ def _offset(group: str, offset: GroupOffsetDescription, sampler: Sampler) -> Off
         offset.lag,
         offset.member_id,
         offset.metadata,
-        [] if series is None else series.points(SPARK_POINTS),
+        [] if series is None else series.points(SPARKLINE_POINTS),
     )
 
 
@@ -192,7 +192,7 @@ def _by_topic(partitions: Sequence[tuple[str, int]]) -> dict[str, list[int]]:
 # -- reset ---------------------------------------------------------------------------------------------------
 
 
-class Reset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ResetRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of a request to reset a group's offsets to those that the user saw in the preview."""
 
     group: str
@@ -233,7 +233,7 @@ async def preview(request: web.Request) -> web.Response:
         at = committed.get(place)
         moves = 0 if at is None else offsets_between(at, offset) - offsets_between(offset, at)
         rows.append(PreviewRow(place.partition, at, offset, moves))
-    return answer(
+    return json_response(
         {
             "rows": rows,
             "skips": sum(max(row.moves, 0) for row in rows),
@@ -249,10 +249,10 @@ def _target(request: web.Request, topic: str) -> ResetTo:
         case "latest":
             return "latest"
         case "time":
-            return number(request, "ms", 0, lowest=0)
+            return int_param(request, "ms", 0, lowest=0)
         case "offset":
-            place = (topic, number(request, "partition", 0, lowest=0))
-            return {place: number(request, "offset", 0, lowest=0)}
+            place = (topic, int_param(request, "partition", 0, lowest=0))
+            return {place: int_param(request, "offset", 0, lowest=0)}
         case to:
             raise ConfigError(f"to must be earliest, latest, time or offset, got {to!r}")
 
@@ -260,8 +260,8 @@ def _target(request: web.Request, topic: str) -> ResetTo:
 @routes.post("/api/group/reset")
 async def reset(request: web.Request) -> web.Response:
     """Reset the group to the offsets that were shown in the preview."""
-    wish = await told(request, Reset)
-    offsets = {(wish.topic, partition): offset for partition, offset in wish.offsets.items()}
-    done = await request.app[SITE].log.reset_offsets(wish.group, wish.topic, offsets)
-    await request.app[SITE].changed()
-    return answer({"partitions": len(done)})
+    body = await decode_body(request, ResetRequest)
+    offsets = {(body.topic, partition): offset for partition, offset in body.offsets.items()}
+    done = await request.app[SITE].log.reset_offsets(body.group, body.topic, offsets)
+    await request.app[SITE].refresh_after_change()
+    return json_response({"partitions": len(done)})

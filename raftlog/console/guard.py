@@ -17,14 +17,14 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
-from raftlog.console.site import PLANS, SITE, answer
+from raftlog.console.site import PLAN_PATH_PREFIX, SITE, json_response
 from raftlog.errors import RaftlogError
 
 if TYPE_CHECKING:
     from aiohttp.typedefs import Handler, Middleware
 
-HOSTS: Final = frozenset({"127.0.0.1", "localhost", "::1"})
-HEADERS: Final = {
+ALLOWED_HOSTS: Final = frozenset({"127.0.0.1", "localhost", "::1"})
+SECURITY_HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "Cross-Origin-Opener-Policy": "same-origin",
@@ -33,7 +33,7 @@ HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
 }
 _API: Final = "/api/"
-_STATUS: Final = {
+_STATUS_BY_ERROR: Final = {
     "ConfigError": 400,
     "InvalidTopic": 400,
     "NoSuchId": 404,
@@ -47,8 +47,8 @@ _STATUS: Final = {
     "UnknownTransactionalId": 404,
     "UnknownUser": 404,
 }
-_REFUSED: Final = 409
-_NO_ANSWER: Final = 503
+_STATUS_CONFLICT: Final = 409
+_STATUS_UNAVAILABLE: Final = 503
 
 
 def guard(token: str) -> Middleware:
@@ -56,23 +56,23 @@ def guard(token: str) -> Middleware:
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
-        refusal = _refusal(request, token)
-        if refusal is not None:
-            status, reason = refusal
-            return answer({"error": "Refused", "message": reason}, status)
+        rejection = _rejection(request, token)
+        if rejection is not None:
+            status, reason = rejection
+            return json_response({"error": "Refused", "message": reason}, status)
         try:
             return await handler(request)
         except RaftlogError as error:
             name = type(error).__name__
-            status = _STATUS.get(name, _NO_ANSWER if error.retriable else _REFUSED)
-            return answer({"error": name, "message": error.message}, status)
+            status = _STATUS_BY_ERROR.get(name, _STATUS_UNAVAILABLE if error.retriable else _STATUS_CONFLICT)
+            return json_response({"error": name, "message": error.message}, status)
 
     return check
 
 
-def _refusal(request: web.Request, token: str) -> tuple[int, str] | None:
+def _rejection(request: web.Request, token: str) -> tuple[int, str] | None:
     """Return the HTTP status and the reason for rejecting the request, or None if it is allowed."""
-    if _host_of(request) not in HOSTS:
+    if _host_of(request) not in ALLOWED_HOSTS:
         return 403, "the console must be opened as 127.0.0.1 or localhost"
     origin = request.headers.get("Origin")
     if origin is not None and origin != f"http://{request.host}":
@@ -85,7 +85,7 @@ def _refusal(request: web.Request, token: str) -> tuple[int, str] | None:
             401,
             "the token is missing, or the console has been restarted: open the URL that the console printed",
         )
-    only_reads = request.method in ("GET", "HEAD") or request.path.startswith(PLANS)
+    only_reads = request.method in ("GET", "HEAD") or request.path.startswith(PLAN_PATH_PREFIX)
     if not only_reads and not request.app[SITE].may_write:
         return 403, "this console is read-only: start it with `raftlog console --write` to make changes"
     return None
@@ -104,5 +104,5 @@ async def add_headers(request: web.Request, response: web.StreamResponse) -> Non
 
     This function is an ``on_response_prepare`` hook.
     """
-    response.headers.update(HEADERS)
+    response.headers.update(SECURITY_HEADERS)
     response.headers["Cache-Control"] = "no-store" if request.path.startswith(_API) else "no-cache"

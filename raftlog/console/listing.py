@@ -11,20 +11,20 @@ from raftlog.errors import ConfigError
 
 Row = TypeVar("Row")
 
-ROWS: Final = 50
+DEFAULT_PAGE_SIZE: Final = 50
 ROWS_MAX: Final = 1000
 OFFSET_MAX: Final = 2**63 - 1
 _DIGITS_MAX: Final = len(str(OFFSET_MAX))
 """Longer numbers are rejected before parsing, because ``int()`` raises an error for thousands of digits."""
-_SHOWN_MAX: Final = 40
+_ERROR_TEXT_MAX: Final = 40
 
 
-def page_of(
+def paginate(
     request: web.Request,
     rows: Iterable[Row],
-    searched: Callable[[Row], str],
+    search_text: Callable[[Row], str],
     sorts: Mapping[str, Callable[[Row], Any]],
-    show: Callable[[Row], Any] = lambda row: row,
+    convert: Callable[[Row], Any] = lambda row: row,
 ) -> dict[str, Any]:
     """Search, sort and paginate a table.
 
@@ -33,9 +33,9 @@ def page_of(
             case), ``sort`` (a key of ``sorts``, prefixed with "-" for descending order), ``page`` (counted
             from 1) and ``rows`` (the page size).
         rows: All rows of the table. Their order is used to break ties when sorting.
-        searched: A function that returns the searchable text of a row.
+        search_text: A function that returns the searchable text of a row.
         sorts: Maps each sort name to a key function. Rows whose key is None come last.
-        show: Converts a row for the response. It is called only for the rows on the requested page.
+        convert: Converts a row for the response. It is called only for the rows on the requested page.
 
     Returns:
         A dict with ``rows``, ``total`` (the number of rows that match the search), ``page`` and ``pages``.
@@ -44,7 +44,7 @@ def page_of(
         ConfigError: A query parameter is invalid.
     """
     words = request.query.get("search", "").lower().split()
-    found = [row for row in rows if all(word in searched(row).lower() for word in words)]
+    found = [row for row in rows if all(word in search_text(row).lower() for word in words)]
     sort = request.query.get("sort", "")
     if sort:
         by = sorts.get(sort.removeprefix("-"))
@@ -53,18 +53,18 @@ def page_of(
         known = [row for row in found if by(row) is not None]
         unknown = [row for row in found if by(row) is None]
         found = sorted(known, key=by, reverse=sort.startswith("-")) + unknown
-    size = number(request, "rows", ROWS, highest=ROWS_MAX)
+    size = int_param(request, "rows", DEFAULT_PAGE_SIZE, highest=ROWS_MAX)
     pages = max(-(-len(found) // size), 1)
-    page = min(number(request, "page", 1), pages)
+    page = min(int_param(request, "page", 1), pages)
     return {
-        "rows": [show(row) for row in found[(page - 1) * size : page * size]],
+        "rows": [convert(row) for row in found[(page - 1) * size : page * size]],
         "total": len(found),
         "page": page,
         "pages": pages,
     }
 
 
-def number(request: web.Request, name: str, default: int, lowest: int = 1, highest: int = 2**53) -> int:
+def int_param(request: web.Request, name: str, default: int, lowest: int = 1, highest: int = 2**53) -> int:
     """Return the query parameter ``name`` as an integer.
 
     Raises:
@@ -73,13 +73,13 @@ def number(request: web.Request, name: str, default: int, lowest: int = 1, highe
     return parse_number(request.query.get(name, str(default)), name, lowest, highest)
 
 
-def flag(request: web.Request, name: str) -> bool:
+def bool_param(request: web.Request, name: str) -> bool:
     """Return True if the query parameter ``name`` is 1, and False if it is 0 or absent.
 
     Raises:
         ConfigError: The parameter has any other value.
     """
-    return bool(number(request, name, 0, lowest=0, highest=1))
+    return bool(int_param(request, name, 0, lowest=0, highest=1))
 
 
 def parse_number(text: str, name: str, lowest: int = 0, highest: int = OFFSET_MAX) -> int:
@@ -91,6 +91,6 @@ def parse_number(text: str, name: str, lowest: int = 0, highest: int = OFFSET_MA
     digits = text.strip()
     is_number = digits.isascii() and digits.isdecimal() and len(digits) <= _DIGITS_MAX
     if not is_number or not lowest <= int(digits) <= highest:
-        shown = text if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}…"
+        shown = text if len(text) <= _ERROR_TEXT_MAX else f"{text[:_ERROR_TEXT_MAX]}…"
         raise ConfigError(f"{name} must be an integer from {lowest} to {highest}, got {shown!r}")
     return int(digits)

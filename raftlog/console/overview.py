@@ -7,9 +7,9 @@ from typing import Any, Final
 from aiohttp import web
 
 from raftlog.client.admin.descriptions import BrokerDescription
-from raftlog.console.replicas import Cause, causes
+from raftlog.console.replicas import LagCause, lag_causes
 from raftlog.console.sampler import Sample
-from raftlog.console.site import SITE, answer
+from raftlog.console.site import SITE, json_response
 
 routes = web.RouteTableDef()
 
@@ -21,15 +21,15 @@ CAUSES_MAX: Final = 10
 async def status(request: web.Request) -> web.Response:
     """Return the cluster's health, for the banner above every page."""
     site = request.app[SITE]
-    seen = await site.sampler.sample()
-    return answer(
+    sample = await site.sampler.sample()
+    return json_response(
         {
             "cluster": site.log.name,
-            "state": "unknown" if seen is None else seen.health.state,
-            "says": "" if seen is None else str(seen.health),
-            "problems": [] if seen is None else seen.health.problems,
-            "trouble": site.sampler.trouble,
-            "at": None if seen is None else seen.at,
+            "state": "unknown" if sample is None else sample.health.state,
+            "says": "" if sample is None else str(sample.health),
+            "problems": [] if sample is None else sample.health.problems,
+            "trouble": site.sampler.last_error,
+            "at": None if sample is None else sample.at,
             "may_write": site.may_write,
             "variables": site.shell.variables,
         }
@@ -40,34 +40,34 @@ async def status(request: web.Request) -> web.Response:
 async def overview(request: web.Request) -> web.Response:
     """Return the brokers, totals and traffic rates for the Overview page."""
     site = request.app[SITE]
-    seen = await site.sampler.sample()
-    if seen is None:
-        return answer({"trouble": site.sampler.trouble})
-    partitions = [each for topic in seen.topics.values() for each in topic.partitions]
-    internal = sum(len(topic.partitions) for topic in seen.cluster.internal)
-    behind = causes(seen)
+    sample = await site.sampler.sample()
+    if sample is None:
+        return json_response({"trouble": site.sampler.last_error})
+    partitions = [each for topic in sample.topics.values() for each in topic.partitions]
+    internal = sum(len(topic.partitions) for topic in sample.cluster.internal)
+    behind = lag_causes(sample)
     # Count dead letters once per topic, because all groups of a topic share them.
-    dead = {each.topic: each.dead for each in seen.queues if each.dead is not None}
-    return answer(
+    dead = {each.topic: each.dead for each in sample.queues if each.dead is not None}
+    return json_response(
         {
-            "trouble": site.sampler.trouble,
-            "cluster_id": seen.cluster.cluster_id,
-            "brokers": [_broker(each, seen, behind) for each in seen.cluster.brokers],
+            "trouble": site.sampler.last_error,
+            "cluster_id": sample.cluster.cluster_id,
+            "brokers": [_broker(each, sample, behind) for each in sample.cluster.brokers],
             "behind": behind[:CAUSES_MAX],
             "more_behind": max(len(behind) - CAUSES_MAX, 0),
-            "topics": len(seen.topics),
+            "topics": len(sample.topics),
             "partitions": len(partitions),
             "internal": internal,
             "records": sum(each.records for each in partitions),
             "size_bytes": sum(each.size_bytes for each in partitions),
-            "groups": len(seen.groups),
+            "groups": len(sample.groups),
             "dead": sum(dead.values()) if dead else None,
             "traffic": {name: series.points() for name, series in site.sampler.traffic.items()},
         }
     )
 
 
-def _broker(broker: BrokerDescription, seen: Sample, behind: list[Cause]) -> dict[str, Any]:
+def _broker(broker: BrokerDescription, sample: Sample, behind: list[LagCause]) -> dict[str, Any]:
     return {
         "id": broker.id,
         "state": broker.state,
@@ -79,5 +79,5 @@ def _broker(broker: BrokerDescription, seen: Sample, behind: list[Cause]) -> dic
         "replicas": broker.replicas,
         "leaders": broker.leaders,
         "behind": sum(each.partitions + each.internal for each in behind if each.broker == broker.id),
-        "rates": seen.brokers.get(broker.id),
+        "rates": sample.brokers.get(broker.id),
     }

@@ -9,14 +9,14 @@ import msgspec
 from aiohttp import web
 
 from raftlog.client.admin.queues import WORKERS, QueueDescription
-from raftlog.console.listing import page_of
+from raftlog.console.listing import paginate
 from raftlog.console.sampler import Sampler
 from raftlog.console.series import POINTS_MAX
-from raftlog.console.site import SITE, answer
+from raftlog.console.site import SITE, json_response
 
 routes = web.RouteTableDef()
 
-SPARK_POINTS: Final = 40
+SPARKLINE_POINTS: Final = 40
 """The maximum number of points in a sparkline in a table."""
 
 
@@ -43,15 +43,15 @@ class ConsoleQueueRow(msgspec.Struct, frozen=True):
 async def queues(request: web.Request) -> web.Response:
     """Return one page of the list of queues."""
     site = request.app[SITE]
-    seen = await site.look()
-    found = page_of(
+    sample = await site.latest_sample()
+    found = paginate(
         request,
-        seen.queues,
+        sample.queues,
         lambda each: f"{each.topic} {each.group}",
         _SORTS,
         lambda each: _row(each, site.sampler),
     )
-    return answer(found)
+    return json_response(found)
 
 
 _SORTS: Final = {
@@ -60,7 +60,7 @@ _SORTS: Final = {
 } | {"workers": lambda each: len(each.workers)}
 
 
-def _row(found: QueueDescription, sampler: Sampler, history: int = SPARK_POINTS) -> ConsoleQueueRow:
+def _row(found: QueueDescription, sampler: Sampler, history: int = SPARKLINE_POINTS) -> ConsoleQueueRow:
     series = sampler.tasks.get((found.topic, found.group))
     return ConsoleQueueRow(
         found.topic,
@@ -86,14 +86,14 @@ async def queue(request: web.Request) -> web.Response:
     """
     topic, group = request.query.get("topic", ""), request.query.get("group", WORKERS)
     site = request.app[SITE]
-    seen = await site.look()
-    known = (each for each in seen.queues if (each.topic, each.group) == (topic, group))
+    sample = await site.latest_sample()
+    known = (each for each in sample.queues if (each.topic, each.group) == (topic, group))
     found = next(known, None) or await site.log.describe_queue(
         topic, group
     )  # The queue may have been created after the last sample.
-    partitions = page_of(request, found.partitions, lambda each: str(each.partition), _PARTITION_SORTS)
+    partitions = paginate(request, found.partitions, lambda each: str(each.partition), _PARTITION_SORTS)
     workers = sorted(found.workers.items(), key=lambda each: (-each[1], each[0]))
-    return answer(
+    return json_response(
         {
             "summary": _row(found, site.sampler, POINTS_MAX),
             "workers": workers,

@@ -23,9 +23,9 @@ from raftlog.record.search import Filter
 
 ROWS_MAX: Final = 50
 """The maximum number of rows in one update. If more records have arrived, only the last ones are shown."""
-EVERY_S: Final = 0.2
+UPDATE_INTERVAL_S: Final = 0.2
 """The minimum time between two updates with new records."""
-BEAT_S: Final = 1.0
+HEARTBEAT_INTERVAL_S: Final = 1.0
 """The interval between empty updates while the topic is idle. Sending them lets the server notice that the
 browser has disconnected.
 """
@@ -34,7 +34,11 @@ _PREFETCH_BYTES: Final = 8 << 20
 
 
 async def follow(
-    cluster: ClusterClient, views: Sequence[PartitionView], wanted: Filter, hidden: bool, searcher: Executor
+    cluster: ClusterClient,
+    views: Sequence[PartitionView],
+    record_filter: Filter,
+    show_aborted: bool,
+    executor: Executor,
 ) -> AsyncGenerator[tuple[list[Row], int]]:
     """Yield new records indefinitely, as (rows, number of offsets scanned since the previous update).
 
@@ -44,9 +48,9 @@ async def follow(
     Args:
         cluster: The cluster client. The generator must run on this client's event loop.
         views: The partitions to follow. Partitions appended to this list later are read from their beginning.
-        wanted: The filter that records must match.
-        hidden: Whether to include transaction markers and the records of open transactions.
-        searcher: The executor that decodes and filters fetched data, so that the event loop is not blocked.
+        record_filter: The filter that records must match.
+        show_aborted: Whether to include transaction markers and the records of open transactions.
+        executor: The executor that decodes and filters fetched data, so that the event loop is not blocked.
 
     Raises:
         RaftlogError: The topic was deleted, or the fetched data is corrupt.
@@ -54,7 +58,7 @@ async def follow(
     loop = asyncio.get_running_loop()
     arrived = asyncio.Event()
     config = ConsumerConfig(
-        isolation="read_uncommitted" if hidden else "read_committed",
+        isolation="read_uncommitted" if show_aborted else "read_committed",
         fetch_wait_ms=_WAIT_MS,
         prefetch_bytes=_PREFETCH_BYTES,
     )
@@ -75,16 +79,16 @@ async def follow(
             if len(views) > len(positions):
                 await add(views[len(positions) :], OFFSET_EARLIEST)
             try:
-                async with asyncio.timeout(BEAT_S):
+                async with asyncio.timeout(HEARTBEAT_INTERVAL_S):
                     await arrived.wait()
             except TimeoutError:
                 yield [], 0
                 continue
             arrived.clear()
             rows: list[Row] = []
-            passed = 0
-            while fetcher.news:
-                each, _ = fetcher.news.popitem()
+            scanned = 0
+            while fetcher.updated_partitions:
+                each, _ = fetcher.updated_partitions.popitem()
                 buffer = each.buffer
                 while buffer.chunks:
                     frames, aborted = buffer.chunks.popleft()
@@ -97,27 +101,27 @@ async def follow(
                         each.view.index,
                         first,
                         buffer.fetch_offset,
-                        wanted,
+                        record_filter,
                         rows_max=ROWS_MAX,
                         newest=True,
-                        stable=0 if hidden else None,
+                        stable=0 if show_aborted else None,
                     )
-                    found = await loop.run_in_executor(searcher, search)
+                    found = await loop.run_in_executor(executor, search)
                     rows = [*rows, *found.rows][-ROWS_MAX:]
-                    passed += found.next - first
+                    scanned += found.next - first
                     positions[each] = found.next
                 if buffer.error is not None:  # handled last, because the error follows the buffered data
-                    positions[each] = _go_on(positions[each], buffer.error)
+                    positions[each] = _resume_offset(positions[each], buffer.error)
                     each.jump(positions[each])
                 fetcher.changed[each] = None
             fetcher.wake()
-            yield rows, passed
-            await asyncio.sleep(EVERY_S)
+            yield rows, scanned
+            await asyncio.sleep(UPDATE_INTERVAL_S)
     finally:
         fetcher.stop()
 
 
-def _go_on(position: int, error: Exception) -> int:
+def _resume_offset(position: int, error: Exception) -> int:
     """Return the offset to resume from after the record at ``position`` was truncated or deleted.
 
     Re-raise ``error`` if it has any other cause.

@@ -21,24 +21,24 @@ from raftlog.record.types import Record
 
 PREVIEW_BYTES: Final = 4096
 """In the list of records, each key, value and header value is truncated to this many bytes."""
-WHOLE_BYTES: Final = 1 << 20
+DETAIL_BYTES: Final = 1 << 20
 """In the detail view of a record, keys and values are truncated to this size. The rest can be downloaded."""
-PREVIEW_HEADERS: Final = 50
+PREVIEW_HEADERS_MAX: Final = 50
 """The maximum number of headers per record in the list of records."""
-_EXACT_MAX: Final = 2**53
+_JS_INTEGER_MAX: Final = 2**53
 """The limit up to which JavaScript represents integers exactly."""
-MARKERS: Final = frozenset({"commit", "abort"})
+MARKER_KINDS: Final = frozenset({"commit", "abort"})
 """The row kinds that are transaction markers rather than records.
 
 A marker's timestamp comes from a broker, so it may be far from the timestamps of the surrounding records.
 """
-_CONTROL: Final = bytes({*range(32), 127} - set(b"\t\n\r\x1b"))
+_CONTROL_BYTES: Final = bytes({*range(32), 127} - set(b"\t\n\r\x1b"))
 """Control characters that are rare in text. ESC is not included, because it starts terminal colour codes."""
-_CONTROL_SHARE_MAX: Final = 0.1
+_CONTROL_FRACTION_MAX: Final = 0.1
 """Data with a larger fraction of control characters is shown as binary, even if it is valid UTF-8."""
 
 
-class Data(msgspec.Struct, omit_defaults=True):
+class DisplayData(msgspec.Struct, omit_defaults=True):
     """A key, value or header value, prepared for display and possibly truncated."""
 
     size: int
@@ -76,9 +76,9 @@ class Row(msgspec.Struct, omit_defaults=True):
     timestamp_ms: int
     exact_ms: str = ""
     """The timestamp as a string if it is too large for a JavaScript number, and otherwise empty."""
-    key: Data | None = None
-    value: Data | None = None
-    headers: list[tuple[str, Data | None]] = []
+    key: DisplayData | None = None
+    value: DisplayData | None = None
+    headers: list[tuple[str, DisplayData | None]] = []
     more_headers: int = 0
     """The number of headers that were omitted from ``headers``."""
     kind: str = ""
@@ -92,7 +92,7 @@ class Row(msgspec.Struct, omit_defaults=True):
     batch: BatchInfo | None = None
 
 
-class Found(msgspec.Struct):
+class SearchResult(msgspec.Struct):
     """The result of searching the data of one fetch."""
 
     rows: list[Row]
@@ -122,13 +122,13 @@ def find_rows(
     partition: int,
     first: int,
     end: int,
-    wanted: Filter,
+    record_filter: Filter,
     *,
     rows_max: int,
     newest: bool = False,
     stable: int | None = None,
     size_max: int = PREVIEW_BYTES,
-) -> Found:
+) -> SearchResult:
     """Find the records that match a filter in fetched frames (encoded log entries).
 
     Args:
@@ -137,7 +137,7 @@ def find_rows(
         partition: The partition's index.
         first: The first offset to include.
         end: The offset at which to stop (exclusive).
-        wanted: The filter that records must match.
+        record_filter: The filter that records must match.
         rows_max: The maximum number of rows to return.
         newest: Whether to return the last matches instead of the first if there are more than ``rows_max``.
         stable: The last stable offset, from which transactions count as open. If it is given, the result also
@@ -148,7 +148,7 @@ def find_rows(
     Raises:
         CorruptFrame: A frame is corrupt.
     """
-    found = Found([], first)
+    found = SearchResult([], first)
     entries: list[_Entry] = []
     for frame, at in iter_frames(frames):
         if frame.kind != BATCH:
@@ -164,7 +164,7 @@ def find_rows(
         if not header.is_control:
             found.first_ms = header.first_timestamp if found.first_ms is None else found.first_ms
             found.last_ms = header.max_timestamp
-        more = _entries(batch, header, aborted, wanted, stable)
+        more = _entries(batch, header, aborted, record_filter, stable)
         if header.base_offset < first or header.next_offset > end:
             more = [each for each in more if first <= each.offset < end]
         entries += more
@@ -179,13 +179,13 @@ def find_rows(
 
 
 def _entries(
-    batch: memoryview, header: BatchHeader, aborted: Aborted, wanted: Filter, stable: int | None
+    batch: memoryview, header: BatchHeader, aborted: Aborted, record_filter: Filter, stable: int | None
 ) -> list[_Entry]:
     """Return the entries of one batch that should be shown."""
     offset = header.base_offset
     try:
         if header.is_control:
-            if stable is None or wanted:
+            if stable is None or record_filter:
                 return []
             kind = "commit" if decode_marker(batch, header).commit else "abort"
             return [_Entry(offset, header, header.size, kind)]
@@ -196,12 +196,12 @@ def _entries(
         elif header.is_transactional and offset >= stable:
             kind = "open"
         plain = uncompressed(batch, header)
-        if wanted and not wanted.may_match(bytes(plain)):
+        if record_filter and not record_filter.may_match(bytes(plain)):
             return []
         return [
             _Entry(record.offset, header, len(plain), kind, record)
             for record in decode_batch(plain, "", 0, check=False)
-            if not wanted or wanted.matches(record.key, record.value)
+            if not record_filter or record_filter.matches(record.key, record.value)
         ]
     except CorruptBatch as error:
         return [_Entry(offset, header, header.size, "unreadable", note=error.message)]
@@ -212,11 +212,13 @@ def _row(entry: _Entry, partition: int, size_max: int) -> Row:
     row = Row(partition, entry.offset, header.first_timestamp, kind=entry.kind, note=entry.note)
     if record is not None:
         row.timestamp_ms = record.timestamp_ms
-        if abs(row.timestamp_ms) > _EXACT_MAX:
+        if abs(row.timestamp_ms) > _JS_INTEGER_MAX:
             row.exact_ms = str(row.timestamp_ms)
-        row.key, row.value = data_of(record.key, size_max), data_of(record.value, size_max)
-        row.headers = [(name, data_of(value, size_max)) for name, value in record.headers[:PREVIEW_HEADERS]]
-        row.more_headers = max(len(record.headers) - PREVIEW_HEADERS, 0)
+        row.key, row.value = to_display_data(record.key, size_max), to_display_data(record.value, size_max)
+        row.headers = [
+            (name, to_display_data(value, size_max)) for name, value in record.headers[:PREVIEW_HEADERS_MAX]
+        ]
+        row.more_headers = max(len(record.headers) - PREVIEW_HEADERS_MAX, 0)
     compression = header.compression
     row.batch = BatchInfo(
         header.base_offset,
@@ -247,18 +249,18 @@ def record_at(frames: memoryview, offset: int) -> Record | None:
     return None
 
 
-def data_of(given: bytes | None, size_max: int = PREVIEW_BYTES) -> Data | None:
+def to_display_data(given: bytes | None, size_max: int = PREVIEW_BYTES) -> DisplayData | None:
     """Truncate data to ``size_max`` bytes, and classify it as text or binary."""
     if given is None:
         return None
     head = given[:size_max]
     is_cut = len(head) < len(given)
-    controls = len(head) - len(head.translate(None, _CONTROL))
-    if 0 not in head and controls <= len(head) * _CONTROL_SHARE_MAX:
+    controls = len(head) - len(head.translate(None, _CONTROL_BYTES))
+    if 0 not in head and controls <= len(head) * _CONTROL_FRACTION_MAX:
         text = _decoded(head, is_cut)
         if text is not None:
-            return Data(len(given), text, is_cut=is_cut)
-    return Data(len(given), bytes=head, is_cut=is_cut)
+            return DisplayData(len(given), text, is_cut=is_cut)
+    return DisplayData(len(given), bytes=head, is_cut=is_cut)
 
 
 def _decoded(head: bytes, is_cut: bool) -> str | None:

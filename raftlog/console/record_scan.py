@@ -35,7 +35,7 @@ from raftlog.client.extension import (
     RpcConnection,
     end_of,
 )
-from raftlog.console.record_rows import MARKERS, Found, Row, find_rows
+from raftlog.console.record_rows import MARKER_KINDS, Row, SearchResult, find_rows
 from raftlog.errors import OffsetOutOfRange, RaftlogError
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, iter_frames
@@ -46,17 +46,17 @@ SEARCH_BYTES: Final = 1 << 20
 BROWSE_BYTES: Final = 4 << 20
 """The approximate total size of the first fetches from all partitions when the scan has no filter."""
 BROWSE_BYTES_MIN: Final = 16 << 10
-LANES_AHEAD_MAX: Final = 16
+PREFETCH_LANES_MAX: Final = 16
 """The maximum number of partitions for which a scan prefetches while it searches the previous fetch."""
-_TOGETHER_MAX: Final = 200
+_COMBINED_FETCHES_MAX: Final = 200
 """The maximum number of partitions whose first fetches are combined into one request.
 
-Fetches are combined only if the scan has more than ``LANES_AHEAD_MAX`` partitions.
+Fetches are combined only if the scan has more than ``PREFETCH_LANES_MAX`` partitions.
 """
 _FETCHES_MAX: Final = 8
 """If one backward step takes more fetches than this, the scan retries with a smaller range of offsets."""
-_GROWTH_MAX: Final = 8
-_GAP_GROWTH: Final = 64
+_STEP_GROWTH_MAX: Final = 8
+_STEP_GROWTH_IN_GAP: Final = 64
 
 _Fetched = tuple[memoryview, Aborted]
 
@@ -76,31 +76,31 @@ class _Lane:
     view: PartitionView
     position: int
     limit: int
-    clock: int | None = None
+    position_ms: int | None = None
     """The record timestamp at the current position, or None if nothing has been read yet."""
     rows: deque[Row] = field(default_factory=deque)
     """The rows that were found but not returned yet, in the order in which they will be returned."""
     step: int = 0
     """The number of offsets to read in one step when scanning backwards."""
-    ahead: tuple[int, asyncio.Future[_Fetched]] | None = None
+    prefetch: tuple[int, asyncio.Future[_Fetched]] | None = None
     """The pending prefetch as (start offset, future), or None if there is none."""
 
     @property
     def is_at_end(self) -> bool:
         return self.position == self.limit and not self.rows
 
-    def forget_rows(self, newest: bool) -> None:
+    def rewind(self, newest: bool) -> None:
         """Discard the buffered rows, and move the position back to the first of them."""
         if self.rows:
             self.position = self.rows[0].offset + newest
-            self.clock = self.rows[0].timestamp_ms
+            self.position_ms = self.rows[0].timestamp_ms
             self.rows.clear()
 
-    def stop(self) -> None:
+    def cancel_prefetch(self) -> None:
         """Cancel the pending prefetch, if there is one."""
-        if self.ahead is not None:
-            self.ahead[1].cancel()
-            self.ahead = None
+        if self.prefetch is not None:
+            self.prefetch[1].cancel()
+            self.prefetch = None
 
 
 class Scan:
@@ -108,36 +108,41 @@ class Scan:
 
     Args:
         cluster: The cluster client. The scan must run on this client's event loop.
-        wanted: The filter that records must match.
+        record_filter: The filter that records must match.
         newest: Whether the newest records come first.
-        hidden: Whether to include transaction markers and the records of aborted and open transactions.
-        searcher: The executor that decodes and filters fetched data, so that the event loop is not blocked.
+        show_aborted: Whether to include transaction markers and the records of aborted and open transactions.
+        executor: The executor that decodes and filters fetched data, so that the event loop is not blocked.
     """
 
     def __init__(
-        self, cluster: ClusterClient, wanted: Filter, newest: bool, hidden: bool, searcher: Executor
+        self,
+        cluster: ClusterClient,
+        record_filter: Filter,
+        newest: bool,
+        show_aborted: bool,
+        executor: Executor,
     ) -> None:
         self._cluster = cluster
         self.newest = newest
         self.lock = asyncio.Lock()
         """Callers must hold this lock while they read from the scan."""
-        self._wanted = wanted
-        self._hidden = hidden
-        self._searcher = searcher
+        self._filter = record_filter
+        self._show_aborted = show_aborted
+        self._executor = executor
         self._committed = OffsetFinder(cluster, READ_COMMITTED)
         self._uncommitted = OffsetFinder(cluster, READ_UNCOMMITTED)
         self._lanes: list[_Lane] = []
-        self._stable: dict[int, int] = {}
+        self._last_stable_offsets: dict[int, int] = {}
         """Maps each partition to its last stable offset. Transactions at or after that offset count as
         open.
         """
-        self._bytes = SEARCH_BYTES
+        self._fetch_bytes = SEARCH_BYTES
         """The size of each fetch, in bytes."""
         self.total = 0
         """The total number of offsets to scan, over all partitions."""
 
     @property
-    def looked_at(self) -> int:
+    def offsets_scanned(self) -> int:
         """The number of offsets that have been scanned so far."""
         return self.total - sum(abs(lane.limit - lane.position) for lane in self._lanes)
 
@@ -161,12 +166,12 @@ class Scan:
         starts, stable = await asyncio.gather(
             self._committed.find_each(views, OFFSET_EARLIEST), self._committed.find_each(views, OFFSET_LATEST)
         )
-        ends = await self._uncommitted.find_each(views, OFFSET_LATEST) if self._hidden else stable
+        ends = await self._uncommitted.find_each(views, OFFSET_LATEST) if self._show_aborted else stable
         begins: Sequence[int | None] = [offset] * len(views)
         if time_ms is not None:
-            begins = await self._committed.since_each(views, time_ms)
+            begins = await self._committed.find_each_by_time(views, time_ms)
         for view, start, end, last_stable, begin in zip(views, starts, ends, stable, begins, strict=True):
-            self._stable[view.index] = last_stable
+            self._last_stable_offsets[view.index] = last_stable
             if begin is None:
                 begin = end if self.newest else start
             begin = min(max(begin, start), end)
@@ -184,20 +189,20 @@ class Scan:
             RaftlogError: A partition could not be read.
         """
         lanes = self._lanes = [lane for lane in self._lanes if not lane.is_at_end]
-        ahead = bool(self._wanted) and len(lanes) <= LANES_AHEAD_MAX
+        prefetch = bool(self._filter) and len(lanes) <= PREFETCH_LANES_MAX
         rows_max = 1 + 2 * count // max(len(lanes), 1)
-        self._bytes = SEARCH_BYTES
-        if not self._wanted:
-            self._bytes = min(max(BROWSE_BYTES // max(len(lanes), 1), BROWSE_BYTES_MIN), SEARCH_BYTES)
+        self._fetch_bytes = SEARCH_BYTES
+        if not self._filter:
+            self._fetch_bytes = min(max(BROWSE_BYTES // max(len(lanes), 1), BROWSE_BYTES_MIN), SEARCH_BYTES)
         found: list[Row] = []
         try:
-            if len(lanes) > LANES_AHEAD_MAX:
-                for connection, some in self._not_begun(lanes):
-                    await self._fetch_together(connection, some, rows_max)
+            if len(lanes) > PREFETCH_LANES_MAX:
+                for connection, some in self._unread_lanes_by_leader(lanes):
+                    await self._fetch_combined(connection, some, rows_max)
                     for lane in some:
-                        await self._advance(lane, rows_max, ahead)
+                        await self._advance(lane, rows_max, prefetch)
                     yield []
-            order = [(self._place(lane), number) for number, lane in enumerate(lanes)]
+            order = [(self._heap_key(lane), number) for number, lane in enumerate(lanes)]
             heapify(order)
             while order and count:
                 number = order[0][1]
@@ -211,58 +216,58 @@ class Scan:
                 else:
                     yield found
                     found = []
-                    await self._advance(lane, rows_max, ahead)
-                heapreplace(order, (self._place(lane), number))
+                    await self._advance(lane, rows_max, prefetch)
+                heapreplace(order, (self._heap_key(lane), number))
             yield found
         finally:
             for lane in lanes:
-                lane.stop()
-                lane.forget_rows(self.newest)
+                lane.cancel_prefetch()
+                lane.rewind(self.newest)
 
-    def _place(self, lane: _Lane) -> float:
+    def _heap_key(self, lane: _Lane) -> float:
         """Return the heap key of a partition's cursor. The cursor with the lowest key is read next."""
-        time_ms = lane.clock
+        time_ms = lane.position_ms
         if lane.rows:
-            time_ms = None if lane.rows[0].kind in MARKERS else lane.rows[0].timestamp_ms
+            time_ms = None if lane.rows[0].kind in MARKER_KINDS else lane.rows[0].timestamp_ms
         if time_ms is None:
             return float("-inf")
         return -time_ms if self.newest else time_ms
 
     # -- reading ---------------------------------------------------------------------------------------------
 
-    async def _advance(self, lane: _Lane, rows_max: int, ahead: bool) -> None:
+    async def _advance(self, lane: _Lane, rows_max: int, prefetch: bool) -> None:
         """Read the next range of offsets from one partition, and buffer the matching rows in ``lane``."""
         try:
-            await (self._read_back if self.newest else self._read_on)(lane, rows_max, ahead)
+            await (self._read_backward if self.newest else self._read_forward)(lane, rows_max, prefetch)
         # Old records were deleted during the scan, or the newest ones were lost in a power failure.
         except OffsetOutOfRange:
-            lane.stop()
+            lane.cancel_prefetch()
             start = await self._uncommitted.find(lane.view, OFFSET_EARLIEST)
             end = await self._uncommitted.find(lane.view, OFFSET_LATEST)
             lane.position = min(max(lane.position, start), end)
             lane.limit = min(max(lane.limit, start), end)
 
-    async def _read_on(self, lane: _Lane, rows_max: int, ahead: bool) -> None:
+    async def _read_forward(self, lane: _Lane, rows_max: int, prefetch: bool) -> None:
         fetched = await self._fetch(lane, lane.position)
         last = end_of(fetched[0])
         if last is None:
             lane.position = lane.limit
             return
-        if ahead and last[0] < lane.limit:
-            self._fetch_ahead(lane, last[0])
+        if prefetch and last[0] < lane.limit:
+            self._start_prefetch(lane, last[0])
         found = await self._find(lane, fetched, lane.position, rows_max)
         lane.position = found.next
-        lane.clock = lane.clock if found.last_ms is None else found.last_ms
+        lane.position_ms = lane.position_ms if found.last_ms is None else found.last_ms
         lane.rows.extend(found.rows)
 
-    async def _read_back(self, lane: _Lane, rows_max: int, ahead: bool) -> None:
+    async def _read_backward(self, lane: _Lane, rows_max: int, prefetch: bool) -> None:
         end = lane.position
         lane.step = lane.step or rows_max
-        first = max(end - lane.step, lane.limit) if lane.ahead is None else lane.ahead[0]
+        first = max(end - lane.step, lane.limit) if lane.prefetch is None else lane.prefetch[0]
         # Stop the range at the last stable offset, because the two sides of it are fetched with different
         # isolation levels.
-        if first < self._stable[lane.view.index] < end:
-            first = self._stable[lane.view.index]
+        if first < self._last_stable_offsets[lane.view.index] < end:
+            first = self._last_stable_offsets[lane.view.index]
         rows: deque[Row] = deque(maxlen=rows_max)
         at, fetches, size = first, 0, 0
         while at < end:
@@ -274,54 +279,56 @@ class Scan:
             fetches, size = fetches + 1, size + len(fetched[0])
             last = end_of(fetched[0])
             is_first = at == first
-            begin = end if last is None else _begin_of(fetched[0])
+            begin = end if last is None else _first_offset(fetched[0])
             if last is None or begin >= end:  # compaction has removed the rest of the range
-                lane.step *= _GAP_GROWTH if is_first else 1
+                lane.step *= _STEP_GROWTH_IN_GAP if is_first else 1
                 break
             if is_first:  # a fetch returns whole batches, so the data may begin before the requested offset
                 at = first = max(min(first, begin), lane.limit)
             if last[0] >= end:
                 lane.step = _next_step(lane.step, size, last[0] - first)
-                if ahead and first > lane.limit:
-                    self._fetch_ahead(lane, max(first - lane.step, lane.limit))
+                if prefetch and first > lane.limit:
+                    self._start_prefetch(lane, max(first - lane.step, lane.limit))
             found = await self._find(lane, fetched, at, rows_max)
             rows.extend(found.rows)
             if is_first and found.first_ms is not None:
-                lane.clock = found.first_ms
+                lane.position_ms = found.first_ms
             at = max(last[0], at + 1)
         lane.position = first
         if len(rows) == rows_max:  # the full deque may have dropped older rows, so resume from its oldest
-            lane.position, lane.clock = rows[0].offset, rows[0].timestamp_ms
+            lane.position, lane.position_ms = rows[0].offset, rows[0].timestamp_ms
         lane.rows.extend(reversed(rows))
 
-    def _not_begun(self, lanes: list[_Lane]) -> Iterator[tuple[RpcConnection, list[_Lane]]]:
+    def _unread_lanes_by_leader(self, lanes: list[_Lane]) -> Iterator[tuple[RpcConnection, list[_Lane]]]:
         """Group the cursors that have not been read yet by leader, and yield them in chunks."""
         led: dict[RpcConnection, list[_Lane]] = {}
         for lane in lanes:
-            connection = self._cluster.route(lane.view) if lane.clock is None else None
+            connection = self._cluster.route(lane.view) if lane.position_ms is None else None
             if connection is not None:
                 led.setdefault(connection, []).append(lane)
         for connection, all_led in led.items():
-            for first in range(0, len(all_led), _TOGETHER_MAX):
-                yield connection, all_led[first : first + _TOGETHER_MAX]
+            for first in range(0, len(all_led), _COMBINED_FETCHES_MAX):
+                yield connection, all_led[first : first + _COMBINED_FETCHES_MAX]
 
-    async def _fetch_together(self, connection: RpcConnection, lanes: list[_Lane], rows_max: int) -> None:
+    async def _fetch_combined(self, connection: RpcConnection, lanes: list[_Lane], rows_max: int) -> None:
         """Prefetch the first batch of many partitions with one request.
 
         Errors are ignored here. A partition that gets no data sends its own request later, which reports the
         error.
         """
-        places = [
+        offsets = [
             max(lane.position - rows_max, lane.limit) if self.newest else lane.position for lane in lanes
         ]
         asked = [
             (lane, at)
-            for lane, at in zip(lanes, places, strict=True)
-            if at < self._stable[lane.view.index]  # offsets beyond that need read_uncommitted
+            for lane, at in zip(lanes, offsets, strict=True)
+            if at < self._last_stable_offsets[lane.view.index]  # offsets beyond that need read_uncommitted
         ]
-        wanted = [FetchPartition(lane.view.topic_id, lane.view.index, at, -1, 1) for lane, at in asked]
+        fetch_partitions = [
+            FetchPartition(lane.view.topic_id, lane.view.index, at, -1, 1) for lane, at in asked
+        ]
         try:
-            request = FetchRequest(0, BROWSE_BYTES, wanted, READ_COMMITTED)
+            request = FetchRequest(0, BROWSE_BYTES, fetch_partitions, READ_COMMITTED)
             response, payload = await self._cluster.call(connection, request, timeout=LOOKUP_TIMEOUT_S)
         except RaftlogError:
             return
@@ -330,10 +337,10 @@ class Scan:
             if row.error is None and row.length:
                 fetched = asyncio.get_running_loop().create_future()
                 fetched.set_result((payload[begin : begin + row.length], row.aborted))
-                lane.ahead = at, fetched
+                lane.prefetch = at, fetched
             begin += row.length
 
-    async def _find(self, lane: _Lane, fetched: _Fetched, first: int, rows_max: int) -> Found:
+    async def _find(self, lane: _Lane, fetched: _Fetched, first: int, rows_max: int) -> SearchResult:
         frames, aborted = fetched
         search = partial(
             find_rows,
@@ -342,31 +349,33 @@ class Scan:
             lane.view.index,
             first,
             lane.position if self.newest else lane.limit,
-            self._wanted,
+            self._filter,
             rows_max=rows_max,
             newest=self.newest,
-            stable=self._stable[lane.view.index] if self._hidden else None,
+            stable=self._last_stable_offsets[lane.view.index] if self._show_aborted else None,
         )
-        return await asyncio.get_running_loop().run_in_executor(self._searcher, search)
+        return await asyncio.get_running_loop().run_in_executor(self._executor, search)
 
     async def _fetch(self, lane: _Lane, offset: int) -> _Fetched:
-        if lane.ahead is not None:
-            begin, task = lane.ahead
+        if lane.prefetch is not None:
+            begin, task = lane.prefetch
             if begin == offset:
-                lane.ahead = None
+                lane.prefetch = None
                 return await task
-            lane.stop()
+            lane.cancel_prefetch()
         return await self._request(lane.view, offset)
 
-    def _fetch_ahead(self, lane: _Lane, offset: int) -> None:
-        lane.ahead = offset, asyncio.get_running_loop().create_task(self._request(lane.view, offset))
+    def _start_prefetch(self, lane: _Lane, offset: int) -> None:
+        lane.prefetch = offset, asyncio.get_running_loop().create_task(self._request(lane.view, offset))
 
     async def _request(self, view: PartitionView, offset: int) -> _Fetched:
-        is_stable = offset < self._stable[view.index]
-        return await (self._committed if is_stable else self._uncommitted).read_at(view, offset, self._bytes)
+        is_stable = offset < self._last_stable_offsets[view.index]
+        return await (self._committed if is_stable else self._uncommitted).read_at(
+            view, offset, self._fetch_bytes
+        )
 
 
-def _begin_of(frames: memoryview) -> int:
+def _first_offset(frames: memoryview) -> int:
     """Return the base offset of the first batch in ``frames``, which must contain at least one batch."""
     begins = (at for frame, at in iter_frames(frames, check=False) if frame.kind == BATCH)
     return BatchHeader.parse(frames, next(begins) + FRAME_HEADER_BYTES).base_offset
@@ -378,4 +387,4 @@ def _next_step(before: int, size: int, offsets: int) -> int:
     The estimate is deliberately lower than what fits into one fetch, because data fetched beyond the end of
     the range is wasted.
     """
-    return max(min(offsets * SEARCH_BYTES * 3 // (size * 4), before * _GROWTH_MAX), 1)
+    return max(min(offsets * SEARCH_BYTES * 3 // (size * 4), before * _STEP_GROWTH_MAX), 1)

@@ -18,11 +18,11 @@ import msgspec
 from aiohttp import web
 
 from raftlog.client.extension import READ_UNCOMMITTED, OffsetFinder, cluster_of, partition_of
-from raftlog.console.listing import flag, number, parse_number
+from raftlog.console.listing import bool_param, int_param, parse_number
 from raftlog.console.record_follow import follow
-from raftlog.console.record_rows import WHOLE_BYTES, data_of, record_at
+from raftlog.console.record_rows import DETAIL_BYTES, record_at, to_display_data
 from raftlog.console.record_scan import Scan
-from raftlog.console.site import SITE, Site, answer
+from raftlog.console.site import SITE, Site, json_response
 from raftlog.errors import ConfigError, OffsetOutOfRange, RaftlogError
 from raftlog.names import validate_topic_name
 from raftlog.record.search import Filter, Pattern, encode_pattern, parse_pattern
@@ -32,14 +32,14 @@ if TYPE_CHECKING:
     from raftlog.console.record_rows import Row
     from raftlog.record.types import Record
 
-ROWS: Final = 50
+DEFAULT_PAGE_SIZE: Final = 50
 ROWS_MAX: Final = 1000
 SCANS_MAX: Final = 50
 """The number of recently used searches that the server keeps so that they can be resumed."""
-REPORT_S: Final = 0.2
+PROGRESS_INTERVAL_S: Final = 0.2
 """The interval between progress reports while a search finds nothing."""
 TIMEOUT_S: Final = 30.0
-_SEARCHER: Final = ThreadPoolExecutor(1, "raftlog-console-search")
+_SEARCH_EXECUTOR: Final = ThreadPoolExecutor(1, "raftlog-console-search")
 """The single thread that runs all searches.
 
 More threads would only compete for the GIL, and would make the event loop wait longer for it.
@@ -64,38 +64,44 @@ async def records(request: web.Request) -> web.StreamResponse:
     - next: The id of an earlier search to resume.
     """
     site, query = request.app[SITE], request.query
-    count = min(number(request, "count", ROWS), ROWS_MAX)
+    count = min(int_param(request, "count", DEFAULT_PAGE_SIZE), ROWS_MAX)
     name = query.get("next", "")
     if name:
         scan = site.scans.pop(name, None)
         if scan is None:
             raise ConfigError("this search has expired and cannot be resumed: start it again")
     else:
-        views, wanted, hidden = await _partitions(site, query), _filter(query), flag(request, "hidden")
+        views, record_filter, show_aborted = (
+            await _partitions(site, query),
+            _filter(query),
+            bool_param(request, "hidden"),
+        )
         cluster, begin = cluster_of(site.log), query.get("from", "end")
-        if flag(request, "follow"):
-            return await _stream(request, _following(follow(cluster, views, wanted, hidden, _SEARCHER)))
+        if bool_param(request, "follow"):
+            return await _stream(
+                request, _follow_lines(follow(cluster, views, record_filter, show_aborted, _SEARCH_EXECUTOR))
+            )
         order = query.get("order", "newest" if begin == "end" else "oldest")
         if order not in ("newest", "oldest"):
             raise ConfigError(f"order must be newest or oldest, got {order!r}")
-        scan = Scan(cluster, wanted, order == "newest", hidden, _SEARCHER)
-        await scan.begin(views, *_begin(begin))
+        scan = Scan(cluster, record_filter, order == "newest", show_aborted, _SEARCH_EXECUTOR)
+        await scan.begin(views, *_parse_start(begin))
         name = secrets.token_urlsafe(9)
     site.scans[name] = scan
     while len(site.scans) > SCANS_MAX:
         del site.scans[next(iter(site.scans))]
-    return await _stream(request, _searching(scan, name, count))
+    return await _stream(request, _search_lines(scan, name, count))
 
 
 @routes.get("/api/record")
 async def one_record(request: web.Request) -> web.Response:
     """Return one record for the detail view, with a higher truncation limit than in the list."""
     record = await _record(request)
-    return answer(
+    return json_response(
         {
-            "key": data_of(record.key, WHOLE_BYTES),
-            "value": data_of(record.value, WHOLE_BYTES),
-            "headers": [(name, data_of(value, WHOLE_BYTES)) for name, value in record.headers],
+            "key": to_display_data(record.key, DETAIL_BYTES),
+            "value": to_display_data(record.value, DETAIL_BYTES),
+            "headers": [(name, to_display_data(value, DETAIL_BYTES)) for name, value in record.headers],
         }
     )
 
@@ -148,29 +154,29 @@ def _line(content: dict[str, Any]) -> bytes:
     return msgspec.json.encode(content) + b"\n"
 
 
-async def _searching(scan: Scan, name: str, count: int) -> AsyncGenerator[dict[str, Any]]:
+async def _search_lines(scan: Scan, name: str, count: int) -> AsyncGenerator[dict[str, Any]]:
     """Yield the next rows of a search, together with progress reports."""
     loop = asyncio.get_running_loop()
     # The page may resume the search before the server has noticed that the previous request was aborted.
     async with scan.lock:
-        yield {"next": name, "total": scan.total, "looked_at": scan.looked_at}
+        yield {"next": name, "total": scan.total, "looked_at": scan.offsets_scanned}
         reported, found = loop.time(), []
         async with aclosing(scan.rows(count)) as pieces:
             async for rows in pieces:
                 found += rows
-                if loop.time() - reported > (REPORT_S if not found else REPORT_S / 4):
-                    yield {"rows": found, "looked_at": scan.looked_at}
+                if loop.time() - reported > (PROGRESS_INTERVAL_S if not found else PROGRESS_INTERVAL_S / 4):
+                    yield {"rows": found, "looked_at": scan.offsets_scanned}
                     reported, found = loop.time(), []
-        yield {"rows": found, "looked_at": scan.looked_at, "end": scan.is_at_end}
+        yield {"rows": found, "looked_at": scan.offsets_scanned, "end": scan.is_at_end}
 
 
-async def _following(found: AsyncGenerator[tuple[list[Row], int]]) -> AsyncGenerator[dict[str, Any]]:
+async def _follow_lines(found: AsyncGenerator[tuple[list[Row], int]]) -> AsyncGenerator[dict[str, Any]]:
     """Yield newly written rows, together with the total number of offsets scanned so far."""
-    looked_at = 0
+    offsets_scanned = 0
     async with aclosing(found):
-        async for rows, passed in found:
-            looked_at += passed
-            yield {"rows": rows, "looked_at": looked_at}
+        async for rows, scanned in found:
+            offsets_scanned += scanned
+            yield {"rows": rows, "looked_at": offsets_scanned}
 
 
 # -- parameters ----------------------------------------------------------------------------------------------
@@ -185,7 +191,7 @@ async def _partitions(site: Site, query: Mapping[str, str]) -> Sequence[Partitio
         parse_number(each, "partitions") for each in query.get("partitions", "").split(",") if each.strip()
     ]
     topic = await _topic(site, query)
-    return [partition_of(topic, number) for number in dict.fromkeys(numbers)] or topic.partitions
+    return [partition_of(topic, index) for index in dict.fromkeys(numbers)] or topic.partitions
 
 
 async def _topic(site: Site, query: Mapping[str, str]) -> TopicView:
@@ -198,7 +204,7 @@ def _filter(query: Mapping[str, str]) -> Filter:
     return Filter(encode_pattern(key) if key else None, Pattern(parse_pattern(text)) if text else None)
 
 
-def _begin(given: str) -> tuple[int | None, int | None]:
+def _parse_start(given: str) -> tuple[int | None, int | None]:
     """Parse the ``from`` parameter into (offset, timestamp in ms). Both are None for "start" and "end"."""
     if given in ("start", "end"):
         return None, None

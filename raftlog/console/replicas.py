@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from raftlog.client.admin.replicas import ReplicaDescription
     from raftlog.console.sampler import Sample
 
-NAMED_MAX: Final = 3
+NAMED_REPLICAS_MAX: Final = 3
 
 
 class ReplicaRow(msgspec.Struct, frozen=True):
@@ -24,7 +24,7 @@ class ReplicaRow(msgspec.Struct, frozen=True):
     replica: ReplicaDescription
 
 
-class Cause(msgspec.Struct):
+class LagCause(msgspec.Struct):
     """A summary of the replicas on one broker that are behind for the same reason."""
 
     broker: int
@@ -42,26 +42,26 @@ class Cause(msgspec.Struct):
     """The largest lag of these replicas, in Raft log entries, or None if it is unknown."""
 
 
-def replica_rows(seen: Sample) -> Iterator[ReplicaRow]:
+def replica_rows(sample: Sample) -> Iterator[ReplicaRow]:
     """Yield all replicas of user topics, internal topics and the cluster metadata."""
-    for topics, is_internal in ((seen.topics.values(), False), (seen.cluster.internal, True)):
+    for topics, is_internal in ((sample.topics.values(), False), (sample.cluster.internal, True)):
         for topic in topics:
             for partition in topic.partitions:
                 for each in partition.replica_states:
                     yield ReplicaRow(topic.name, partition.index, is_internal, each)
-    if seen.cluster.metadata is not None:
-        yield from (ReplicaRow("", 0, True, each) for each in seen.cluster.metadata.replica_states)
+    if sample.cluster.metadata is not None:
+        yield from (ReplicaRow("", 0, True, each) for each in sample.cluster.metadata.replica_states)
 
 
-def causes(seen: Sample) -> list[Cause]:
+def lag_causes(sample: Sample) -> list[LagCause]:
     """Group lagging replicas by broker and reason. Causes that affect the most partitions come first."""
-    found: dict[tuple[int, str, str], Cause] = {}
-    for row in replica_rows(seen):
+    found: dict[tuple[int, str, str], LagCause] = {}
+    for row in replica_rows(sample):
         replica = row.replica
         if replica.is_well:
             continue
         key = replica.broker, replica.state, replica.reason
-        cause = found.setdefault(key, Cause(*key))
+        cause = found.setdefault(key, LagCause(*key))
         cause.lag = _larger(cause.lag, replica.lag)
         cause.lag_entries = _larger(cause.lag_entries, replica.lag_entries)
         if not row.topic:
@@ -70,7 +70,7 @@ def causes(seen: Sample) -> list[Cause]:
             cause.internal += 1
         else:
             cause.partitions += 1
-            cause.named += [row] if len(cause.named) < NAMED_MAX else []
+            cause.named += [row] if len(cause.named) < NAMED_REPLICAS_MAX else []
     return sorted(found.values(), key=lambda each: (-each.partitions, each.broker))
 
 

@@ -19,7 +19,7 @@ from raftlog.client.admin.topics import Admin
 from raftlog.client.extension import GROUPS_TOPIC, cluster_of
 from raftlog.console.series import Series
 from raftlog.errors import RaftlogError
-from raftlog.record.task_records import REVIVE_ENDING
+from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
 
 if TYPE_CHECKING:
     from raftlog import aio
@@ -102,7 +102,7 @@ class Sampler:
         self._log = log
         self.latest: Sample | None = None
         """The most recent sample, or None until the first poll succeeds."""
-        self.trouble = ""
+        self.last_error = ""
         """The error message of the last poll, or an empty string if it succeeded."""
         self.traffic: dict[str, Series] = {
             name: Series(RECENT_S) for name in ("records_in", "bytes_in", "bytes_out")
@@ -116,44 +116,44 @@ class Sampler:
         """The history of each group's lag per partition, by (group, topic, partition)."""
         self.tasks: dict[tuple[str, str], Series] = {}
         """The history of each queue's number of unfinished tasks, by (topic, group)."""
-        self.unsaved = Series(RECENT_S)
+        self.archive_lag = Series(RECENT_S)
         """The history of how many seconds the archive lags behind the acknowledged writes."""
-        self._nothing_left: dict[Span, bool] = {}
-        self._asked_at = 0.0
-        self._wanted = asyncio.Event()
-        self._looked = asyncio.Event()
-        self._looking = asyncio.Lock()
+        self._empty_span_cache: dict[Span, bool] = {}
+        self._last_request_at = 0.0
+        self._page_opened = asyncio.Event()
+        self._first_poll_done = asyncio.Event()
+        self._poll_lock = asyncio.Lock()
 
     async def run(self) -> None:
         """Take samples until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
-            await self.look()
-            await asyncio.sleep(self.pause_s)
-            if loop.time() - self._asked_at > IDLE_AFTER_S:
-                self._wanted.clear()
+            await self.poll()
+            await asyncio.sleep(self.poll_interval_s)
+            if loop.time() - self._last_request_at > IDLE_AFTER_S:
+                self._page_opened.clear()
                 try:
                     async with asyncio.timeout(IDLE_INTERVAL_S - INTERVAL_S):
-                        await self._wanted.wait()
+                        await self._page_opened.wait()
                 except TimeoutError:
                     continue
 
-    async def look(self) -> None:
-        """Take a sample now. If that fails, store the error message in ``trouble``."""
-        async with self._looking:
+    async def poll(self) -> None:
+        """Take a sample now. If that fails, store the error message in ``last_error``."""
+        async with self._poll_lock:
             try:
-                await self._look()
+                await self._take_sample()
             except RaftlogError as error:
-                self.trouble = error.message
+                self.last_error = error.message
             except Exception as error:
                 logger.exception("the console failed to poll the cluster")
-                self.trouble = f"the console failed to poll the cluster ({type(error).__name__}: {error})"
+                self.last_error = f"the console failed to poll the cluster ({type(error).__name__}: {error})"
             else:
-                self.trouble = ""
-        self._looked.set()
+                self.last_error = ""
+        self._first_poll_done.set()
 
     @property
-    def pause_s(self) -> float:
+    def poll_interval_s(self) -> float:
         """The number of seconds to wait between polls while a page is open."""
         if self.latest is None:
             return INTERVAL_S
@@ -166,13 +166,13 @@ class Sampler:
 
         Waits for the first poll to finish. Returns None if no poll has succeeded yet.
         """
-        self._asked_at = asyncio.get_running_loop().time()
-        self._wanted.set()
+        self._last_request_at = asyncio.get_running_loop().time()
+        self._page_opened.set()
         if self.latest is None:
-            await self._looked.wait()
+            await self._first_poll_done.wait()
         return self.latest
 
-    async def _look(self) -> None:
+    async def _take_sample(self) -> None:
         client = cluster_of(self._log)
         cluster, described = await Admin(client).survey(TIMEOUT_S)
         groups = await self._groups(GroupAdmin(client), cluster, described)
@@ -194,12 +194,12 @@ class Sampler:
             cluster,
             {topic.name: topic for topic in described},
             {group.name: group for group in groups},
-            [each for each in queues if not each.group.endswith(REVIVE_ENDING)],
+            [each for each in queues if not each.group.endswith(DEAD_LETTER_GROUP_SUFFIX)],
             judge(cluster, described, groups, queues=queues),
             brokers,
             records,
         )
-        self._remember(self.latest)
+        self._record_history(self.latest)
 
     async def _groups(
         self, admin: GroupAdmin, cluster: ClusterDescription, topics: list[TopicDescription]
@@ -214,29 +214,29 @@ class Sampler:
         if all(each.leader is not None for each in coordinators):
             with contextlib.suppress(RaftlogError, TimeoutError):
                 async with asyncio.timeout(TIMEOUT_S):
-                    return await admin.describe_all(topics, self._nothing_left)
+                    return await admin.describe_all(topics, self._empty_span_cache)
         return [] if self.latest is None else list(self.latest.groups.values())
 
-    def _remember(self, seen: Sample) -> None:
-        if seen.brokers:
+    def _record_history(self, sample: Sample) -> None:
+        if sample.brokers:
             for name, series in self.traffic.items():
-                series.add(seen.at, sum(getattr(each, name) for each in seen.brokers.values()))
-        elif seen.records:  # users who may not describe the cluster cannot see the brokers' counters
-            self.traffic["records_in"].add(seen.at, sum(seen.topic_rates.values()))
-        for topic, rate in seen.topic_rates.items():
-            _series(self.records, topic, RECENT_S).add(seen.at, rate)
-        for group in seen.groups.values():
-            _series(self.lag, group.name, HOUR_S).add(seen.at, group.lag)
+                series.add(sample.at, sum(getattr(each, name) for each in sample.brokers.values()))
+        elif sample.records:  # users who may not describe the cluster cannot see the brokers' counters
+            self.traffic["records_in"].add(sample.at, sum(sample.topic_rates.values()))
+        for topic, rate in sample.topic_rates.items():
+            _series(self.records, topic, RECENT_S).add(sample.at, rate)
+        for group in sample.groups.values():
+            _series(self.lag, group.name, HOUR_S).add(sample.at, group.lag)
             for each in group.offsets:
                 key = (group.name, each.topic, each.partition)
-                _series(self.partition_lag, key, HOUR_S).add(seen.at, each.lag)
-        for queue in seen.queues:
-            _series(self.tasks, (queue.topic, queue.group), HOUR_S).add(seen.at, queue.size)
-        if (lacking_s := unsaved_s(seen.cluster)) is not None:
-            self.unsaved.add(seen.at, lacking_s)
-        _forget(self.records, seen.at - RECENT_S)
+                _series(self.partition_lag, key, HOUR_S).add(sample.at, each.lag)
+        for queue in sample.queues:
+            _series(self.tasks, (queue.topic, queue.group), HOUR_S).add(sample.at, queue.size)
+        if (archive_lag_s := unsaved_s(sample.cluster)) is not None:
+            self.archive_lag.add(sample.at, archive_lag_s)
+        _drop_stale(self.records, sample.at - RECENT_S)
         for known in (self.lag, self.partition_lag, self.tasks):
-            _forget(known, seen.at - HOUR_S)
+            _drop_stale(known, sample.at - HOUR_S)
 
 
 def _series(known: dict[Any, Series], key: Any, span_s: float) -> Series:
@@ -246,7 +246,7 @@ def _series(known: dict[Any, Series], key: Any, span_s: float) -> Series:
     return found
 
 
-def _forget(known: dict[Any, Series], before: float) -> None:
+def _drop_stale(known: dict[Any, Series], before: float) -> None:
     """Drop the series that have had no new value since ``before``, such as those of deleted topics."""
     for key in [key for key, series in known.items() if series.last_at < before]:
         del known[key]

@@ -49,17 +49,17 @@ class Series:
         """The time of the newest value."""
         return self._times[-1]
 
-    def points(self, most: int = POINTS_MAX) -> list[tuple[float, float]]:
-        """Return at most ``most`` points as (time, value), oldest first.
+    def points(self, max_points: int = POINTS_MAX) -> list[tuple[float, float]]:
+        """Return at most ``max_points`` points as (time, value), oldest first.
 
         If the series has more points, it is divided into time buckets of equal length, and only the first and
         last point of each bucket are returned. The bucket boundaries are stable, so that a chart does not
         jitter as values are added.
         """
         times = [round(at, 1) for at in self._times]
-        if len(times) <= most:
+        if len(times) <= max_points:
             return list(zip(times, self._values, strict=True))
-        span = 2.0 ** math.ceil(math.log2(max(times[-1] - times[0], 1) / (most // 2 - 1)))
+        span = 2.0 ** math.ceil(math.log2(max(times[-1] - times[0], 1) / (max_points // 2 - 1)))
         found: dict[float, tuple[float, float]] = {}
         for point in zip(times, self._values, strict=True):
             begin = point[0] // span

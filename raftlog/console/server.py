@@ -59,9 +59,9 @@ PAGES: Final = (
 STATIC: Final = Path(__file__).parent / "static"
 LOOPBACK: Final = "127.0.0.1"
 CLOSE_TIMEOUT_S: Final = 5.0
-_WAY_IN_S: Final = 60.0
+_REDIRECT_FILE_LIFETIME_S: Final = 60.0
 """How long the temporary redirect file is kept, which is the time that the browser has to start."""
-_ANSWERS_TIMEOUT_S: Final = 0.2
+_SHUTDOWN_TIMEOUT_S: Final = 0.2
 """How long ``close()`` waits for responses that are still being sent."""
 
 
@@ -84,7 +84,7 @@ class Console:
         self._socket = _listen(port)
         self.port: int = self._socket.getsockname()[1]
         """The port on which the console listens."""
-        self._way_in: Path | None = None
+        self._redirect_file: Path | None = None
         """The temporary HTML file that redirects the browser to the console's URL."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closing: asyncio.Event | None = None
@@ -116,15 +116,15 @@ class Console:
         )
         if not has_display:  # ``webbrowser`` might otherwise start a text browser in the terminal
             return False
-        self._way_in = _write_way_in(self.url)
-        forgetting = threading.Timer(_WAY_IN_S, self._remove_way_in)
-        forgetting.daemon = True
-        forgetting.start()
-        return webbrowser.open(self._way_in.as_uri())
+        self._redirect_file = _write_redirect_file(self.url)
+        cleanup_timer = threading.Timer(_REDIRECT_FILE_LIFETIME_S, self._remove_redirect_file)
+        cleanup_timer.daemon = True
+        cleanup_timer.start()
+        return webbrowser.open(self._redirect_file.as_uri())
 
-    def _remove_way_in(self) -> None:
-        if self._way_in is not None:
-            self._way_in.unlink(missing_ok=True)
+    def _remove_redirect_file(self) -> None:
+        if self._redirect_file is not None:
+            self._redirect_file.unlink(missing_ok=True)
 
     def wait(self) -> None:
         """Wait until the console is closed."""
@@ -133,7 +133,7 @@ class Console:
     def close(self) -> None:
         """Stop the server. Calling this method again has no effect."""
         atexit.unregister(self.close)
-        self._remove_way_in()
+        self._remove_redirect_file()
         if self._loop is not None and self._closing is not None:
             with contextlib.suppress(RuntimeError):  # the server's event loop is already closed
                 self._loop.call_soon_threadsafe(self._closing.set)
@@ -166,7 +166,7 @@ class Console:
             make_app(self._log, self._token, self._may_write),
             access_log=None,
             handle_signals=False,
-            shutdown_timeout=_ANSWERS_TIMEOUT_S,
+            shutdown_timeout=_SHUTDOWN_TIMEOUT_S,
         )
         await runner.setup()
         try:
@@ -183,20 +183,20 @@ def make_app(log: aio.Log, token: str, may_write: bool) -> web.Application:
     app.on_response_prepare.append(add_headers)
     app[SITE] = Site(log, Sampler(log), may_write)
     app.cleanup_ctx.append(_keep_sampling)
-    app.on_shutdown.append(_end_streams)
+    app.on_shutdown.append(_cancel_streams)
     for page in PAGES:
         app.add_routes(page.routes)
     app.router.add_static("/static", STATIC)
-    app.router.add_get("/{page:(?!api/).*}", _show)
+    app.router.add_get("/{page:(?!api/).*}", _serve_index)
     return app
 
 
-async def _show(_: web.Request) -> web.FileResponse:
+async def _serve_index(_: web.Request) -> web.FileResponse:
     """Serve ``index.html`` for every page. Its script chooses what to show from the URL."""
     return web.FileResponse(STATIC / "index.html")
 
 
-async def _end_streams(app: web.Application) -> None:
+async def _cancel_streams(app: web.Application) -> None:
     for task in app[SITE].streams:
         if task is not None:
             task.cancel()
@@ -211,7 +211,7 @@ async def _keep_sampling(app: web.Application) -> AsyncIterator[None]:
     await site.log.close()
 
 
-def _write_way_in(url: str) -> Path:
+def _write_redirect_file(url: str) -> Path:
     """Write an HTML file that redirects to ``url`` and that only the current user can read.
 
     The URL cannot be passed to the browser directly, because it contains the token and every user of the

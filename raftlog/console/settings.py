@@ -11,10 +11,10 @@ from typing import Any, Final, Literal, get_args, get_origin
 import msgspec
 
 from raftlog.config import Settings
-from raftlog.units import say_setting
+from raftlog.units import format_setting
 
-_STORED: Final = "A Kafka setting that raftlog stores and shows, but that has no effect."
-_UNKNOWN: Final = "A setting from a newer release of raftlog."
+_NO_EFFECT_DESCRIPTION: Final = "A Kafka setting that raftlog stores and shows, but that has no effect."
+_UNKNOWN_DESCRIPTION: Final = "A setting from a newer release of raftlog."
 
 
 class SettingRow(msgspec.Struct, frozen=True):
@@ -37,20 +37,22 @@ def setting_rows(model: type[Settings], given: Mapping[str, Any]) -> list[Settin
     about, rows = setting_docs(model), []
     for name, field in model.model_fields.items():
         value = given.get(name, field.default)
-        texts = _said(name, value), _said(name, field.default)
+        texts = _format_value(name, value), _format_value(name, field.default)
         choices = _choices(field.annotation)
         rows.append(SettingRow(name, *texts, value != field.default, about.get(name, ""), choices))
     for name in sorted(given.keys() - model.model_fields.keys()):
         stored = model.kafka_stored.get(name)
-        default, text = (None, _UNKNOWN) if stored is None else (stored.default, _STORED)
+        default, text = (
+            (None, _UNKNOWN_DESCRIPTION) if stored is None else (stored.default, _NO_EFFECT_DESCRIPTION)
+        )
         rows.append(SettingRow(name, str(given[name]), default, True, text))
     return sorted(rows, key=lambda row: not row.differs)
 
 
-def _said(name: str, value: object) -> str | None:
+def _format_value(name: str, value: object) -> str | None:
     if isinstance(value, bool):
         return str(value).lower()
-    return None if value is None else say_setting(name, value)
+    return None if value is None else format_setting(name, value)
 
 
 def _choices(annotation: Any) -> list[str]:

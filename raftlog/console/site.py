@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 from aiohttp import web
 
-from raftlog.console.answers import SharedAnswers
-from raftlog.console.commands import Shell
+from raftlog.console.answers import ResponseCache
+from raftlog.console.commands import CommandBuilder
 from raftlog.errors import ConfigError, ConnectionLost
-from raftlog.units import say_size
+from raftlog.units import format_size
 
 if TYPE_CHECKING:
     from raftlog import aio
@@ -28,7 +28,7 @@ class Site:
         log: The cluster client, which runs on the server's event loop.
         sampler: Holds the latest sample of the cluster and the history of rates and lag.
         may_write: Whether the console may change the cluster.
-        answers: A short-lived cache of broker responses.
+        response_cache: A short-lived cache of broker responses.
         scans: The record searches that can be resumed, by id.
         streams: The tasks that are streaming responses, which may never end. They are cancelled when the
             console is closed.
@@ -37,47 +37,47 @@ class Site:
     log: aio.Log
     sampler: Sampler
     may_write: bool
-    answers: SharedAnswers = field(default_factory=SharedAnswers)
+    response_cache: ResponseCache = field(default_factory=ResponseCache)
     scans: dict[str, Scan] = field(default_factory=dict)
     streams: set[asyncio.Task[Any] | None] = field(default_factory=set)
 
     @property
-    def shell(self) -> Shell:
+    def shell(self) -> CommandBuilder:
         """A builder of shell commands that address this cluster."""
-        return Shell(self.log.bootstrap)
+        return CommandBuilder(self.log.bootstrap)
 
-    async def changed(self) -> None:
+    async def refresh_after_change(self) -> None:
         """Clear the cache and take a new sample, so that the next responses show a change that was just
         made.
         """
-        self.answers.forget()
-        await self.sampler.look()
+        self.response_cache.clear()
+        await self.sampler.poll()
 
-    async def look(self) -> Sample:
+    async def latest_sample(self) -> Sample:
         """Return the latest sample of the cluster.
 
         Raises:
             ConnectionLost: No broker has responded yet.
         """
-        seen = await self.sampler.sample()
-        if seen is None:
+        sample = await self.sampler.sample()
+        if sample is None:
             raise ConnectionLost("no broker has responded yet")
-        return seen
+        return sample
 
 
-Wish = TypeVar("Wish", bound=msgspec.Struct)
+BodyT = TypeVar("BodyT", bound=msgspec.Struct)
 
 SITE: Final = web.AppKey("site", Site)
-PLANS: Final = "/api/plan/"
+PLAN_PATH_PREFIX: Final = "/api/plan/"
 """The URL prefix of action previews. POST requests under it change nothing, so they need no ``--write``."""
 
 
-def answer(value: Any, status: int = 200) -> web.Response:
+def json_response(value: Any, status: int = 200) -> web.Response:
     """Return a JSON response. Structs and dataclasses are encoded as objects, and bytes as base64."""
     return web.Response(body=msgspec.json.encode(value), status=status, content_type="application/json")
 
 
-async def told(request: web.Request, kind: type[Wish]) -> Wish:
+async def decode_body(request: web.Request, kind: type[BodyT]) -> BodyT:
     """Decode the JSON body of the request as the struct type ``kind``.
 
     Raises:
@@ -86,7 +86,7 @@ async def told(request: web.Request, kind: type[Wish]) -> Wish:
     try:
         return msgspec.json.decode(await request.read(), type=kind)
     except web.HTTPRequestEntityTooLarge:
-        limit = say_size(request.client_max_size)
+        limit = format_size(request.client_max_size)
         raise ConfigError(
             f"the console accepts requests of up to {limit}: use `raftlog produce` for larger records"
         ) from None

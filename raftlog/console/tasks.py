@@ -12,9 +12,9 @@ import msgspec
 from aiohttp import web
 
 from raftlog.client.admin.queues import WORKERS
-from raftlog.console.listing import ROWS
-from raftlog.console.record_rows import WHOLE_BYTES, data_of
-from raftlog.console.site import SITE, answer
+from raftlog.console.listing import DEFAULT_PAGE_SIZE
+from raftlog.console.record_rows import DETAIL_BYTES, to_display_data
+from raftlog.console.site import SITE, json_response
 from raftlog.errors import RequestTimeout
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 routes = web.RouteTableDef()
 
-LINE_BYTES: Final = 400
+LIST_PREVIEW_BYTES: Final = 400
 """In the lists of tasks and dead letters, each key and value is truncated to this many bytes."""
 TIMEOUT_S: Final = 30.0
 T = TypeVar("T")
@@ -38,10 +38,10 @@ async def tasks(request: web.Request) -> web.Response:
         query.get("topic", ""),
         query.get("group", WORKERS),
         state=cast("Unfinished | None", query.get("state")),
-        limit=ROWS + 1,
+        limit=DEFAULT_PAGE_SIZE + 1,
         after=query.get("after"),
     )
-    return _page(await _in_time(found))
+    return _page(await _with_timeout(found))
 
 
 @routes.get("/api/task")
@@ -51,7 +51,7 @@ async def task(request: web.Request) -> web.Response:
     found = request.app[SITE].log.describe_task(
         query.get("topic", ""), query.get("id", ""), query.get("group", WORKERS), source=query.get("source")
     )
-    return answer(_whole(await _in_time(found)))
+    return json_response(_details(await _with_timeout(found)))
 
 
 @routes.get("/api/dead-letters")
@@ -59,9 +59,12 @@ async def dead_letters(request: web.Request) -> web.Response:
     """Return one page of a queue's dead letters, optionally starting ``after`` a dead letter's id."""
     query = request.query
     found = request.app[SITE].log.dead_letters(
-        query.get("topic", ""), source=query.get("source"), limit=ROWS + 1, after=query.get("after")
+        query.get("topic", ""),
+        source=query.get("source"),
+        limit=DEFAULT_PAGE_SIZE + 1,
+        after=query.get("after"),
     )
-    return _page(await _in_time(found))
+    return _page(await _with_timeout(found))
 
 
 @routes.get("/api/dead-letter")
@@ -71,10 +74,10 @@ async def dead_letter(request: web.Request) -> web.Response:
     found = request.app[SITE].log.describe_dead_letter(
         query.get("topic", ""), query.get("id", ""), source=query.get("source")
     )
-    return answer(_whole(await _in_time(found)))
+    return json_response(_details(await _with_timeout(found)))
 
 
-async def _in_time(looking: Awaitable[T]) -> T:
+async def _with_timeout(lookup: Awaitable[T]) -> T:
     """Await a lookup, and raise RequestTimeout if it takes longer than ``TIMEOUT_S``.
 
     Finding a few tasks among millions is slow, and the lookup would otherwise continue after the page is
@@ -82,7 +85,7 @@ async def _in_time(looking: Awaitable[T]) -> T:
     """
     try:
         async with asyncio.timeout(TIMEOUT_S):
-            return await looking
+            return await lookup
     except TimeoutError as error:
         raise RequestTimeout(
             f"the search timed out after {TIMEOUT_S:g}s: use the command line, which has no time limit"
@@ -90,17 +93,18 @@ async def _in_time(looking: Awaitable[T]) -> T:
 
 
 def _page(found: Sequence[TaskDetails | DeadLetter]) -> web.Response:
-    rows = [_fields(each, LINE_BYTES) | {"headers": []} for each in found[:ROWS]]
-    return answer({"rows": rows, "has_more": len(found) > ROWS})
+    rows = [_fields(each, LIST_PREVIEW_BYTES) | {"headers": []} for each in found[:DEFAULT_PAGE_SIZE]]
+    return json_response({"rows": rows, "has_more": len(found) > DEFAULT_PAGE_SIZE})
 
 
-def _whole(found: TaskDetails | DeadLetter) -> dict[str, Any]:
-    headers = [(name, data_of(value, WHOLE_BYTES)) for name, value in found.headers]
-    return _fields(found, WHOLE_BYTES) | {"headers": headers}
+def _details(found: TaskDetails | DeadLetter) -> dict[str, Any]:
+    headers = [(name, to_display_data(value, DETAIL_BYTES)) for name, value in found.headers]
+    return _fields(found, DETAIL_BYTES) | {"headers": headers}
 
 
 def _fields(found: TaskDetails | DeadLetter, size_max: int) -> dict[str, Any]:
     fields = msgspec.structs.asdict(found)
     return {
-        name: data_of(each, size_max) if isinstance(each, bytes) else each for name, each in fields.items()
+        name: to_display_data(each, size_max) if isinstance(each, bytes) else each
+        for name, each in fields.items()
     }

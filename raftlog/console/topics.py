@@ -12,11 +12,11 @@ from aiohttp import web
 from raftlog.client.admin.descriptions import PartitionDescription, TopicDescription
 from raftlog.client.admin.replicas import ReplicaDescription
 from raftlog.config import TopicConfig, is_compacted
-from raftlog.console.listing import page_of
+from raftlog.console.listing import paginate
 from raftlog.console.sampler import Sample
 from raftlog.console.settings import setting_rows
-from raftlog.console.site import SITE, answer
-from raftlog.units import say_setting
+from raftlog.console.site import SITE, json_response
+from raftlog.units import format_setting
 
 routes = web.RouteTableDef()
 
@@ -69,25 +69,25 @@ _SORTS: Final = {
 @routes.get("/api/topics")
 async def topics(request: web.Request) -> web.Response:
     """Return one page of the list of topics."""
-    seen = await request.app[SITE].look()
-    return answer(page_of(request, _rows(seen), lambda row: row.name, _SORTS))
+    sample = await request.app[SITE].latest_sample()
+    return json_response(paginate(request, _rows(sample), lambda row: row.name, _SORTS))
 
 
 @lru_cache(maxsize=1)  # many requests are served from the same sample
-def _rows(seen: Sample) -> list[TopicRow]:
-    return [_row(topic, seen) for topic in seen.topics.values()]
+def _rows(sample: Sample) -> list[TopicRow]:
+    return [_row(topic, sample) for topic in sample.topics.values()]
 
 
-def _readers(topic: str, seen: Sample) -> list[ReaderRow]:
+def _readers(topic: str, sample: Sample) -> list[ReaderRow]:
     """Return the groups and queues that read ``topic``, sorted by lag in descending order."""
-    found = [ReaderRow(each.group, each.lag, each.doubt) for each in seen.readers.get(topic, [])]
-    queues = seen.queues_by_topic.get(topic, [])
+    found = [ReaderRow(each.group, each.lag, each.doubt) for each in sample.readers.get(topic, [])]
+    queues = sample.queues_by_topic.get(topic, [])
     found += [ReaderRow(each.group, each.size, "", True, each.dead) for each in queues]
     return sorted(found, key=lambda each: -each.lag)
 
 
-def _row(topic: TopicDescription, seen: Sample) -> TopicRow:
-    readers, config = _readers(topic.name, seen), topic.config
+def _row(topic: TopicDescription, sample: Sample) -> TopicRow:
+    readers, config = _readers(topic.name, sample), topic.config
     limits = [name for name in ("retention_ms", "retention_bytes") if config.get(name) is not None]
     policy = config.get("cleanup_policy", "delete")
     return TopicRow(
@@ -96,11 +96,11 @@ def _row(topic: TopicDescription, seen: Sample) -> TopicRow:
         replicas=min((len(each.replicas) for each in topic.partitions), default=0),
         records=sum(each.records for each in topic.partitions),
         size_bytes=sum(each.size_bytes for each in topic.partitions),
-        rate=seen.topic_rates.get(topic.name),
+        rate=sample.topic_rates.get(topic.name),
         cleanup="compact" if is_compacted(config) else "delete",
         leaderless=sum(each.leader is None for each in topic.partitions),
         behind=sum(each.leader is not None and bool(each.lagging) for each in topic.partitions),
-        kept=[say_setting(name, config[name]) for name in limits if "delete" in policy],
+        kept=[format_setting(name, config[name]) for name in limits if "delete" in policy],
         lag=readers[0].lag if readers else None,
         groups=readers[:GROUPS_SHOWN],
         more_groups=max(len(readers) - GROUPS_SHOWN, 0),
@@ -110,7 +110,7 @@ def _row(topic: TopicDescription, seen: Sample) -> TopicRow:
 @routes.get("/api/topic-settings")
 async def defaults(_: web.Request) -> web.Response:
     """Return the default settings for a new topic."""
-    return answer(setting_rows(TopicConfig, {}))
+    return json_response(setting_rows(TopicConfig, {}))
 
 
 # -- one topic -----------------------------------------------------------------------------------------------
@@ -135,17 +135,17 @@ class PartitionRow(msgspec.Struct, frozen=True):
 async def topic(request: web.Request) -> web.Response:
     """Return the details of one topic, with one page of its partitions."""
     site = request.app[SITE]
-    seen = await site.look()
+    sample = await site.latest_sample()
     name = request.match_info["topic"]
-    found = seen.topics.get(name)
+    found = sample.topics.get(name)
     if found is None:
         found = await site.log.describe_topic(name)  # the topic may be newer than the last sample
 
     def rate(partition: PartitionDescription) -> float | None:
-        return seen.records.get((name, partition.index))
+        return sample.records.get((name, partition.index))
 
     sorts = {each: attrgetter(each) for each in ("index", "leader", "records", "size_bytes")} | {"rate": rate}
-    partitions = page_of(
+    partitions = paginate(
         request,
         found.partitions,
         lambda each: str(each.index),
@@ -153,11 +153,11 @@ async def topic(request: web.Request) -> web.Response:
         lambda each: _partition(each, rate(each)),
     )
     series = site.sampler.records.get(name)
-    return answer(
+    return json_response(
         {
-            "summary": _row(found, seen),
+            "summary": _row(found, sample),
             "topic_id": found.topic_id,
-            "groups": _readers(name, seen),
+            "groups": _readers(name, sample),
             "settings": setting_rows(TopicConfig, found.config),
             "traffic": [] if series is None else series.points(),
             "partitions": partitions,

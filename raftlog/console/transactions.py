@@ -9,21 +9,21 @@ import msgspec
 from aiohttp import web
 
 from raftlog.client.admin.transactions import OpenTransaction, TransactionDescription
-from raftlog.console.listing import flag, page_of
-from raftlog.console.site import SITE, Site, answer
+from raftlog.console.listing import bool_param, paginate
+from raftlog.console.site import SITE, Site, json_response
 
 routes = web.RouteTableDef()
 
 OPEN: Final = frozenset({"ongoing", "prepare_commit", "prepare_abort"})
 
 
-def _kept_s(site: Site) -> float:
+def _cache_ttl_s(site: Site) -> float:
     """Return how many seconds to cache a response.
 
     The time is slightly less than the sampler's interval. Pages poll every two seconds, but a large cluster
     is queried less often.
     """
-    return site.sampler.pause_s * 0.75
+    return site.sampler.poll_interval_s * 0.75
 
 
 class TransactionRow(msgspec.Struct, frozen=True):
@@ -42,11 +42,11 @@ class TransactionRow(msgspec.Struct, frozen=True):
 @routes.get("/api/transactions")
 async def transactions(request: web.Request) -> web.Response:
     """Return one page of the transactional ids that have an open transaction, or of all ids if ``all=1``."""
-    site, shows_all = request.app[SITE], flag(request, "all")
-    found = await site.answers.get("transactions", _kept_s(site), site.log.transactions)
+    site, shows_all = request.app[SITE], bool_param(request, "all")
+    found = await site.response_cache.get("transactions", _cache_ttl_s(site), site.log.transactions)
     rows = [_row(each) for each in found if each.state in OPEN or shows_all]
-    listed = page_of(request, rows, lambda row: " ".join([row.id, *row.partitions, *row.groups]), _SORTS)
-    return answer(listed | {"ids": len(found)})
+    listed = paginate(request, rows, lambda row: " ".join([row.id, *row.partitions, *row.groups]), _SORTS)
+    return json_response(listed | {"ids": len(found)})
 
 
 _SORTS: Final = {name: attrgetter(name) for name in ("id", "state", "start", "timeout_s")}
@@ -85,10 +85,10 @@ class OpenRow(msgspec.Struct, frozen=True):
 async def open_in_topic(request: web.Request) -> web.Response:
     """Return the open transactions that block the read_committed consumers of a topic."""
     site, topic = request.app[SITE], request.match_info["topic"]
-    found = await site.answers.get(
-        f"open in {topic}", _kept_s(site), lambda: site.log.open_transactions(topic)
+    found = await site.response_cache.get(
+        f"open in {topic}", _cache_ttl_s(site), lambda: site.log.open_transactions(topic)
     )
-    return answer([_open(each) for each in found])
+    return json_response([_open(each) for each in found])
 
 
 def _open(found: OpenTransaction) -> OpenRow:

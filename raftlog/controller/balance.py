@@ -28,10 +28,10 @@ _CANDIDATES_MAX: Final = 16
 """The number of partitions that are compared for one move. This is enough to find one of about the right
 size.
 """
-_BYTES_RATIO: Final = 0.2
-_BYTES_LEAST: Final = 1 << 30
+_BYTES_TOLERANCE_RATIO: Final = 0.2
+_BYTES_TOLERANCE_MIN: Final = 1 << 30
 """Two brokers count as balanced if their sizes differ by at most this many bytes, or by at most
-``_BYTES_RATIO`` of the mean.
+``_BYTES_TOLERANCE_RATIO`` of the mean.
 """
 
 
@@ -47,7 +47,7 @@ class BrokerState(Enum):
     LOST = "lost"
 
 
-STAYING: Final = frozenset({BrokerState.ALIVE, BrokerState.AWAY, BrokerState.RESTARTING})
+STAYING_STATES: Final = frozenset({BrokerState.ALIVE, BrokerState.AWAY, BrokerState.RESTARTING})
 """The states in which a broker keeps its replicas."""
 
 
@@ -150,7 +150,7 @@ class Planner:
             zone: {each.node_id for each in self._alive if each.zone == zone} for zone in self._zones()
         }
         self._nodes_per_zone = {zone: len(nodes) for zone, nodes in nodes_of.items()}
-        self._least_costs: dict[int, _Cost] = {}
+        self._cost_lower_bounds: dict[int, _Cost] = {}
 
     def _zones(self) -> set[str]:
         return {broker.zone for broker in self._alive}
@@ -178,7 +178,7 @@ class Planner:
             return
         for number, current in enumerate(self._current):
             states = {self._brokers[each].state for each in current.brokers}
-            if not states <= STAYING or len(current.brokers) != current.factor:
+            if not states <= STAYING_STATES or len(current.brokers) != current.factor:
                 self._restore_factor(number)
             planned = self._planned[number]
             if planned and self._brokers[planned[0]].state is BrokerState.RESTARTING:
@@ -264,11 +264,11 @@ class Planner:
         nodes, zones = [broker.node_id for broker in sites], [broker.zone for broker in sites]
         return sum(map(nodes.count, nodes)), sum(map(zones.count, zones))
 
-    def _least_cost(self, count: int) -> _Cost:
+    def _cost_lower_bound(self, count: int) -> _Cost:
         """Return a lower bound for the cost of ``count`` replicas, reached if they are spread as evenly as
         the nodes and zones allow.
         """
-        found = self._least_costs.get(count)
+        found = self._cost_lower_bounds.get(count)
         if found is None:
             zones = dict.fromkeys(self._nodes_per_zone, 0)
             for _ in range(count):
@@ -277,14 +277,14 @@ class Planner:
             nodes = sum(self._nodes_per_zone.values())
             full, rest = divmod(count, nodes)
             node_cost = rest * (full + 1) ** 2 + (nodes - rest) * full**2
-            found = self._least_costs[count] = node_cost, sum(n * n for n in zones.values())
+            found = self._cost_lower_bounds[count] = node_cost, sum(n * n for n in zones.values())
         return found
 
     def _spread(self, number: int) -> bool:
         """Move replicas of the partition for as long as that improves their spread over nodes and zones."""
         planned = self._planned[number]
         has_changed = False
-        while len(planned) > 1 and (cost := self._cost(planned)) > self._least_cost(len(planned)):
+        while len(planned) > 1 and (cost := self._cost(planned)) > self._cost_lower_bound(len(planned)):
             found = None
             for old in planned:
                 if self._brokers[old].state is not BrokerState.ALIVE:
@@ -372,11 +372,11 @@ class Planner:
         ``blocked`` caches the (broker id, zone) pairs for which none of the broker's partitions can currently
         move to that zone.
         """
-        for most, _, source_id in reversed(self._by_load):
+        for source_count, _, source_id in reversed(self._by_load):
             source = self._brokers[source_id]
-            for least, _, target_id in self._by_load:
+            for target_count, _, target_id in self._by_load:
                 target = self._brokers[target_id]
-                if most - least < 2:
+                if source_count - target_count < 2:
                     break
                 if (source.id, target.zone) in blocked:
                     continue
@@ -445,7 +445,7 @@ class Planner:
     def _exchange_once(self) -> bool:
         ranked = sorted(self._alive, key=lambda broker: (self._bytes[broker.id], broker.id))
         mean = sum(self._bytes[broker.id] for broker in ranked) // max(1, len(ranked))
-        tolerance = max(_BYTES_LEAST, int(mean * _BYTES_RATIO))
+        tolerance = max(_BYTES_TOLERANCE_MIN, int(mean * _BYTES_TOLERANCE_RATIO))
         for source in reversed(ranked):
             for target in ranked:
                 difference = self._bytes[source.id] - self._bytes[target.id]

@@ -27,13 +27,13 @@ from raftlog.controller.reconcile import (
     Node,
     ObservedCluster,
     Policy,
-    RemoveLostBroker,
+    RemoveEmptyBroker,
     StartBroker,
     broker_states,
     brokers_to_start,
     decide,
     find_work,
-    intended_size,
+    intended_broker_count,
     nodes_without_brokers,
     plan_moves,
 )
@@ -52,15 +52,15 @@ from raftlog.telemetry.logs import log_event
 
 logger = logging.getLogger("raftlog.controller")
 
-BUSY_S: Final = 0.5
+BUSY_INTERVAL_S: Final = 0.5
 """The interval between reconcile passes while work is pending or in progress."""
-IDLE_S: Final = 2.0
-YIELD_S: Final = 15.0
-_THREAD_PARTITIONS: Final = 2000
+IDLE_INTERVAL_S: Final = 2.0
+YIELD_CONTROL_S: Final = 15.0
+_PLAN_IN_THREAD_PARTITIONS: Final = 2000
 """Above this number of partitions, planning runs in a thread, because it would block the event loop for too
 long.
 """
-_COMMANDS_AT_ONCE: Final = 100
+_CONCURRENT_COMMANDS: Final = 100
 """The number of metadata commands that are sent concurrently, so that they are committed and replicated
 together.
 """
@@ -123,9 +123,9 @@ class Controller:
         policy: The limits and timeouts to apply.
 
     Attributes:
-        settled_since: The event loop time since which there has been nothing to do, no move in progress and
+        idle_since: The event loop time since which there has been nothing to do, no move in progress and
             no metadata change. None while the cluster is still changing.
-        seen: The applied index of the metadata on which the last decision was based.
+        decided_at_index: The applied index of the metadata on which the last decision was based.
         view: The most recent observation of the cluster, or None before the first one.
     """
 
@@ -143,11 +143,11 @@ class Controller:
         """Maps a broker id to the time at which this controller marked the broker as draining for a node
         restart.
         """
-        self._size = 0
+        self._intended_brokers = 0
         self._epoch: int | None = None
         self._yields_until = 0.0
-        self.settled_since: float | None = None
-        self.seen = -1
+        self.idle_since: float | None = None
+        self.decided_at_index = -1
         self.view: ClusterView | None = None
 
     async def run(self) -> None:
@@ -157,9 +157,9 @@ class Controller:
                 await self.step()
             except RaftlogError as error:
                 logger.info("the reconcile pass failed and will be retried: %s", error)
-                self.settled_since = None
+                self.idle_since = None
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(BUSY_S if self.settled_since is None else IDLE_S):
+                async with asyncio.timeout(BUSY_INTERVAL_S if self.idle_since is None else IDLE_INTERVAL_S):
                     await self._wake.wait()
             self._wake.clear()
 
@@ -183,18 +183,23 @@ class Controller:
         image, observed = await self._observe(self._observer, processes)
         self._away_since_ms = observed.away_since_ms
         self._restarting_since_ms = {each: self._restarting_since_ms[each] for each in observed.restarting}
-        self._observer.announce(
+        self._observer.set_no_broker_reasons(
             {**nodes_without_brokers(image, observed, self._policy), **processes.unusable}
         )
-        agenda = self._observer.agenda
-        before, self.view = self.view, ClusterView(image, observed, self._loop.time(), +agenda.held)
+        tracker = self._observer.tracker
+        before, self.view = self.view, ClusterView(image, observed, self._loop.time(), +tracker.held)
         log_changes(logger, before, self.view)
         actions = await self._decide(image, observed)
-        if actions or self.seen != image.applied_index or agenda.is_outdated or agenda.unsettled():
-            self.settled_since = None
-        elif self.settled_since is None:
-            self.settled_since = self._loop.time()
-        self.seen = image.applied_index
+        if (
+            actions
+            or self.decided_at_index != image.applied_index
+            or tracker.is_outdated
+            or tracker.unconverged()
+        ):
+            self.idle_since = None
+        elif self.idle_since is None:
+            self.idle_since = self._loop.time()
+        self.decided_at_index = image.applied_index
         await self._act(image, actions)
         return actions
 
@@ -226,7 +231,7 @@ class Controller:
         Raises:
             RaftlogError: The metadata could not be read from any broker.
         """
-        return (await Observer(self._client).newest_image())[0]
+        return (await Observer(self._client).fetch_metadata())[0]
 
     # -- observing -------------------------------------------------------------------------------------------
 
@@ -236,10 +241,10 @@ class Controller:
     async def _observe(
         self, observer: Observer, processes: ObservedProcesses
     ) -> tuple[MetadataState, ObservedCluster]:
-        look = await observer.look()
+        poll = await observer.poll()
         # The metadata leader may still list a broker that has just lost its data as reachable. Exclude such a
         # broker, because it must not get new replicas.
-        running = look.answering | (look.heard - processes.gone)
+        running = poll.responding | (poll.heard - processes.gone)
         now_ms = self._now_ms()
         # A starting broker does not count as away, because a replacement would take just as long to start.
         # For a broker that has stopped for a restart, the timer begins only when its node is gone, which
@@ -249,48 +254,48 @@ class Controller:
             broker_id: now_ms
             if broker_id in processes.starting or broker_id in stopping
             else self._away_since_ms.get(broker_id, now_ms)
-            for broker_id in look.image.brokers
+            for broker_id in poll.image.brokers
             if broker_id not in running
         }
         restarting = frozenset(
             broker_id
             for broker_id, since_ms in self._restarting_since_ms.items()
-            if broker_id in look.image.brokers and look.image.brokers[broker_id].draining
+            if broker_id in poll.image.brokers and poll.image.brokers[broker_id].draining
             # A node that keeps draining for a long time is being retired, so its replicas are copied.
             if broker_id not in running
             or broker_id in stopping
             or now_ms - since_ms < self._policy.replace_after_ms
         )
-        return look.image, ObservedCluster(
+        return poll.image, ObservedCluster(
             processes.nodes,
             processes.processes,
             running,
             away_since_ms,
             processes.gone,
-            observer.agenda.led(),
+            observer.tracker.led(),
             processes.is_joining,
-            look.voters,
+            poll.voters,
             dict(observer.loads),
-            self._size,
+            self._intended_brokers,
             restarting,
         )
 
     async def _decide(self, image: MetadataState, observed: ObservedCluster) -> list[Action]:
-        agenda, now_ms = self._observer.agenda, self._now_ms()
+        tracker, now_ms = self._observer.tracker, self._now_ms()
         states = broker_states(image, observed, now_ms, self._policy)
-        self._size = intended_size(image, states, self._size)
-        if agenda.needs_plan(image, states, now_ms):
-            if agenda.partitions > _THREAD_PARTITIONS:
+        self._intended_brokers = intended_broker_count(image, states, self._intended_brokers)
+        if tracker.needs_plan(image, states, now_ms):
+            if tracker.partitions > _PLAN_IN_THREAD_PARTITIONS:
                 moves = await asyncio.to_thread(plan_moves, image, observed, states)
             else:
                 moves = plan_moves(image, observed, states)
-            agenda.take_plan(moves, image, states, self._now_ms())
-        return decide(image, observed, now_ms, self._policy, agenda.work())
+            tracker.set_plan(moves, image, states, self._now_ms())
+        return decide(image, observed, now_ms, self._policy, tracker.work())
 
     # -- acting ----------------------------------------------------------------------------------------------
 
     async def _act(self, image: MetadataState, actions: list[Action]) -> None:
-        commands: list[AssignReplicas | RemoveLostBroker] = []
+        commands: list[AssignReplicas | RemoveEmptyBroker] = []
         for action in actions:
             if isinstance(action, JoinBroker):
                 await self._processes.join(action)
@@ -301,7 +306,7 @@ class Controller:
             else:
                 commands.append(action)
         if commands and await self._is_in_control(image):
-            await self._change(commands)
+            await self._send_commands(commands)
 
     async def _is_in_control(self, image: MetadataState) -> bool:
         """Return whether this controller may send commands that were decided from this metadata image.
@@ -320,21 +325,25 @@ class Controller:
 
     def _yield_control(self) -> None:
         self._epoch = None
-        self._yields_until = self._loop.time() + YIELD_S * self._client.runtime.random.uniform(0.5, 1.5)
+        self._yields_until = self._loop.time() + YIELD_CONTROL_S * self._client.runtime.random.uniform(
+            0.5, 1.5
+        )
 
-    async def _change(self, commands: list[AssignReplicas | RemoveLostBroker]) -> None:
+    async def _send_commands(self, commands: list[AssignReplicas | RemoveEmptyBroker]) -> None:
         epoch = self._epoch
         assert epoch is not None, "the controller must be in control"
-        for first in range(0, len(commands), _COMMANDS_AT_ONCE):
-            some = commands[first : first + _COMMANDS_AT_ONCE]
-            errors = await asyncio.gather(*(self._order(action, epoch) for action in some))
+        for first in range(0, len(commands), _CONCURRENT_COMMANDS):
+            chunk = commands[first : first + _CONCURRENT_COMMANDS]
+            errors = await asyncio.gather(*(self._send_command(action, epoch) for action in chunk))
             if any(isinstance(error, StaleController) for error in errors):
                 self._yield_control()
                 return
             if any(error is not None and error.retriable for error in errors):
                 return
 
-    async def _order(self, action: AssignReplicas | RemoveLostBroker, epoch: int) -> RaftlogError | None:
+    async def _send_command(
+        self, action: AssignReplicas | RemoveEmptyBroker, epoch: int
+    ) -> RaftlogError | None:
         event = "partition_assigned" if isinstance(action, AssignReplicas) else "broker_removed"
         log_event(logger, logging.INFO, event, "controller %d: %s", epoch, action, controller=epoch)
         try:

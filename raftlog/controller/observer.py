@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.controller.agenda import Agenda
+from raftlog.controller.agenda import WorkTracker
 from raftlog.controller.sizing import Load
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import MetadataRequest
@@ -23,61 +23,61 @@ _AWAY_TIMEOUT_S: Final = 0.2
 """The report timeout for a broker that has not been reachable lately. It is short because every reconcile
 pass waits for it.
 """
-_SOON_S: Final = 2.0
+_KNOWN_LEADER_TIMEOUT_S: Final = 2.0
 """The timeout for a metadata leader that responded in the previous pass. If it has failed since, a new leader
 is elected within this time.
 """
-_IN_TURN: Final = 32
+_ROUND_ROBIN_POLLS: Final = 32
 """The number of brokers that each pass polls in round-robin order, in addition to those from which changes
 are expected.
 """
-_BUSY_OVER_S: Final = 60.0
+_CPU_WINDOW_S: Final = 60.0
 _NODE_ID_CHARS: Final = 12
 
 
-class Look(NamedTuple):
+class PollResult(NamedTuple):
     """The result of one poll of the brokers."""
 
     image: MetadataState
     heard: frozenset[int]
     """The ids of the brokers that the metadata leader considers reachable."""
-    answering: frozenset[int]
+    responding: frozenset[int]
     """The ids of the brokers that responded when the controller last polled them."""
     voters: frozenset[int]
 
 
 class Observer:
-    """Polls the brokers, and keeps an :class:`Agenda` up to date with their responses.
+    """Polls the brokers, and keeps an :class:`WorkTracker` up to date with their responses.
 
     Args:
         client: A cluster client that has the controller role.
 
     Attributes:
-        agenda: The partitions and leader reports that have been observed.
+        tracker: The partitions and leader reports that have been observed.
         image: The last known metadata, or None before the first poll.
         loads: The load of each responding broker, by broker id.
     """
 
     def __init__(self, client: ClusterClient) -> None:
-        self.agenda: Final = Agenda()
+        self.tracker: Final = WorkTracker()
         self.image: MetadataState | None = None
         self.loads: dict[int, Load] = {}
         self._client = client
         self._loop = asyncio.get_running_loop()
-        self._patience_s = CALL_TIMEOUT_S
+        self._leader_timeout_s = CALL_TIMEOUT_S
         self._term = 0
         """The Raft term of the metadata leader that supplied ``image``."""
         self._heard: frozenset[int] = frozenset()
         self._digests: dict[int, bytes] = {}
         """The digest of each responding broker's last report, by broker id."""
-        self._busy_since: dict[int, tuple[int, float, int]] = {}
+        self._cpu_window_start: dict[int, tuple[int, float, int]] = {}
         """Each broker's (incarnation, time, CPU time) at the start of its current one-minute measurement
         window.
         """
-        self._turn = 0
+        self._round_robin_offset = 0
         self._nodes_without_brokers: dict[str, list[str]] = {}
 
-    def announce(self, reasons: Mapping[str, str]) -> None:
+    def set_no_broker_reasons(self, reasons: Mapping[str, str]) -> None:
         """Set the reasons why nodes have no broker. The next polls send them to the brokers, which report
         them to clients.
 
@@ -88,32 +88,35 @@ class Observer:
         for node_id, reason in sorted(reasons.items()):
             self._nodes_without_brokers.setdefault(reason, []).append(node_id[:_NODE_ID_CHARS])
 
-    async def look(self) -> Look:
+    async def poll(self) -> PollResult:
         """Poll the metadata leader and the brokers, and update the agenda with what has changed.
 
         Raises:
             RaftlogError: The metadata could not be read from any broker.
         """
-        image, answer = await self.newest_image()
-        self.agenda.follow(image)
+        image, answer = await self.fetch_metadata()
+        self.tracker.update_metadata(image)
         for broker_id in self._digests.keys() - image.brokers.keys():
             self._forget(broker_id)
         heard, before = frozenset(answer.heard), self._heard
         self._heard = heard
-        doubtful = image.brokers.keys() - (heard & before & self._digests.keys())
-        moving = {broker_id for partition in self.agenda.unsettled() for _, broker_id in partition.members}
-        asked = doubtful | moving | self._next_in_turn(list(image.brokers))
-        await self._ask(asked)
-        more = {broker_id for partition in self.agenda.unsettled() for _, broker_id in partition.members}
+        unconfirmed = image.brokers.keys() - (heard & before & self._digests.keys())
+        moving = {broker_id for partition in self.tracker.unconverged() for _, broker_id in partition.members}
+        asked = unconfirmed | moving | self._next_round_robin(list(image.brokers))
+        await self._poll_brokers(asked)
+        more = {broker_id for partition in self.tracker.unconverged() for _, broker_id in partition.members}
         # find the new leaders of partitions that a polled broker no longer leads
-        await self._ask(more - asked)
-        return Look(image, heard, frozenset(self._digests), frozenset(answer.voters))
+        await self._poll_brokers(more - asked)
+        return PollResult(image, heard, frozenset(self._digests), frozenset(answer.voters))
 
-    def _next_in_turn(self, brokers: list[int]) -> set[int]:
-        self._turn += _IN_TURN
-        return {brokers[(self._turn + each) % len(brokers)] for each in range(min(_IN_TURN, len(brokers)))}
+    def _next_round_robin(self, brokers: list[int]) -> set[int]:
+        self._round_robin_offset += _ROUND_ROBIN_POLLS
+        return {
+            brokers[(self._round_robin_offset + each) % len(brokers)]
+            for each in range(min(_ROUND_ROBIN_POLLS, len(brokers)))
+        }
 
-    async def newest_image(self) -> tuple[MetadataState, ImageResponse]:
+    async def fetch_metadata(self) -> tuple[MetadataState, ImageResponse]:
         """Fetch the latest metadata, and return it together with the metadata leader's response.
 
         Raises:
@@ -121,51 +124,55 @@ class Observer:
         """
         image, client = self.image, self._client
         request = ImageRequest(-1 if image is None else image.applied_index, self._term)
-        patience_s, self._patience_s = self._patience_s, CALL_TIMEOUT_S
-        answer, payload = await client.call_leader(client.metadata_view, request, timeout=patience_s)
-        listed, _ = await client.call_leader(client.metadata_view, MetadataRequest([]), timeout=patience_s)
+        leader_timeout_s, self._leader_timeout_s = self._leader_timeout_s, CALL_TIMEOUT_S
+        answer, payload = await client.call_leader(client.metadata_view, request, timeout=leader_timeout_s)
+        listed, _ = await client.call_leader(
+            client.metadata_view, MetadataRequest([]), timeout=leader_timeout_s
+        )
         client.connections.learn(listed.brokers)
-        self._patience_s = _SOON_S
-        if image is None or (payload and not answer.are_entries):
+        self._leader_timeout_s = _KNOWN_LEADER_TIMEOUT_S
+        if image is None or (payload and not answer.payload_is_entries):
             image = MetadataState.restore(payload)
         elif payload:
             image = _with_entries(image, payload)
         self.image, self._term = image, answer.term
         return image, answer
 
-    async def _ask(self, broker_ids: Collection[int]) -> None:
+    async def _poll_brokers(self, broker_ids: Collection[int]) -> None:
         asked = sorted(broker_ids)
         reports: Iterable[ReportResponse | None] = await asyncio.gather(*map(self._report, asked))
         for broker_id, report in zip(asked, reports, strict=True):
             if report is None:
-                self.agenda.reported(broker_id, ())
+                self.tracker.record_report(broker_id, ())
                 self._forget(broker_id)
                 continue
             if not report.digest or report.digest != self._digests.get(broker_id):
-                self.agenda.reported(broker_id, report.leads)
+                self.tracker.record_report(broker_id, report.leads)
             self._digests[broker_id] = report.digest
-            self.loads[broker_id] = Load(report.held_bytes, report.free_bytes, self._busy(broker_id, report))
+            self.loads[broker_id] = Load(
+                report.held_bytes, report.free_bytes, self._cpu_usage(broker_id, report)
+            )
 
     def _forget(self, broker_id: int) -> None:
-        for known in (self._digests, self.loads, self._busy_since):
+        for known in (self._digests, self.loads, self._cpu_window_start):
             known.pop(broker_id, None)
 
-    def _busy(self, broker_id: int, report: ReportResponse) -> float:
+    def _cpu_usage(self, broker_id: int, report: ReportResponse) -> float:
         """Return the fraction of a core that the broker used during the last complete one-minute window."""
         now = report.broker.incarnation, self._loop.time(), report.processor_ms
-        incarnation, since_s, before_ms = self._busy_since.setdefault(broker_id, now)
-        if incarnation == now[0] and now[1] - since_s < _BUSY_OVER_S:
+        incarnation, since_s, before_ms = self._cpu_window_start.setdefault(broker_id, now)
+        if incarnation == now[0] and now[1] - since_s < _CPU_WINDOW_S:
             return self.loads.get(broker_id, Load()).busy
-        self._busy_since[broker_id] = now
+        self._cpu_window_start[broker_id] = now
         # The CPU time includes all threads, but only the event loop can be the bottleneck, so cap it at one
         # core.
         return min(1.0, (now[2] - before_ms) / 1000 / (now[1] - since_s)) if incarnation == now[0] else 0.0
 
     async def _report(self, broker_id: int) -> ReportResponse | None:
         request = ReportRequest(self._digests.get(broker_id, b""), self._nodes_without_brokers)
-        is_there = broker_id in self._heard or broker_id in self._digests
+        is_reachable = broker_id in self._heard or broker_id in self._digests
         try:
-            async with asyncio.timeout(REPORT_TIMEOUT_S if is_there else _AWAY_TIMEOUT_S):
+            async with asyncio.timeout(REPORT_TIMEOUT_S if is_reachable else _AWAY_TIMEOUT_S):
                 connection = await self._client.connections.to(broker_id)
                 answer, _ = await self._client.call(connection, request, timeout=REPORT_TIMEOUT_S)
         except (RaftlogError, TimeoutError):

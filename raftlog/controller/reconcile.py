@@ -31,7 +31,7 @@ from math import ceil
 from typing import Final, NamedTuple, TypeAlias
 
 from raftlog.controller.balance import (
-    STAYING,
+    STAYING_STATES,
     BrokerState,
     BrokerSummary,
     Move,
@@ -42,20 +42,20 @@ from raftlog.controller.balance import (
 from raftlog.controller.sizing import (
     Load,
     WorkerGroup,
+    baseline_broker_count,
+    broker_count_for_load,
     choose_nodes,
     eligible_nodes,
-    needed_brokers,
-    usual_brokers,
 )
-from raftlog.net.rpc_cluster import LedRow
+from raftlog.net.rpc_cluster import LedPartitionRow
 from raftlog.state.image import REPLICATION_AUTO, Partition, internal_replication
 from raftlog.state.metadata import MetadataState
 
-_ALIVE_MIN: Final = 3
+_ALIVE_MIN_FOR_REMOVAL: Final = 3
 """If fewer brokers than this are alive, an unreachable broker is not removed from the metadata group."""
-_JOINS_AT_ONCE: Final = 10
-_URGENT: Final = frozenset({Reason.LOST, Reason.LEADER_LEAVES, Reason.DRAIN})
-_URGENT_FACTOR: Final = 8
+_CONCURRENT_JOINS_MAX: Final = 10
+_URGENT_REASONS: Final = frozenset({Reason.LOST, Reason.LEADER_LEAVES, Reason.DRAIN})
+_URGENT_COPIES_MULTIPLIER: Final = 8
 """Multiplies the limit on concurrent copies for replicas that are lost or being drained. Large replicas are
 still limited by ``bytes_max``, while small ones do not each have to wait for a reconcile pass.
 """
@@ -70,18 +70,18 @@ class Policy:
     Args:
         replace_after_ms: How long a broker may be unreachable before its replicas are recreated on other
             brokers.
-        moves_max: The maximum number of replicas that one broker sends or receives at a time.
+        copies_per_broker_max: The maximum number of replicas that one broker sends or receives at a time.
         bytes_max: The maximum total size of the replicas that one broker sends or receives at a time. A
             single partition may exceed it.
-        leaders_max: The maximum number of concurrent leader changes for balancing, per ten brokers.
+        leader_changes_max: The maximum number of concurrent leader changes for balancing, per ten brokers.
         brokers_per_node: The number of brokers on each node.
         brokers: The total number of brokers. If None, the number follows the nodes, the data and the load.
     """
 
     replace_after_ms: int = 30_000
-    moves_max: int = 4
+    copies_per_broker_max: int = 4
     bytes_max: int = 1 << 30
-    leaders_max: int = 16
+    leader_changes_max: int = 16
     brokers_per_node: int = 1
     brokers: int | None = None
 
@@ -118,7 +118,7 @@ class ObservedCluster:
     """The time since which each unreachable broker has been away, by broker id."""
     gone: frozenset[int] = frozenset()
     """The ids of the brokers whose data is known to be lost."""
-    led: Mapping[int, LedRow] = field(default_factory=dict)
+    led: Mapping[int, LedPartitionRow] = field(default_factory=dict)
     """Each partition leader's report, by the leader's replica id."""
     is_joining: bool = False
     """True while a new broker is joining. The metadata may already list it, although no node has reported its
@@ -130,7 +130,7 @@ class ObservedCluster:
     """The disk and CPU load of each broker, by broker id."""
     size: int = 0
     """The number of brokers that the previous pass intended the cluster to have. See
-    :func:`intended_size`.
+    :func:`intended_broker_count`.
     """
     restarting: frozenset[int] = frozenset()
     """Brokers that are marked as draining only because their node restarts. They keep their replicas."""
@@ -141,7 +141,7 @@ class Work(NamedTuple):
 
     moves: Sequence[Move]
     """The moves that the cluster needs and that can be carried out now, most urgent first."""
-    unsettled: Sequence[Partition]
+    unconverged: Sequence[Partition]
     """The partitions that do not yet have their assigned replicas or their preferred leader."""
     held: Mapping[int, int]
     """The number of replicas on each broker, by broker id. Brokers without replicas are omitted."""
@@ -190,13 +190,13 @@ class AssignReplicas:
 
 
 @dataclass(frozen=True, slots=True)
-class RemoveLostBroker:
+class RemoveEmptyBroker:
     """Remove a broker that holds no replicas, because it is lost or because its node has too many brokers."""
 
     broker_id: int
 
 
-Action: TypeAlias = JoinBroker | DrainBroker | AssignReplicas | RemoveLostBroker
+Action: TypeAlias = JoinBroker | DrainBroker | AssignReplicas | RemoveEmptyBroker
 
 
 def decide(
@@ -214,7 +214,7 @@ def decide(
         observed: The observed state of nodes, brokers and leaders.
         now_ms: The current time, on the same clock as ``observed.away_since_ms``.
         policy: The limits and timeouts to apply.
-        work: The partition state cached by an :class:`~raftlog.controller.agenda.Agenda`. If None, all
+        work: The partition state cached by an :class:`~raftlog.controller.agenda.WorkTracker`. If None, all
             partitions are scanned.
 
     Returns:
@@ -242,7 +242,7 @@ def find_work(image: MetadataState, observed: ObservedCluster, states: Mapping[i
             if leader_row(image.partition(move.current.topic_id, move.current.index), observed.led)
             is not None
         ],
-        [partition for partition in partitions if not is_in_place(partition, observed.led)],
+        [partition for partition in partitions if not is_converged(partition, observed.led)],
         Counter(broker_id for partition in partitions for _, broker_id in partition.members),
     )
 
@@ -368,37 +368,43 @@ def _brokers_to_join(
     # they count as staying, however long they were away.
     ids = {node.id for node in machines}
     leaving = {broker.node_id for broker in image.brokers.values() if broker.draining}
-    twins = [node for node in observed.nodes.values() if not node.draining and node.id not in ids | leaving]
-    expected = {broker_id for node in twins for broker_id in node.disks}
-    staying = [broker_id for broker_id, state in states.items() if state in STAYING or broker_id in expected]
-    place = _returned_brokers(image, observed) | {
+    duplicate_nodes = [
+        node for node in observed.nodes.values() if not node.draining and node.id not in ids | leaving
+    ]
+    expected = {broker_id for node in duplicate_nodes for broker_id in node.disks}
+    staying = [
+        broker_id for broker_id, state in states.items() if state in STAYING_STATES or broker_id in expected
+    ]
+    next_node = _returned_brokers(image, observed) | {
         each.broker_id: each.node_id for each in brokers_to_start(image, observed.nodes, observed.processes)
     }
-    here = Counter(place.get(each, image.brokers[each].node_id) for each in staying)
+    brokers_on_node = Counter(next_node.get(each, image.brokers[each].node_id) for each in staying)
     usable = eligible_nodes(
-        machines, here.keys(), at_least=ceil((policy.brokers or 0) / policy.brokers_per_node)
+        machines, brokers_on_node.keys(), at_least=ceil((policy.brokers or 0) / policy.brokers_per_node)
     )
     wanted = policy.brokers
     if wanted is None:
-        wanted = usual_brokers(usable, policy.brokers_per_node, len(staying))
+        wanted = baseline_broker_count(usable, policy.brokers_per_node, len(staying))
         # Ignore the CPU load while replicas are being copied, because copying must not cause more brokers to
         # join.
-        is_copying = any(unfinished_move(each, observed.led) for each in work.unsettled) or work.moves
+        is_copying = any(unfinished_move(each, observed.led) for each in work.unconverged) or work.moves
         loads = [
             Load(each.held_bytes, each.free_bytes) if is_copying else each for each in observed.loads.values()
         ]
-        needed = needed_brokers(loads, sum(work.held.values()))
+        needed = broker_count_for_load(loads, sum(work.held.values()))
         wanted = max(wanted, min(needed, policy.brokers_per_node * len(usable)))
         if len({node.disks for node in usable}) == 1:
             # If the nodes share their directories, the number of nodes does not determine the number of
             # brokers, so keep the current number.
-            wanted = max(wanted, intended_size(image, states, observed.size))
+            wanted = max(wanted, intended_broker_count(image, states, observed.size))
     if len(staying) >= wanted or observed.is_joining:
         return
-    room = max(policy.brokers_per_node, -(-wanted // len(usable)))
-    count = min(wanted - len(staying), _JOINS_AT_ONCE)
-    for node_id in dict.fromkeys(islice(choose_nodes(usable, here, policy.brokers_per_node), count)):
-        if here[node_id] < room:
+    per_node_max = max(policy.brokers_per_node, -(-wanted // len(usable)))
+    count = min(wanted - len(staying), _CONCURRENT_JOINS_MAX)
+    for node_id in dict.fromkeys(
+        islice(choose_nodes(usable, brokers_on_node, policy.brokers_per_node), count)
+    ):
+        if brokers_on_node[node_id] < per_node_max:
             yield JoinBroker(node_id)
 
 
@@ -411,7 +417,7 @@ def nodes_without_brokers(image: MetadataState, observed: ObservedCluster, polic
     enough = policy.brokers
     if enough is None:
         hosts = [node for node in staying if node.id in eligible]
-        enough = usual_brokers(hosts, policy.brokers_per_node, len(image.brokers))
+        enough = baseline_broker_count(hosts, policy.brokers_per_node, len(image.brokers))
     reasons = {}
     for node in observed.nodes.values():
         if node.id in occupied:
@@ -433,7 +439,7 @@ def nodes_without_brokers(image: MetadataState, observed: ObservedCluster, polic
     return reasons
 
 
-def intended_size(image: MetadataState, states: Mapping[int, BrokerState], before: int) -> int:
+def intended_broker_count(image: MetadataState, states: Mapping[int, BrokerState], before: int) -> int:
     """Return the number of brokers that are not draining.
 
     A lost broker and its replacement count as one, although the metadata lists both for a while.
@@ -454,11 +460,11 @@ def _distinct_machines(nodes: Sequence[Node], brokers_per_node: int) -> Sequence
     if len({node.disks for node in nodes}) == 1:
         return nodes  # all nodes see the same directories
     found: list[Node] = []
-    alike: Counter[frozenset[int]] = Counter()
+    nodes_per_disk_set: Counter[frozenset[int]] = Counter()
     for node in nodes:
-        if not node.disks or alike[node.disks] * brokers_per_node < len(node.disks):
+        if not node.disks or nodes_per_disk_set[node.disks] * brokers_per_node < len(node.disks):
             found.append(node)
-        alike[node.disks] += 1
+        nodes_per_disk_set[node.disks] += 1
     return found
 
 
@@ -478,7 +484,7 @@ def _retire_surplus_brokers(
     policy: Policy,
     states: Mapping[int, BrokerState],
     work: Work,
-) -> Iterator[DrainBroker | RemoveLostBroker]:
+) -> Iterator[DrainBroker | RemoveEmptyBroker]:
     """Drain and then remove the newest broker of a node that has more than its share, one at a time.
 
     Such a node holds several votes, so losing it alone may cost a majority. Release 1.0 added a second broker
@@ -498,10 +504,10 @@ def _retire_surplus_brokers(
         is_empty = broker_id not in work.held and broker_id not in observed.voters
         neighbours = on_node.get(image.brokers[broker_id].node_id, ())
         if state is BrokerState.DRAINING and is_empty and len(neighbours) >= share:
-            yield RemoveLostBroker(broker_id)
+            yield RemoveEmptyBroker(broker_id)
     surplus = [max(brokers) for brokers in on_node.values() if len(brokers) > share]
-    is_calm = not observed.is_joining and len(nodes) == len(observed.nodes)
-    if not surplus or not is_calm or set(states.values()) != {BrokerState.ALIVE}:
+    is_stable = not observed.is_joining and len(nodes) == len(observed.nodes)
+    if not surplus or not is_stable or set(states.values()) != {BrokerState.ALIVE}:
         return
     # The drain could never finish if the other brokers were too few for a topic's replicas. With a fixed
     # number of brokers, a successor joins on another node.
@@ -519,7 +525,7 @@ def _brokers_to_remove(
     policy: Policy,
     states: Mapping[int, BrokerState],
     work: Work,
-) -> Iterator[RemoveLostBroker]:
+) -> Iterator[RemoveEmptyBroker]:
     alive = sum(state is BrokerState.ALIVE for state in states.values())
     for broker_id, state in states.items():
         if state is not BrokerState.LOST or broker_id in work.held or not alive:
@@ -529,8 +535,8 @@ def _brokers_to_remove(
             continue
         is_drained = image.brokers[broker_id].draining and broker_id not in observed.restarting
         is_wanted = not is_drained and not is_gone
-        if alive >= _ALIVE_MIN or not is_wanted:
-            yield RemoveLostBroker(broker_id)
+        if alive >= _ALIVE_MIN_FOR_REMOVAL or not is_wanted:
+            yield RemoveEmptyBroker(broker_id)
 
 
 # -- replicas ------------------------------------------------------------------------------------------------
@@ -545,12 +551,12 @@ def current_assignments(
     for a long time.
     """
     found = []
-    of_internal = internal_replication(image.topics.values())
+    internal_factor = internal_replication(image.topics.values())
     alive = sum(state is BrokerState.ALIVE for state in states.values())
-    staying = sum(state in STAYING for state in states.values())
-    leaving = _followed_brokers(image)
+    staying = sum(state in STAYING_STATES for state in states.values())
+    leaving = _drained_of_user_topics(image)
     for topic in image.topics.values():
-        wanted = of_internal if topic.internal else REPLICATION_AUTO
+        wanted = internal_factor if topic.internal else REPLICATION_AUTO
         for index, partition in enumerate(topic.partitions):
             brokers = tuple(broker_id for _, broker_id in partition.replicas)
             factor = topic.replication or max(len(brokers), min(wanted, alive))
@@ -565,7 +571,7 @@ def current_assignments(
     return found
 
 
-def _followed_brokers(image: MetadataState) -> set[int]:
+def _drained_of_user_topics(image: MetadataState) -> set[int]:
     """Return the draining brokers if no user topic has a replica on any of them, and otherwise an empty set.
 
     Internal topics then leave these brokers too, with fewer replicas if too few brokers remain. Users cannot
@@ -592,7 +598,7 @@ def plan_moves(
     return plan(current_assignments(image, observed, states), sites, balance=balance)
 
 
-def leader_row(partition: Partition, led: Mapping[int, LedRow]) -> LedRow | None:
+def leader_row(partition: Partition, led: Mapping[int, LedPartitionRow]) -> LedPartitionRow | None:
     """Return the report of the partition's leader, or None if no leader has reported."""
     for replica_id, _ in partition.members:
         if replica_id in led:
@@ -600,7 +606,7 @@ def leader_row(partition: Partition, led: Mapping[int, LedRow]) -> LedRow | None
     return None
 
 
-def unfinished_move(partition: Partition, led: Mapping[int, LedRow]) -> LedRow | None:
+def unfinished_move(partition: Partition, led: Mapping[int, LedPartitionRow]) -> LedPartitionRow | None:
     """Return the leader's report if the partition's Raft configuration does not yet match its assignment.
 
     The result is None if the configuration matches, or if no leader has reported.
@@ -608,16 +614,16 @@ def unfinished_move(partition: Partition, led: Mapping[int, LedRow]) -> LedRow |
     row = leader_row(partition, led)
     if row is None:
         return None
-    is_there = not partition.leaving and not row.changes and set(row.voters) == set(partition.wanted)
-    return None if is_there else row
+    has_converged = not partition.leaving and not row.changes and set(row.voters) == set(partition.wanted)
+    return None if has_converged else row
 
 
-def is_in_place(partition: Partition, led: Mapping[int, LedRow]) -> bool:
+def is_converged(partition: Partition, led: Mapping[int, LedPartitionRow]) -> bool:
     """Return whether a partition has its assigned replicas and is led by its preferred leader."""
     return partition.replicas[0][0] in led and unfinished_move(partition, led) is None
 
 
-class _Copies:
+class _CopyBudget:
     """Counts the replicas and bytes that each broker is sending or receiving, to enforce the policy's
     limits.
     """
@@ -634,12 +640,12 @@ class _Copies:
 
     def has_room(self, source: int, targets: Collection[int], size: int, *, is_urgent: bool) -> bool:
         """Return whether this copy can start now without exceeding the limits of any broker involved."""
-        most, bytes_max = (
-            self._policy.moves_max * (_URGENT_FACTOR if is_urgent else 1),
+        count_max, bytes_max = (
+            self._policy.copies_per_broker_max * (_URGENT_COPIES_MULTIPLIER if is_urgent else 1),
             self._policy.bytes_max,
         )
         return all(
-            self._count[each] < most and (not self._count[each] or self._bytes[each] + more <= bytes_max)
+            self._count[each] < count_max and (not self._count[each] or self._bytes[each] + more <= bytes_max)
             for each, more in self._sizes(source, targets, size).items()
         )
 
@@ -656,8 +662,8 @@ def _assignments(
     work: Work,
 ) -> Iterator[AssignReplicas]:
     """Yield the most urgent assignment changes that fit within the policy's limits."""
-    copies, leaders = _Copies(policy), policy.leaders_max * max(1, len(states) // 10)
-    for partition in work.unsettled:
+    copies, leaders = _CopyBudget(policy), policy.leader_changes_max * max(1, len(states) // 10)
+    for partition in work.unconverged:
         if (row := unfinished_move(partition, observed.led)) is not None:
             new = [broker_id for replica_id, broker_id in partition.replicas if replica_id not in row.voters]
             copies.add(partition.hosts[row.replica_id], new, row.bytes)
@@ -679,7 +685,7 @@ def _assignments(
             move.reason is Reason.LOST or not leaders_first
         ):
             copy = partition.hosts[row.replica_id], move.added, move.current.size
-            if copies.has_room(*copy, is_urgent=move.reason in _URGENT):
+            if copies.has_room(*copy, is_urgent=move.reason in _URGENT_REASONS):
                 copies.add(*copy)
                 yield _assign(image, move, move.brokers)
 

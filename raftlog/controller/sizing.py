@@ -20,13 +20,13 @@ USUAL_NODES: Final = 30
 """Up to this many nodes get brokers regardless of data and load."""
 BROKERS_MAX: Final = 100
 """The maximum number of brokers to which data and load can grow a cluster."""
-REPLICAS_EACH: Final = 2000
-BUSY_SHARE: Final = 0.6
-FULL_SHARE: Final = 0.6
-"""The target maximum for the average disk usage of brokers. ``REPLICAS_EACH`` and ``BUSY_SHARE`` do the same
+TARGET_REPLICAS_PER_BROKER: Final = 2000
+TARGET_CPU_USAGE: Final = 0.6
+TARGET_DISK_USAGE: Final = 0.6
+"""The target maximum for the average disk usage of brokers. ``TARGET_REPLICAS_PER_BROKER`` and ``TARGET_CPU_USAGE`` do the same
 for replicas and CPU. The headroom lets the cluster absorb the loss of a third of its brokers.
 """
-_LASTING_MIN: Final = 3
+_PERMANENT_NODES_MIN: Final = 3
 _VOTERS: Final = 5
 
 
@@ -44,7 +44,7 @@ class WorkerGroup(NamedTuple):
     """The autoscaler keeps at least this many nodes, even if they are idle."""
 
 
-class Site(Protocol):
+class CandidateNode(Protocol):
     """A node that can run brokers."""
 
     @property
@@ -60,7 +60,7 @@ class Site(Protocol):
         """The autoscaled group of the node, or None if no autoscaler manages the node."""
 
 
-S = TypeVar("S", bound=Site)
+S = TypeVar("S", bound=CandidateNode)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,23 +86,23 @@ def eligible_nodes(nodes: Iterable[S], occupied: Container[str] = (), *, at_leas
         occupied: The ids of the nodes that already have a broker.
         at_least: Use nodes beyond their group's minimum if fewer than this many nodes are eligible.
     """
-    sites = list(nodes)
-    if all(node.group is not None and not node.group.min_nodes for node in sites):
+    candidates = list(nodes)
+    if all(node.group is not None and not node.group.min_nodes for node in candidates):
         at_least = max(at_least, _FALLBACK_NODES)
     chosen: set[str] = set()
     spare = []
     in_group: Counter[WorkerGroup | None] = Counter()
-    for node in sorted(sites, key=lambda node: (node.id not in occupied, node.is_transient, node.id)):
+    for node in sorted(candidates, key=lambda node: (node.id not in occupied, node.is_transient, node.id)):
         if node.group is None or node.id in occupied or in_group[node.group] < node.group.min_nodes:
             in_group[node.group] += 1
             chosen.add(node.id)
         else:
             spare.append(node.id)
     chosen.update(spare[: max(at_least - len(chosen), 0)])
-    return [node for node in sites if node.id in chosen]
+    return [node for node in candidates if node.id in chosen]
 
 
-def usual_brokers(nodes: Collection[Site], brokers_per_node: int, present: int = 0) -> int:
+def baseline_broker_count(nodes: Collection[CandidateNode], brokers_per_node: int, present: int = 0) -> int:
     """Return the baseline number of brokers for these nodes, regardless of load.
 
     In a large cluster, a few brokers on permanent nodes are preferred to many brokers on spot instances.
@@ -111,16 +111,16 @@ def usual_brokers(nodes: Collection[Site], brokers_per_node: int, present: int =
         present: The current number of brokers. Losing some permanent nodes does not raise the baseline far
             beyond it.
     """
-    lasting = sum(not node.is_transient for node in nodes)
-    if len(nodes) > USUAL_NODES and lasting >= _LASTING_MIN:
-        return brokers_per_node * min(max(lasting, _VOTERS), USUAL_NODES)
-    most = brokers_per_node * min(len(nodes), USUAL_NODES)
-    if len(nodes) > USUAL_NODES and lasting and present:
-        return min(most, max(present, brokers_per_node * _VOTERS))
-    return most
+    permanent = sum(not node.is_transient for node in nodes)
+    if len(nodes) > USUAL_NODES and permanent >= _PERMANENT_NODES_MIN:
+        return brokers_per_node * min(max(permanent, _VOTERS), USUAL_NODES)
+    baseline = brokers_per_node * min(len(nodes), USUAL_NODES)
+    if len(nodes) > USUAL_NODES and permanent and present:
+        return min(baseline, max(present, brokers_per_node * _VOTERS))
+    return baseline
 
 
-def needed_brokers(loads: Collection[Load], replicas: int) -> int:
+def broker_count_for_load(loads: Collection[Load], replicas: int) -> int:
     """Return the number of brokers that the data and the load require.
 
     The result depends only on cluster-wide totals, so it stays the same while new brokers receive their
@@ -133,15 +133,15 @@ def needed_brokers(loads: Collection[Load], replicas: int) -> int:
     disks = [(load.held_bytes, load.free_bytes) for load in loads if load.free_bytes is not None]
     held, room = sum(held for held, _ in disks), sum(held + free for held, free in disks)
     needed = max(
-        replicas / REPLICAS_EACH,
-        sum(load.busy for load in loads) / BUSY_SHARE,
-        held * len(disks) / (room * FULL_SHARE) if room else 0,
+        replicas / TARGET_REPLICAS_PER_BROKER,
+        sum(load.busy for load in loads) / TARGET_CPU_USAGE,
+        held * len(disks) / (room * TARGET_DISK_USAGE) if room else 0,
     )
     return min(ceil(needed), replicas, BROKERS_MAX)
 
 
 def choose_nodes(
-    nodes: Iterable[Site], brokers_on: Mapping[str, int], brokers_per_node: int
+    nodes: Iterable[CandidateNode], brokers_on: Mapping[str, int], brokers_per_node: int
 ) -> Iterator[str]:
     """Yield the node for each additional broker, without end.
 
@@ -153,16 +153,22 @@ def choose_nodes(
         brokers_on: The current number of brokers on each node, by node id.
         brokers_per_node: The number of brokers for which a node has room.
     """
-    sites, here = list(nodes), Counter(brokers_on)
+    candidates, broker_counts = list(nodes), Counter(brokers_on)
     zones: Counter[str] = Counter()
-    for node in sites:
-        zones[node.zone] += here[node.id]
+    for node in candidates:
+        zones[node.zone] += broker_counts[node.id]
 
-    def rank(node: Site) -> tuple[int, bool, int, int, str]:
-        return here[node.id] // brokers_per_node, node.is_transient, here[node.id], zones[node.zone], node.id
+    def rank(node: CandidateNode) -> tuple[int, bool, int, int, str]:
+        return (
+            broker_counts[node.id] // brokers_per_node,
+            node.is_transient,
+            broker_counts[node.id],
+            zones[node.zone],
+            node.id,
+        )
 
     while True:
-        best = min(sites, key=rank)
-        here[best.id] += 1
+        best = min(candidates, key=rank)
+        broker_counts[best.id] += 1
         zones[best.zone] += 1
         yield best.id

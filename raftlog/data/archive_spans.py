@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import CUTS
-from raftlog.archive.topics import ArchivedPartition, ArchivedTopics, clusters_in
+from raftlog.archive.topics import ArchivedPartition, ArchivedTopics, list_clusters
 from raftlog.archive.volumes import ArchivedVolume, find_time_in
 from raftlog.client.extension import (
     LOOKUP_TIMEOUT_S,
@@ -26,8 +26,8 @@ from raftlog.client.extension import (
 )
 from raftlog.config import TopicConfig
 from raftlog.data.archived import bucket_at
-from raftlog.data.gaps import between_gaps
-from raftlog.data.planning import SAMPLE_BYTES, sample_places, sized
+from raftlog.data.gaps import split_at_gaps
+from raftlog.data.planning import SAMPLE_BYTES, sample_offsets, with_size_estimates
 from raftlog.data.reading import Fetched, Sample, measure
 from raftlog.data.spans import Span, Where, resolve
 from raftlog.errors import ConfigError, CorruptBatch, DataNotFound, RaftlogError
@@ -40,13 +40,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftlog.data")
 
-_AT_ONCE: Final = 16
+_CONCURRENT_PARTITIONS: Final = 16
 """The number of partitions whose volume files the driver reads concurrently."""
-_READ_AT_ONCE: Final = 64
+_LOAD_BATCH_PARTITIONS: Final = 64
 """The maximum number of partitions that the driver loads concurrently from the newest archive cut (cluster
 snapshot).
 """
-_BYTES_AT_ONCE: Final = 64 << 20
+_LOAD_BATCH_BYTES: Final = 64 << 20
 
 
 # -- without a cluster ---------------------------------------------------------------------------------------
@@ -78,7 +78,7 @@ async def find_archived(
     try:
         found = await ArchivedTopics.read(bucket)
     except DataNotFound as error:
-        others = [name for name in await clusters_in(bucket_at(root)) if name != cluster]
+        others = [name for name in await list_clusters(bucket_at(root)) if name != cluster]
         if error.hint or not others:
             raise
         if CUTS in others:
@@ -97,14 +97,14 @@ async def find_archived(
     for name in dict.fromkeys(validate_topic_name(name) for name in topics):
         topic = found.topic(name)
         settings[name] = TopicConfig.model_validate(topic.config)
-        for some in _portions([found.size(topic, index) for index in range(len(topic.partitions))]):
+        for some in _partition_batches([found.size(topic, index) for index in range(len(topic.partitions))]):
             partitions += await asyncio.gather(*(found.partition(topic, index, isolation) for index in some))
     resolved = await resolve(_Finder(bucket), partitions, start, end, {})
     spans: list[Span] = []
     for span, partition in zip(resolved, partitions, strict=True):
-        spans += await between_gaps(span, partial(_read_from, bucket, partition))
+        spans += await split_at_gaps(span, partial(_read_from, bucket, partition))
     by_name = {(each.topic, each.index): each for each in partitions}
-    limit = asyncio.Semaphore(_AT_ONCE)
+    limit = asyncio.Semaphore(_CONCURRENT_PARTITIONS)
 
     async def complete(span: Span) -> Span:
         if span.start >= span.end:
@@ -113,16 +113,16 @@ async def find_archived(
         whole = replace(span, archive=bucket.url, volumes=partition.volumes, newest=partition.newest)
         whole = whole.between(span.start, span.end)
         if not settings[span.topic].unclean_leader_election:
-            _check_kept(whole)
+            _check_no_lost_records(whole)
         is_compacted = settings[span.topic].is_compacted
         async with limit:
-            samples = [await _sample(bucket, whole, at) for at in sample_places(whole, is_compacted)]
-        return sized(whole, samples, is_compacted)
+            samples = [await _sample(bucket, whole, at) for at in sample_offsets(whole, is_compacted)]
+        return with_size_estimates(whole, samples, is_compacted)
 
     return await asyncio.gather(*map(complete, spans))
 
 
-def _portions(sizes: Sequence[int]) -> Iterator[list[int]]:
+def _partition_batches(sizes: Sequence[int]) -> Iterator[list[int]]:
     """Group partition indexes into batches that are small enough to load into memory together, given their
     sizes.
     """
@@ -131,13 +131,13 @@ def _portions(sizes: Sequence[int]) -> Iterator[list[int]]:
     for index, each in enumerate(sizes):
         some.append(index)
         size += each
-        if len(some) >= _READ_AT_ONCE or size >= _BYTES_AT_ONCE:
+        if len(some) >= _LOAD_BATCH_PARTITIONS or size >= _LOAD_BATCH_BYTES:
             yield some
             some, size = [], 0
     yield some
 
 
-def _check_kept(span: Span) -> None:
+def _check_no_lost_records(span: Span) -> None:
     """Check that none of the span's records were lost before they were archived.
 
     Raises:
@@ -165,16 +165,16 @@ async def _read_from(bucket: Bucket, partition: ArchivedPartition, offset: int) 
             opened = await ArchivedVolume.open(bucket, partition.topic_id, partition.index, volume)
             for part in opened.parts(offset, volume.end_offset, SAMPLE_BYTES):
                 frames = await opened.read(part)
-                if _reaches(frames, offset):
+                if _extends_past(frames, offset):
                     return frames
     for place in () if partition.newest is None else partition.newest.places:
         frames = await bucket.read(*place)
-        if _reaches(frames, offset):
+        if _extends_past(frames, offset):
             return frames
     return b""
 
 
-def _reaches(frames: Buffer, offset: int) -> bool:
+def _extends_past(frames: Buffer, offset: int) -> bool:
     last = end_of(memoryview(frames))
     return last is not None and last[0] > offset
 
@@ -197,7 +197,7 @@ class _Finder:
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
-        self._limit = asyncio.Semaphore(_AT_ONCE)
+        self._limit = asyncio.Semaphore(_CONCURRENT_PARTITIONS)
 
     async def find_each(self, views: Sequence[ArchivedPartition], timestamp_ms: int) -> list[int]:
         """Return each partition's start offset if ``timestamp_ms`` is OFFSET_EARLIEST, and otherwise its end
@@ -205,7 +205,7 @@ class _Finder:
         """
         return [view.start if timestamp_ms == OFFSET_EARLIEST else view.end for view in views]
 
-    async def since_each(self, views: Sequence[ArchivedPartition], timestamp_ms: int) -> list[int]:
+    async def find_each_by_time(self, views: Sequence[ArchivedPartition], timestamp_ms: int) -> list[int]:
         """Return each partition's first offset at or after the timestamp, or its end offset if there is
         none.
         """
@@ -232,7 +232,7 @@ class _Finder:
 # -- with a cluster ------------------------------------------------------------------------------------------
 
 
-async def spare_brokers(cluster: ClusterClient, spans: Sequence[Span]) -> list[Span]:
+async def attach_archived_volumes(cluster: ClusterClient, spans: Sequence[Span]) -> list[Span]:
     """Return the spans with their archived volume files attached, so that tasks can read those instead of
     brokers.
     """

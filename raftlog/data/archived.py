@@ -19,10 +19,10 @@ from time import monotonic
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftlog.archive.bucket import Bucket
-from raftlog.archive.cuts import Place
+from raftlog.archive.cuts import ObjectRange
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.topics import ArchivedPartition, ArchivedTopics
-from raftlog.archive.volumes import Aborted, ArchivedVolume, Part
+from raftlog.archive.volumes import Aborted, ArchivedVolume, GranuleRange
 from raftlog.client.extension import Backoff, io_thread, retry
 from raftlog.data.spans import Span
 from raftlog.errors import (
@@ -40,7 +40,7 @@ T = TypeVar("T")
 logger = logging.getLogger("raftlog.data")
 
 PART_BYTES: Final = 4 << 20
-AHEAD: Final = 4
+PREFETCH_REQUESTS: Final = 4
 """The number of archive requests that stay in flight while an earlier response is decoded."""
 PATIENCE_S: Final = 60.0
 """How long to retry an unresponsive object store when there are no brokers to fall back on."""
@@ -48,7 +48,7 @@ PAUSE_S: Final = 60.0
 """How long a process reads only from brokers after a read from the archive has failed."""
 _BACKOFF: Final = Backoff(1.0, 2.0, 10.0)
 
-_avoided: dict[str, float] = {}
+_retry_archive_at: dict[str, float] = {}
 """Maps the URL of each archive that this process failed to read to the monotonic time at which to try it
 again.
 """
@@ -67,17 +67,17 @@ def read_archived(span: Span) -> Iterator[Frames]:
 
     Archive errors end the iteration early, and the caller fetches the remaining records from the brokers.
     """
-    if monotonic() < _avoided.get(span.archive, 0.0):
+    if monotonic() < _retry_archive_at.get(span.archive, 0.0):
         return
     try:
         yield from _read_volumes(span, 0.0)
     except (ArchiveRefused, ArchiveUnavailable, ConfigError, DamagedData, FileNotFoundError) as error:
-        if span.archive not in _avoided:
+        if span.archive not in _retry_archive_at:
             logger.warning(
                 "cannot read the archive from this process, falling back to the brokers: %s", error
             )
-        stays = isinstance(error, (ArchiveRefused, ConfigError))
-        _avoided[span.archive] = inf if stays else monotonic() + PAUSE_S
+        is_permanent = isinstance(error, (ArchiveRefused, ConfigError))
+        _retry_archive_at[span.archive] = inf if is_permanent else monotonic() + PAUSE_S
 
 
 def read_without_brokers(span: Span, isolation: str) -> Iterator[Frames]:
@@ -99,7 +99,7 @@ def read_without_brokers(span: Span, isolation: str) -> Iterator[Frames]:
         # The volume file was removed. A newer archive cut (cluster snapshot) may have these records in
         # another one.
         except FileNotFoundError as error:
-            found = io_thread().call(_look_again(replace(span, start=offset), isolation))
+            found = io_thread().call(_reload_partition(replace(span, start=offset), isolation))
             renewed = replace(span, volumes=found.volumes).between(offset, span.end)
             if renewed.volumes == span.between(offset, span.end).volumes:
                 raise DamagedData(f"{error} is missing", path=str(error), position=0) from error
@@ -125,15 +125,15 @@ def read_newest(span: Span, isolation: str) -> Iterator[NewestFrames]:
     bucket, newest = bucket_at(span.archive), span.newest
     assert newest is not None, "without a tail, the volumes must cover the whole span"
 
-    async def read(place: Place) -> Buffer:
+    async def read(place: ObjectRange) -> Buffer:
         deadline = asyncio.get_running_loop().time() + PATIENCE_S
         return await retry(lambda: bucket.read(*place), random=Random(), deadline=deadline, backoff=_BACKOFF)
 
     try:
-        chunks = list(_ahead(read(place) for place in newest.places))
+        chunks = list(_prefetch(read(place) for place in newest.places))
     # The archived log segment (tail) was removed, because newer cluster snapshots no longer need it.
     except FileNotFoundError as error:
-        found = io_thread().call(_look_again(span, isolation))
+        found = io_thread().call(_reload_partition(span, isolation))
         if found.newest == newest:
             raise DamagedData(f"{error} is missing", path=str(error), position=0) from error
         again = replace(span, volumes=found.volumes, newest=found.newest)
@@ -146,7 +146,7 @@ def read_newest(span: Span, isolation: str) -> Iterator[NewestFrames]:
             yield NewestFrames(data, list(newest.aborted), span.start)
 
 
-async def _look_again(span: Span, isolation: str) -> ArchivedPartition:
+async def _reload_partition(span: Span, isolation: str) -> ArchivedPartition:
     """Look up the span's partition again, in the newest archive cut (cluster snapshot).
 
     Raises:
@@ -182,12 +182,12 @@ def _read_volumes(span: Span, patience_s: float) -> Iterator[Frames]:
     """
     bucket, random = bucket_at(span.archive), Random()
 
-    async def patiently(work: Any) -> Any:
+    async def with_retries(work: Any) -> Any:
         deadline = asyncio.get_running_loop().time() + patience_s
         return await retry(work, random=random, deadline=deadline, backoff=_BACKOFF)
 
     async def open_one(volume: Any) -> ArchivedVolume:
-        opened: ArchivedVolume = await patiently(
+        opened: ArchivedVolume = await with_retries(
             lambda: ArchivedVolume.open(
                 bucket,
                 span.topic_id,
@@ -198,28 +198,28 @@ def _read_volumes(span: Span, patience_s: float) -> Iterator[Frames]:
         )
         return opened
 
-    async def read(volume: ArchivedVolume, part: Part) -> Frames:
-        return Frames(await patiently(lambda: volume.read(part)), part.end_offset)
+    async def read(volume: ArchivedVolume, part: GranuleRange) -> Frames:
+        return Frames(await with_retries(lambda: volume.read(part)), part.end_offset)
 
     wanted = span.between(span.start, span.archived_end).volumes
-    opened = _ahead(open_one(volume) for volume in wanted)
-    yield from _ahead(
+    opened = _prefetch(open_one(volume) for volume in wanted)
+    yield from _prefetch(
         read(volume, part)
         for volume in opened
         for part in volume.parts(span.start, span.archived_end, PART_BYTES)
     )
 
 
-def _ahead(works: Iterable[Coroutine[Any, Any, T]]) -> Iterator[T]:
+def _prefetch(coroutines: Iterable[Coroutine[Any, Any, T]]) -> Iterator[T]:
     """Yield the results of the coroutines in order, running the next few on the I/O thread in the
     meantime.
     """
     loop = io_thread().loop
     pending: deque[Future[T]] = deque()
     try:
-        for work in works:
+        for work in coroutines:
             pending.append(asyncio.run_coroutine_threadsafe(work, loop))
-            if len(pending) > AHEAD:
+            if len(pending) > PREFETCH_REQUESTS:
                 yield _first(pending)
         while pending:
             yield _first(pending)

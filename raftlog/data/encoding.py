@@ -170,7 +170,7 @@ def _bytes(table: pa.Table, name: str, what: str) -> pa.LargeBinaryArray:
 
 def _by_partition(table: pa.Table, layout: Layout, rows: ArrowRows) -> Iterator[tuple[int, Rows]]:
     if layout.partition is not None:
-        chosen = _chosen(table, layout, layout.partition)
+        chosen = _explicit_partitions(table, layout, layout.partition)
         for index in np.unique(chosen).tolist():
             yield index, rows.take(np.flatnonzero(chosen == index))
         return
@@ -178,7 +178,7 @@ def _by_partition(table: pa.Table, layout: Layout, rows: ArrowRows) -> Iterator[
     yield from [(ANY_PARTITION, rows)] if by_key is None else by_key
 
 
-def _chosen(table: pa.Table, layout: Layout, name: str) -> Integers:
+def _explicit_partitions(table: pa.Table, layout: Layout, name: str) -> Integers:
     """Return each row's partition number from the column ``name``, after validating it."""
     column = _column(table, name, "partition")
     if not pa.types.is_integer(column.type):

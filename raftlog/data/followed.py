@@ -34,7 +34,7 @@ _PREFIX: Final = "tables:"
 _TABLE: Final = re.compile(r"([0-9a-f]{12})=(\d+)-(\d+)")
 
 
-class Extent(NamedTuple):
+class TableRange(NamedTuple):
     """The range of a partition's offsets that a table contains: from ``origin`` up to, but excluding,
     ``position``.
     """
@@ -44,21 +44,21 @@ class Extent(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Followed:
+class GroupProgress:
     """A group's committed offset in one partition, together with the tables that are listed in its
     metadata.
     """
 
     offset: int
-    tables: Mapping[str, Extent] = field(default_factory=dict)
+    tables: Mapping[str, TableRange] = field(default_factory=dict)
     """The offset range in each table, keyed by :func:`digest_of` the table's name. The most recently written
     is last.
     """
 
-    def with_table(self, offset: int, table: str, extent: Extent) -> Followed:
+    def with_table(self, offset: int, table: str, extent: TableRange) -> GroupProgress:
         """Return a copy with a new committed offset, and with the range of ``table`` added or updated."""
         others = [each for each in self.tables.items() if each[0] != table]
-        return Followed(offset, dict([*others, (table, extent)][-TABLES_MAX:]))
+        return GroupProgress(offset, dict([*others, (table, extent)][-TABLES_MAX:]))
 
     def to_commit(self) -> tuple[int, str]:
         """Return the offset and the metadata string to commit."""
@@ -71,7 +71,7 @@ def digest_of(table: str) -> str:
     return hashlib.sha256(table.encode(errors="surrogatepass")).hexdigest()[:12]
 
 
-def followed_by(log: Log, group: str, places: Sequence[Any]) -> dict[Any, Followed]:
+def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, GroupProgress]:
     """Return the group's offset and tables for each given partition in which it has committed.
 
     Raises the same errors as :func:`committed_rows`.
@@ -79,12 +79,14 @@ def followed_by(log: Log, group: str, places: Sequence[Any]) -> dict[Any, Follow
     found = {}
     for name, row in committed_rows(log, group, places).items():
         tables = _TABLE.findall(row.metadata) if row.metadata.startswith(_PREFIX) else []
-        extents = {table: Extent(int(origin), int(position)) for table, origin, position in tables}
-        found[name] = Followed(row.offset, extents)
+        extents = {table: TableRange(int(origin), int(position)) for table, origin, position in tables}
+        found[name] = GroupProgress(row.offset, extents)
     return found
 
 
-def nearest_ahead(followed: Mapping[Any, Followed], starts: Mapping[Any, int]) -> dict[Any, int] | None:
+def nearest_table_ahead(
+    followed: Mapping[Any, GroupProgress], starts: Mapping[Any, int]
+) -> dict[Any, int] | None:
     """Return the offsets of the table that is ahead of ``starts`` by the least, or None if no table is
     ahead.
     """
@@ -101,7 +103,7 @@ def nearest_ahead(followed: Mapping[Any, Followed], starts: Mapping[Any, int]) -
 _last_reads: Final[dict[str, tuple[str, dict[str, dict[Any, int]]]]] = {}
 
 
-def tables_of_read(group: str, read: str) -> dict[str, dict[Any, int]]:
+def tables_written_from_read(group: str, read: str) -> dict[str, dict[Any, int]]:
     """Return the start offsets of each table to which this process has written the read with id ``read``.
 
     Writers add their table to the returned dict. Only the most recent read of each group is remembered.
@@ -124,27 +126,27 @@ class OpenBatch:
         """The offsets at which each table that received this batch continues, keyed by the digest of its
         name.
         """
-        _open.add(self)
+        _open_batches.add(self)
 
     def close(self) -> dict[Any, int]:
         """Close the batch, and return where the next one starts: at the offsets of the table that is furthest
         behind.
         """
-        _open.discard(self)
+        _open_batches.discard(self)
         return {
             name: min((each.get(name, end) for each in self.reached.values()), default=end)
             for name, end in self.offsets.items()
         }
 
 
-_open: Final[WeakSet[OpenBatch]] = WeakSet()
+_open_batches: Final[WeakSet[OpenBatch]] = WeakSet()
 
 
 def open_batches(group: str, offsets: Offsets) -> list[OpenBatch]:
     """Return the open batches of this process's streams that belong to ``group`` and end at these offsets."""
     return [
         each
-        for each in _open.copy()
+        for each in _open_batches.copy()
         if each.group == group
         and each.offsets.topic_ids.items() <= offsets.topic_ids.items()
         and each.offsets.items() <= offsets.items()

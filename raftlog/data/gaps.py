@@ -24,20 +24,20 @@ ReadFrames: TypeAlias = Callable[[int], Awaitable[Buffer]]
 next batch. It returns an empty buffer if there is no such batch.
 """
 
-_PART_OFFSETS: Final = 1 << 31
+_GAP_SEARCH_MIN_OFFSETS: Final = 1 << 31
 """Offset ranges shorter than this are not searched for gaps. A reader that is this close to the end of a gap
 can treat the rest of it as an ordinary range.
 """
 
 
-async def between_gaps(span: Span, read: ReadFrames) -> list[Span]:
+async def split_at_gaps(span: Span, read: ReadFrames) -> list[Span]:
     """Split a span at its offset gaps, and return the parts that contain records (always at least one part).
 
     Together the parts still account for all offsets of the span, because each part's ``position`` covers the
     gap before it.
     """
     parts, position, end = [], span.start, span.end
-    while end - position >= _PART_OFFSETS:
+    while end - position >= _GAP_SEARCH_MIN_OFFSETS:
         first = await _next_record(read, position, end)
         probe = first + GAP_OFFSETS - 1
         if probe >= end:

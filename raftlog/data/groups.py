@@ -31,8 +31,8 @@ PENDING_TIMEOUT_S: Final = 5.0
 """How long a transaction may have uncommitted offsets before its driver is considered dead."""
 _ID_LENGTH_MAX: Final = 249
 
-_free: list[str] = []
-_free_lock = threading.Lock()
+_idle_ids: list[str] = []
+_idle_ids_lock = threading.Lock()
 
 
 def committed_offsets(log: Log, group: str, places: Sequence[PartitionName]) -> dict[PartitionName, int]:
@@ -72,19 +72,19 @@ def own_transactional_id() -> Iterator[str]:
 
     Later writes in this process reuse the id, because coordinators keep every id for a week.
     """
-    with _free_lock:
-        name = _free.pop() if _free else f"write_topic-{uuid.uuid4().hex}"
+    with _idle_ids_lock:
+        name = _idle_ids.pop() if _idle_ids else f"write_topic-{uuid.uuid4().hex}"
     try:
         yield name
     finally:
-        with _free_lock:
-            _free.append(name)
+        with _idle_ids_lock:
+            _idle_ids.append(name)
 
 
 def _after_fork_in_child() -> None:
-    global _free_lock
-    _free_lock = threading.Lock()  # Another thread may have held the lock during the fork.
-    _free.clear()
+    global _idle_ids_lock
+    _idle_ids_lock = threading.Lock()  # Another thread may have held the lock during the fork.
+    _idle_ids.clear()
 
 
 if hasattr(os, "register_at_fork"):

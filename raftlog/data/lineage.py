@@ -12,7 +12,7 @@ from raftlog.data.read_note import note_of
 from raftlog.data.restoring import check_digits, restored
 from raftlog.data.source import sources_of
 from raftlog.record.arrow import pa
-from raftlog.schemas.inferring import with_room
+from raftlog.schemas.inferring import widen_new_integers
 
 if TYPE_CHECKING:
     import ray.data
@@ -72,7 +72,7 @@ class Origin:
         for number, (column, name) in enumerate(zip(columns, names, strict=True)):
             if column in self.shapes and name not in self.exact:
                 given = rows.column(number)
-                kind = with_room(name, given.type, self.shapes[column], present.get(name))
+                kind = widen_new_integers(name, given.type, self.shapes[column], present.get(name))
                 if kind != given.type:
                     # The cast fails if a transformation has produced integers that are too large for a
                     # double.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raftlog.data.lineage import Origin, origin_of
 from raftlog.data.naming import check_record_columns
 from raftlog.data.source import sources_of
-from raftlog.data.unfit import write_further_dead_letters
+from raftlog.data.unfit import dead_letter_newly_invalid_records
 from raftlog.schemas.inferring import Widens, never
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def prepare_for_table(
         added |= dict.fromkeys(f"_{name}" for name in more)
         if table is not None:
             typed = typed.for_table(table, widens, is_direct)
-            write_further_dead_letters(source, typed)
+            dead_letter_newly_invalid_records(source, typed)
         source.typed = replace(typed, marked=typed.marked + more)
     marked = tuple(f"_{name}" for name in needed)
     return replace(origin_of(ds), needed=marked, added=tuple(added), exact=frozenset(exact))

@@ -24,7 +24,7 @@ from raftlog.client.extension import (
     partition_of,
 )
 from raftlog.config import is_compacted
-from raftlog.data.gaps import between_gaps
+from raftlog.data.gaps import split_at_gaps
 from raftlog.data.groups import committed_offsets
 from raftlog.data.reading import TABLE_BYTES, Sample, fetch, measure
 from raftlog.data.spans import Span, Where, resolve
@@ -83,7 +83,7 @@ def find_spans(
         positions = {} if group is None else committed_offsets(log, group, names)
     finder = OffsetFinder(cluster, ISOLATIONS[isolation])
     try:
-        return runtime.io.call(_resolve_between_gaps(finder, views, start, end, positions))
+        return runtime.io.call(_resolve_and_split_at_gaps(finder, views, start, end, positions))
     except OffsetOutOfRange as error:
         firsts = zip(names, runtime.io.call(finder.find_each(views, OFFSET_EARLIEST)), strict=True)
         overtaken = {name: first for name, first in firsts if positions.get(name, first) < first}
@@ -92,11 +92,11 @@ def find_spans(
         raise OffsetOutOfRange(
             f"{error.message}: records were removed before group {group!r} processed them",
             **error.details,
-            hint=f"to skip them without reading any record twice, call {_resets(group, overtaken)}",
+            hint=f"to skip them without reading any record twice, call {_format_reset_calls(group, overtaken)}",
         ) from error
 
 
-def _resets(group: str | None, offsets: Mapping[TopicPartition, int]) -> str:
+def _format_reset_calls(group: str | None, offsets: Mapping[TopicPartition, int]) -> str:
     """Return the Python calls, for an error hint, that reset the group to these offsets and change no
     others.
     """
@@ -106,7 +106,7 @@ def _resets(group: str | None, offsets: Mapping[TopicPartition, int]) -> str:
     return "; ".join(f"log.reset_offsets({group!r}, {topic!r}, {to})" for topic, to in by_topic.items())
 
 
-async def _resolve_between_gaps(
+async def _resolve_and_split_at_gaps(
     finder: OffsetFinder,
     views: Sequence[PartitionView],
     start: Where,
@@ -117,7 +117,7 @@ async def _resolve_between_gaps(
         async def read(offset: int) -> Buffer:
             return (await finder.read_at(view, offset))[0]
 
-        return await between_gaps(span, read)
+        return await split_at_gaps(span, read)
 
     spans = await resolve(finder, views, start, end, committed)
     parts = await asyncio.gather(*map(split, spans, views))
@@ -147,14 +147,16 @@ async def _estimate_size(cluster: ClusterClient, span: Span, isolation: str) -> 
         return span
     topic = await cluster.topic(span.topic, timeout=LOOKUP_TIMEOUT_S)
     view, compacted = partition_of(topic, span.partition), is_compacted(topic.config)
-    places, level = sample_places(span, compacted), ISOLATIONS[isolation]
+    places, level = sample_offsets(span, compacted), ISOLATIONS[isolation]
     fetched = await asyncio.gather(
         *(fetch(cluster, view, place, -1, level, SAMPLE_BYTES) for place in places)
     )
-    return sized(span, [measure(span.topic, span.partition, each) for each in fetched], compacted)
+    return with_size_estimates(
+        span, [measure(span.topic, span.partition, each) for each in fetched], compacted
+    )
 
 
-def sample_places(span: Span, compacted: bool) -> list[int]:
+def sample_offsets(span: Span, compacted: bool) -> list[int]:
     """Return the offsets at which to sample a span for its size estimate."""
     if compacted:  # Sample at several offsets, because compaction leaves fewer records in the older part.
         count = COMPACTED_SAMPLES
@@ -166,7 +168,7 @@ def sample_places(span: Span, compacted: bool) -> list[int]:
     return [max(span.start, span.end - max(int(SAMPLE_BYTES / _archived_bytes(span)), 1))]
 
 
-def sized(span: Span, samples: Sequence[Sample], compacted: bool) -> Span:
+def with_size_estimates(span: Span, samples: Sequence[Sample], compacted: bool) -> Span:
     """Return the span with size estimates computed from the samples."""
     log_bytes = fmean(each.log_bytes / each.offsets for each in samples)
     memory_bytes = fmean(each.memory_bytes / each.offsets for each in samples)

@@ -93,7 +93,7 @@ async def fetch(
             error = from_wire(row.error.name, row.error.message, row.error.details)
             connection = cluster.route(view)
             if isinstance(error, (NotLeader, UnknownReplica)) and connection is not None:
-                cluster.note_refusal(view, connection, error)
+                cluster.note_not_leader(view, connection, error)
             raise error
         chunk = payload[: row.length]
         end = end_of(chunk) if row.length else None
@@ -202,12 +202,12 @@ def read_span(log: Log | None, span: Span, columns: Sequence[str], isolation: st
         Also the errors of :func:`fetch`, :func:`batches_of` and
         :func:`~raftlog.data.archived.read_without_brokers`.
     """
-    tables = _cut_by_offset if span.table_offsets else _cut_by_size
+    tables = _group_by_offset if span.table_offsets else _group_by_size
     for batches in tables(_read_batches(log, span, isolation), span):
         yield _table(batches, columns)
 
 
-def _cut_by_size(batches: Iterator[pa.RecordBatch], span: Span) -> Iterator[list[pa.RecordBatch]]:
+def _group_by_size(batches: Iterator[pa.RecordBatch], span: Span) -> Iterator[list[pa.RecordBatch]]:
     some: list[pa.RecordBatch] = []
     size = 0
     for batch in batches:
@@ -220,7 +220,7 @@ def _cut_by_size(batches: Iterator[pa.RecordBatch], span: Span) -> Iterator[list
         yield some
 
 
-def _cut_by_offset(batches: Iterator[pa.RecordBatch], span: Span) -> Iterator[list[pa.RecordBatch]]:
+def _group_by_offset(batches: Iterator[pa.RecordBatch], span: Span) -> Iterator[list[pa.RecordBatch]]:
     some: list[pa.RecordBatch] = []
     end = span.start + span.table_offsets
     for batch in batches:
@@ -271,7 +271,7 @@ async def _partition_of(cluster: ClusterClient, span: Span) -> PartitionView:
         UnknownTopic: The topic has been deleted and recreated.
     """
 
-    async def look() -> PartitionView:
+    async def lookup() -> PartitionView:
         view = await cluster.partition(span.topic, span.partition, timeout=LOOKUP_TIMEOUT_S)
         if view.topic_id != span.topic_id:
             await cluster.metadata([span.topic], timeout=LOOKUP_TIMEOUT_S)
@@ -283,7 +283,7 @@ async def _partition_of(cluster: ClusterClient, span: Span) -> PartitionView:
         return view
 
     return await retry(
-        look,
+        lookup,
         random=cluster.runtime.random,
         # Some brokers may not have the newest metadata yet.
         deadline=asyncio.get_running_loop().time() + UNKNOWN_TOPIC_GRACE_S,
@@ -298,20 +298,20 @@ def _fetch_batches(log: Log, span: Span, isolation: str) -> Iterator[pa.RecordBa
     view = runtime.io.call(_partition_of(cluster, span))
     level = ISOLATIONS[isolation]
 
-    def ask(offset: int, term: int) -> asyncio.Future[Fetched]:
+    def start_fetch(offset: int, term: int) -> asyncio.Future[Fetched]:
         left = round((span.end - offset) * span.log_bytes * 1.1)
         wanted = min(max(left, FETCH_BYTES_MIN), FETCH_BYTES)
         return asyncio.run_coroutine_threadsafe(  # type: ignore[return-value]
             fetch(cluster, view, offset, term, level, wanted), loop
         )
 
-    pending = ask(span.start, UNKNOWN_TERM)
+    pending = start_fetch(span.start, UNKNOWN_TERM)
     try:
         while True:
             fetched = pending.result()
             more = fetched.end < span.end
             if more:
-                pending = ask(fetched.end, fetched.term)
+                pending = start_fetch(fetched.end, fetched.term)
             yield from batches_of(span.topic, span.partition, fetched, span.end)
             if not more:
                 return

@@ -23,9 +23,9 @@ Path: TypeAlias = tuple[str | None, ...]
 list.
 """
 
-KEEP: Final = "use map_batches(…, batch_format='pyarrow') to keep column types unchanged"
+USE_PYARROW_HINT: Final = "use map_batches(…, batch_format='pyarrow') to keep column types unchanged"
 """The hint in errors about columns that NumPy cannot represent."""
-LOSES_DIGITS: Final = f"integers of 2**53 or more lose digits in a double; {KEEP}"
+PRECISION_LOSS_MESSAGE: Final = f"integers of 2**53 or more lose digits in a double; {USE_PYARROW_HINT}"
 
 
 def restored(rows: pa.Table, read: pa.Schema) -> pa.Table:
@@ -55,7 +55,7 @@ def check_digits(rows: pa.Table, read: pa.Schema, wanted: Mapping[str, pa.DataTy
             was_integer = pa.types.is_integer(type_at(read.field(name).type, path))
             is_new = pa.types.is_null(type_at(wanted.get(name, pa.null()), path))
             if was_integer and is_new and numbers.null_count:
-                raise InvalidRecord(f"column {name!r}: {LOSES_DIGITS}")
+                raise InvalidRecord(f"column {name!r}: {PRECISION_LOSS_MESSAGE}")
 
 
 def large_floats(column: Column, path: Path = ()) -> Iterator[tuple[Path, Column]]:

@@ -45,9 +45,9 @@ from raftlog.client.extension import (
     client_of,
     connect,
     identity_of,
-    place_of,
     send_encoded,
     send_offsets,
+    to_topic_partition,
     wait_for_markers,
 )
 from raftlog.data.encoding import ANY_PARTITION, Layout, encode, encode_table
@@ -298,7 +298,7 @@ def check_commit(commit: Commit, ds: ray.data.Dataset) -> tuple[str, Offsets]:
     if not isinstance(commit, tuple) or len(commit) != 2 or not isinstance(commit[1], Mapping):
         raise ConfigError(f"commit must be a pair of a group and offsets (see offsets_of), got {commit!r}")
     group, offsets = commit
-    ends = {place_of(place): offset for place, offset in offsets.items()}
+    ends = {to_topic_partition(place): offset for place, offset in offsets.items()}
     try:
         read = offsets_of(ds)
     except ConfigError:  # the Dataset does not read a topic, or is materialized

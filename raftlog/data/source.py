@@ -14,13 +14,13 @@ from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
 from raftlog.client.extension import client_of, connect, io_thread
-from raftlog.data.archive_spans import find_archived, spare_brokers
+from raftlog.data.archive_spans import attach_archived_volumes, find_archived
 from raftlog.data.planning import estimate_sizes, find_spans
 from raftlog.data.read_note import ReadNote
 from raftlog.data.reading import read_span, schema_of
 from raftlog.data.spans import Offsets, Span, Where, offsets_of_spans, split_spans
 from raftlog.data.surveying import survey
-from raftlog.data.value_types import typing_of
+from raftlog.data.value_types import make_schema_resolver
 from raftlog.environment import Environment
 from raftlog.errors import ConfigError, UnknownTopic
 from raftlog.record.columns import SCHEMA
@@ -115,7 +115,7 @@ class TopicDatasource(Datasource):
                 raise UnknownTopic(f"topic {each.topic!r} was deleted and created again since it was read")
         runtime = client_of(log)
         spans = runtime.io.call(
-            spare_brokers(runtime.cluster, [each for each in found if each.name in places])
+            attach_archived_volumes(runtime.cluster, [each for each in found if each.name in places])
         )
         self._spans = runtime.io.call(estimate_sizes(runtime.cluster, spans, self._isolation))
         if self.declared is not None and self.declared.seen:
@@ -211,7 +211,7 @@ def read_topic(
         raise ConfigError(
             "on_error='dead-letters' works only with raftlog.stream, because a Dataset may run several times"
         )
-    typing = typing_of(schema, names, columns, on_error, record_columns, key_schema)
+    typing = make_schema_resolver(schema, names, columns, on_error, record_columns, key_schema)
     if log is not None and (archive or cluster) is not None:
         raise ConfigError(
             "log= cannot be combined with archive= or cluster=, because it already selects a running cluster"
@@ -229,7 +229,7 @@ def read_topic(
     log = log or connect.connect(cluster)
     runtime = client_of(log)
     spans = find_spans(log, names, start, end, group, checked)
-    spans = runtime.io.call(spare_brokers(runtime.cluster, spans))
+    spans = runtime.io.call(attach_archived_volumes(runtime.cluster, spans))
     sized = runtime.io.call(estimate_sizes(runtime.cluster, spans, checked))
     typed = None if typing is None else typing.of(log, sized, checked)
     return dataset_of(TopicDatasource(log.bootstrap, sized, wanted, checked, typed, group), options)

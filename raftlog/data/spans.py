@@ -174,7 +174,7 @@ class Finder(Protocol[P_contra]):
     """Looks up offsets, as :class:`OffsetFinder` does."""
 
     async def find_each(self, views: Sequence[P_contra], timestamp_ms: int, /) -> list[int]: ...
-    async def since_each(self, views: Sequence[P_contra], timestamp_ms: int, /) -> list[int]: ...
+    async def find_each_by_time(self, views: Sequence[P_contra], timestamp_ms: int, /) -> list[int]: ...
 
 
 async def resolve(
@@ -198,8 +198,8 @@ async def resolve(
         finder.find_each(views, OFFSET_EARLIEST), finder.find_each(views, OFFSET_LATEST)
     )
     names = [(view.topic, view.index) for view in views]
-    begins = [committed.get(name, _of(start, name, "earliest")) for name in names]
-    stops = [_of(end, name, "latest") for name in names]
+    begins = [committed.get(name, _position_in(start, name, "earliest")) for name in names]
+    stops = [_position_in(end, name, "latest") for name in names]
     starts, ends = await asyncio.gather(
         _find_offsets(finder, views, begins, firsts, lasts),
         _find_offsets(finder, views, stops, firsts, lasts),
@@ -214,14 +214,14 @@ async def resolve(
                     end=last,
                 )
         # With a committed offset or a time as a bound, the end may legitimately precede the start.
-        moments = name in committed or isinstance(start, datetime) or isinstance(end, datetime)
-        if high < low and not moments:
+        allows_empty = name in committed or isinstance(start, datetime) or isinstance(end, datetime)
+        if high < low and not allows_empty:
             raise ConfigError(f"{view}: start offset {low} is above end offset {high}")
         spans.append(Span(view.topic, view.topic_id, view.index, low, max(high, low)))
     return spans
 
 
-def _of(where: Where, name: tuple[str, int], otherwise: Where) -> Where:
+def _position_in(where: Where, name: tuple[str, int], otherwise: Where) -> Where:
     """Return the position that ``where`` specifies for one partition, or ``otherwise`` if a mapping
     omits it.
     """
@@ -250,7 +250,7 @@ async def _find_offsets(
     since: dict[P, int] = {}
     for when in dict.fromkeys(each for each in wheres if isinstance(each, datetime)):
         timed = [view for view, where in zip(views, wheres, strict=True) if where == when]
-        since |= zip(timed, await finder.since_each(timed, to_ms(when)), strict=True)
+        since |= zip(timed, await finder.find_each_by_time(timed, to_ms(when)), strict=True)
     found = []
     for view, where, first, last in zip(views, wheres, firsts, lasts, strict=True):
         if where == "earliest":

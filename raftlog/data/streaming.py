@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import ray.data
 
 from raftlog.client.extension import ISOLATIONS, LOOKUP_TIMEOUT_S, client_of, connect
-from raftlog.data.archive_spans import spare_brokers
-from raftlog.data.followed import Followed, OpenBatch, followed_by, nearest_ahead
+from raftlog.data.archive_spans import attach_archived_volumes
+from raftlog.data.followed import GroupProgress, OpenBatch, nearest_table_ahead, read_group_tables
 from raftlog.data.planning import estimate_sizes, find_spans
 from raftlog.data.reading import wait_for_records
 from raftlog.data.sink import check_group_position
@@ -39,7 +39,7 @@ from raftlog.data.source import (
 )
 from raftlog.data.spans import Span, Where, offsets_of_spans
 from raftlog.data.unfit import write_dead_letters
-from raftlog.data.value_types import Typing, typing_of
+from raftlog.data.value_types import Typing, make_schema_resolver
 from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ IDLE_S: Final = 5.0
 """How long an idle stream waits for a record before it checks for new partitions."""
 POLL_S: Final = 0.25
 """The longest interval at which a stream checks whether its next batch is full."""
-ASK_TABLES_S: Final = 60.0
+TABLE_CHECK_INTERVAL_S: Final = 60.0
 """The interval at which an idle stream yields an empty batch, so that writing it reveals any table
 rollback.
 """
@@ -92,7 +92,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         self._returned_at = -inf
         spans = find_spans(log, self._topics, start, "latest", group, isolation)
         self._positions: dict[Any, int] = offsets_of_spans(spans).starts
-        self._followed = followed_by(log, group, list(self._positions))
+        self._followed = read_group_tables(log, group, list(self._positions))
         self._ends = {each.name: each.end for each in spans} if until == "end" else None
         """The offsets at which the stream stops if ``until="end"`` was given, and otherwise None."""
 
@@ -113,7 +113,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             raise StopIteration
         # Infer types from all unread records, so that the types do not depend on where this batch ends.
         typed = None if self._typing is None else self._typing.of(self._log, unread, self._isolation)
-        spans = limit_spans(self._up_to_table(unread), self._rows_max, self._bytes_max)
+        spans = limit_spans(self._truncate_at_nearest_table(unread), self._rows_max, self._bytes_max)
         if typed is not None and typed.on_error == "dead-letters":
             write_dead_letters(self._log, spans, self._isolation, typed, self._group)
         source = TopicDatasource(
@@ -132,12 +132,12 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         if batch is None:
             return
         self._positions = positions = batch.close()
-        self._followed = followed = followed_by(self._log, self._group, list(positions))
+        self._followed = followed = read_group_tables(self._log, self._group, list(positions))
         if {name: each.offset for name, each in followed.items()} != positions:
             if not batch.reached:
                 check_group_position(self._log, self._group, batch.offsets)
             moved = {
-                name: replace(followed.get(name, Followed(offset)), offset=offset).to_commit()
+                name: replace(followed.get(name, GroupProgress(offset)), offset=offset).to_commit()
                 for name, offset in positions.items()
             }
             self._log.commit_offsets(self._group, moved)
@@ -160,7 +160,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
                 if full or self._ends is not None or now - since >= self._seconds_max:
                     return sized
                 self._stopped.wait(min(POLL_S, self._seconds_max / 4))
-            elif self._asks_tables(now):
+            elif self._is_table_check_due(now):
                 return spans
             elif self._ends is not None:
                 return None
@@ -168,17 +168,17 @@ class DatasetStream(Iterator[ray.data.Dataset]):
                 self._wait_for_record(spans)
         return None
 
-    def _asks_tables(self, now: float) -> bool:
+    def _is_table_check_due(self, now: float) -> bool:
         """Return whether to yield an empty batch now, so that the group's tables are checked for rollbacks.
 
         A stream with ``until="end"`` yields at most one such batch.
         """
-        is_due = now - self._returned_at >= (ASK_TABLES_S if self._ends is None else inf)
+        is_due = now - self._returned_at >= (TABLE_CHECK_INTERVAL_S if self._ends is None else inf)
         return is_due and any(each.tables for each in self._followed.values())
 
     async def _sized(self, spans: Sequence[Span]) -> list[Span]:
         cluster = self._runtime.cluster
-        return await estimate_sizes(cluster, await spare_brokers(cluster, spans), self._isolation)
+        return await estimate_sizes(cluster, await attach_archived_volumes(cluster, spans), self._isolation)
 
     def _wait_for_record(self, spans: Sequence[Span]) -> None:
         """Wait until a record arrives after one of these spans, or until ``IDLE_S`` has passed."""
@@ -204,13 +204,13 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         ]
         await wait_for_records(cluster, places, ISOLATIONS[self._isolation], IDLE_S)
 
-    def _up_to_table(self, spans: list[Span]) -> list[Span]:
+    def _truncate_at_nearest_table(self, spans: list[Span]) -> list[Span]:
         """Shorten the spans so that they end at the offsets of the nearest table that is ahead of the group.
 
         Each table then has either all of the batch or none of it. Materialized batches need this, because
         their start cannot be moved.
         """
-        ends = nearest_ahead(self._followed, {each.name: each.begin for each in spans})
+        ends = nearest_table_ahead(self._followed, {each.name: each.begin for each in spans})
         if ends is None:
             return spans
         cut = [each.between(each.start, max(min(each.end, ends[each.name]), each.start)) for each in spans]
@@ -283,5 +283,5 @@ def stream(
         (max_rows, max_bytes, max_seconds),
         until,
         options,
-        typing_of(schema, names, columns, on_error, record_columns, key_schema, is_stream=True),
+        make_schema_resolver(schema, names, columns, on_error, record_columns, key_schema, is_stream=True),
     )

@@ -39,7 +39,7 @@ def survey(log: Log | None, spans: Sequence[Span], isolation: str, before: Seen)
         return before
     tasks = min(ceil(sum(each.size for each in spans) / TASK_BYTES), TASKS_MAX)
     if tasks <= 1:
-        parts = [_look(log, spans, isolation, [*before])]
+        parts = [_scan(log, spans, isolation, [*before])]
     else:
         import ray
 
@@ -59,10 +59,10 @@ def survey(log: Log | None, spans: Sequence[Span], isolation: str, before: Seen)
 
 
 def _look_in_task(bootstrap: Bootstrap | None, spans: list[Span], isolation: str, names: list[str]) -> Seen:
-    return _look(None if bootstrap is None else connect.log_of(bootstrap), spans, isolation, names)
+    return _scan(None if bootstrap is None else connect.log_of(bootstrap), spans, isolation, names)
 
 
-def _look(log: Log | None, spans: Sequence[Span], isolation: str, names: list[str]) -> Seen:
+def _scan(log: Log | None, spans: Sequence[Span], isolation: str, names: list[str]) -> Seen:
     seen = {name: Objects() for name in names}
     for span in spans:
         for table in read_span(log, span, names, isolation) if span.start < span.end else ():

@@ -17,14 +17,14 @@ import pyarrow.compute as pc
 
 from raftlog.data.naming import ERROR, RAW_KEY, TOMBSTONE, VALUE, Naming, column_for
 from raftlog.data.read_note import Columns
-from raftlog.data.restoring import KEEP, LOSES_DIGITS, large_floats, type_at
+from raftlog.data.restoring import PRECISION_LOSS_MESSAGE, USE_PYARROW_HINT, large_floats, type_at
 from raftlog.errors import ConfigError, DeserializationError, InvalidRecord
 from raftlog.record.arrow import np, pa
 from raftlog.record.columns import SCHEMA
-from raftlog.schemas.inferring import Widens, never, schema_for, settled
+from raftlog.schemas.inferring import Widens, disambiguating_type, never, schema_for
 from raftlog.schemas.json_schema import JsonSchema
 from raftlog.schemas.keys import Keys
-from raftlog.schemas.value_schema import ValueSchema, decode_present, spread, take_rows
+from raftlog.schemas.value_schema import ValueSchema, decode_nullable, spread, take_rows
 
 if TYPE_CHECKING:
     from raftlog.data.surveying import Seen
@@ -118,7 +118,11 @@ class TypedValues:
         present = {one: table.field(other).type for one, other in names if other in table.names}
         if not is_direct:
             shapes = self.described.shapes
-            parts = {each: settled(shapes[each], kind) for each, kind in present.items() if each in shapes}
+            parts = {
+                each: disambiguating_type(shapes[each], kind)
+                for each, kind in present.items()
+                if each in shapes
+            }
             present = {each: kind for each, kind in parts.items() if kind is not None}
             widens = never
         return self._inferred(present, widens)
@@ -147,16 +151,16 @@ class TypedValues:
         reads_headers = self.schema.reads_headers or (
             self.keys is not None and self.keys.schema.reads_headers
         )
-        headers = _whole(table.column("headers")) if reads_headers else None
-        columns, unfit = decode_present(self.schema, _whole(table.column("value")), headers)
+        headers = _combine_chunks(table.column("headers")) if reads_headers else None
+        columns, invalid_rows = decode_nullable(self.schema, _combine_chunks(table.column("value")), headers)
         if self.keys is None:
-            return columns, None, unfit
-        keys, reasons = self.keys.decode(_whole(table.column("key")), headers)
+            return columns, None, invalid_rows
+        keys, reasons = self.keys.decode(_combine_chunks(table.column("key")), headers)
         if reasons:
             fits = np.ones(len(keys), bool)
             fits[[*reasons]] = False
             columns = spread(take_rows(columns, np.flatnonzero(fits)), fits)
-        return columns, keys, unfit | {row: f"key: {reason}" for row, reason in reasons.items()}
+        return columns, keys, invalid_rows | {row: f"key: {reason}" for row, reason in reasons.items()}
 
     def convert(self, table: pa.Table) -> pa.Table:
         """Convert a table of raw records, with the columns in :attr:`wanted`, to the output columns.
@@ -164,9 +168,9 @@ class TypedValues:
         Raises:
             DeserializationError: A record does not match the schema, and ``on_error`` is "raise".
         """
-        columns, keys, unfit = self.decode(table)
-        if unfit and self.on_error == "raise":
-            raise _error(table, *min(unfit.items()))
+        columns, keys, invalid_rows = self.decode(table)
+        if invalid_rows and self.on_error == "raise":
+            raise _error(table, *min(invalid_rows.items()))
         values = table.column("value")
         own = dict(zip(table.column_names, table.columns, strict=True)) | {TOMBSTONE: values.is_null()}
         made = {
@@ -175,38 +179,38 @@ class TypedValues:
         }
         made |= zip(self.naming.fields, columns.flatten(), strict=True)
         if self.on_error == "column":
-            made[ERROR], raw = _explained(values, unfit)
+            made[ERROR], raw = _error_columns(values, invalid_rows)
             made.setdefault(VALUE, raw)
             if keys is not None:
                 made[RAW_KEY] = pc.if_else(keys.is_null(), own["key"], pa.scalar(None, pa.binary()))
-            if unfit:
+            if invalid_rows:
                 logger.warning(
                     "%s. In this block, %d of %d records do not match the schema. Their fields are null, "
                     "and column %s has the reason",
-                    _error(table, *min(unfit.items())).message,
-                    len(unfit),
+                    _error(table, *min(invalid_rows.items())).message,
+                    len(invalid_rows),
                     len(table),
                     ERROR,
                 )
         found = pa.Table.from_arrays([*made.values()], schema=self.arrow_schema)
-        if unfit and self.on_error == "dead-letters" and made:
-            return found.take(pa.array(np.delete(np.arange(len(found)), [*unfit])))
+        if invalid_rows and self.on_error == "dead-letters" and made:
+            return found.take(pa.array(np.delete(np.arange(len(found)), [*invalid_rows])))
         return found
 
 
-def _whole(column: pa.ChunkedArray) -> pa.Array:
+def _combine_chunks(column: pa.ChunkedArray) -> pa.Array:
     array = column.combine_chunks()
     return array if isinstance(array, pa.Array) else pa.concat_arrays(array.chunks)
 
 
-def _explained(values: pa.ChunkedArray, unfit: dict[int, str]) -> list[pa.Array]:
+def _error_columns(values: pa.ChunkedArray, invalid_rows: dict[int, str]) -> list[pa.Array]:
     """Return the ``_error`` and ``_value`` columns, which hold the reason and the raw bytes of each invalid
     record.
     """
-    if not unfit:
+    if not invalid_rows:
         return [pa.nulls(len(values), pa.string()), pa.nulls(len(values), pa.binary())]
     reasons: list[str | None] = [None] * len(values)
-    for row, reason in unfit.items():
+    for row, reason in invalid_rows.items():
         reasons[row] = reason
     errors = pa.array(reasons, pa.string())
     return [errors, pc.if_else(errors.is_valid(), values, pa.scalar(None, pa.binary()))]
@@ -291,7 +295,7 @@ def keys_of(table: pa.Table, name: str, keys: Keys | Literal["json"]) -> pa.Larg
     made = keys.encode(column)
     if RAW_KEY not in table.column_names:
         return made
-    return pc.coalesce(made, _whole(table.column(RAW_KEY).cast(pa.large_binary())))
+    return pc.coalesce(made, _combine_chunks(table.column(RAW_KEY).cast(pa.large_binary())))
 
 
 def _raw_values(table: pa.Table) -> pa.LargeBinaryArray | None:
@@ -307,7 +311,9 @@ def _raw_values(table: pa.Table) -> pa.LargeBinaryArray | None:
             "both columns"
         )
     raw = table.column(VALUE).cast(pa.large_binary())
-    return _whole(pc.if_else(table.column(ERROR).is_valid(), raw, pa.scalar(None, pa.large_binary())))
+    return _combine_chunks(
+        pc.if_else(table.column(ERROR).is_valid(), raw, pa.scalar(None, pa.large_binary()))
+    )
 
 
 def plain_column(table: pa.Table, name: str) -> pa.Array:
@@ -317,7 +323,7 @@ def plain_column(table: pa.Table, name: str) -> pa.Array:
     Raises:
         InvalidRecord: The column holds Python objects that Arrow cannot represent.
     """
-    array = _whole(table.column(name))
+    array = _combine_chunks(table.column(name))
     if not isinstance(array.type, pa.BaseExtensionType):
         return array
     shape = getattr(array.type, "shape", None)
@@ -326,7 +332,7 @@ def plain_column(table: pa.Table, name: str) -> pa.Array:
             return pa.array(array.to_pylist())
         except (pa.ArrowException, TypeError, ValueError):
             raise InvalidRecord(
-                f"column {name!r} has type {array.type}, which cannot be encoded; {KEEP}"
+                f"column {name!r} has type {array.type}, which cannot be encoded; {USE_PYARROW_HINT}"
             ) from None
     if len(shape) > 1:
         return pa.array([None if each is None else np.asarray(each).tolist() for each in array.to_pylist()])
@@ -334,7 +340,9 @@ def plain_column(table: pa.Table, name: str) -> pa.Array:
     return pc.struct_field(storage, "data") if pa.types.is_struct(storage.type) else storage
 
 
-def integers_again(column: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> pa.Array | pa.ChunkedArray:
+def restore_null_integers(
+    column: pa.Array | pa.ChunkedArray, wanted: pa.DataType
+) -> pa.Array | pa.ChunkedArray:
     """Replace NaN with null if ``wanted`` is an integer type, because NumPy turns nullable integers into
     floats.
 
@@ -342,7 +350,7 @@ def integers_again(column: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> p
         pyarrow.ArrowInvalid: A number is large enough to have lost digits as a float.
     """
     if any(pa.types.is_integer(type_at(wanted, path)) for path, _ in large_floats(column)):
-        raise pa.ArrowInvalid(LOSES_DIGITS)
+        raise pa.ArrowInvalid(PRECISION_LOSS_MESSAGE)
     if not (pa.types.is_floating(column.type) and pa.types.is_integer(wanted)):
         return column
     return pc.if_else(pc.is_nan(column), pa.scalar(None, column.type), column)
@@ -350,7 +358,9 @@ def integers_again(column: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> p
 
 def _cast(array: pa.Array, field: pa.Field) -> pa.Array:
     try:
-        return array if array.type == field.type else integers_again(array, field.type).cast(field.type)
+        return (
+            array if array.type == field.type else restore_null_integers(array, field.type).cast(field.type)
+        )
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError) as error:
         raise InvalidRecord(
             f"cannot cast column {field.name!r} from {array.type} to {field.type}: {error}"

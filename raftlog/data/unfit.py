@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from raftlog.client.extension import DeadLetterTopics, client_of, connect, dead_letter, topic_for
+from raftlog.client.extension import DeadLetterTopics, client_of, connect, dead_letter, dead_letter_topic_for
 from raftlog.data.naming import ERROR
 from raftlog.data.sink import all_or_nothing, write_topic
 from raftlog.data.source import Isolation, TopicDatasource, dataset_of
@@ -20,7 +20,7 @@ from raftlog.data.typed import TypedValues
 from raftlog.record.arrow import pa
 from raftlog.record.columns import SCHEMA
 from raftlog.record.types import Record
-from raftlog.schemas.inferring import with_room
+from raftlog.schemas.inferring import widen_new_integers
 from raftlog.schemas.json_rows import Unfit
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftlog.data.spans import Span
 
 _COLUMNS: Final = ("key", "value", "headers", "timestamp")
-_ABOUT: Final = ("topic", "partition", "offset", "headers", ERROR)
+_HEADER_SOURCE_COLUMNS: Final = ("topic", "partition", "offset", "headers", ERROR)
 
 
 def write_dead_letters(
@@ -56,7 +56,7 @@ def write_dead_letters(
         with all_or_nothing(found.context):
             found = found.materialize()
         if found.count():
-            runtime, name = client_of(log), topic_for(topic)
+            runtime, name = client_of(log), dead_letter_topic_for(topic)
             runtime.io.call(DeadLetterTopics(runtime.cluster, (topic,)).create(name))
             write_topic(
                 found,
@@ -70,7 +70,7 @@ def write_dead_letters(
             )
 
 
-def write_earlier_dead_letters(log: Log, source: TopicDatasource, starts: Mapping[Any, int]) -> None:
+def dead_letter_rewound_records(log: Log, source: TopicDatasource, starts: Mapping[Any, int]) -> None:
     """Dead-letter the invalid records that a batch gained when its start was moved back from ``starts``.
 
     Those records were read before, but the schema may have changed since then.
@@ -86,7 +86,7 @@ def write_earlier_dead_letters(log: Log, source: TopicDatasource, starts: Mappin
         write_dead_letters(log, cut, isolation, typed, source.group)
 
 
-def write_further_dead_letters(source: TopicDatasource, typed: TypedValues) -> None:
+def dead_letter_newly_invalid_records(source: TopicDatasource, typed: TypedValues) -> None:
     """Dead-letter the additional records of a batch that become invalid when it is decoded with ``typed``.
 
     This happens when the types are adapted to a target table.
@@ -95,20 +95,20 @@ def write_further_dead_letters(source: TopicDatasource, typed: TypedValues) -> N
         The same errors as :func:`raftlog.write_topic`.
     """
     done, (bootstrap, spans, isolation) = source.typed, source.place
-    if done is not None and typed.on_error == "dead-letters" and not _takes_the_same(typed, done):
+    if done is not None and typed.on_error == "dead-letters" and not _accepts_same_records(typed, done):
         assert bootstrap is not None, "only streams have dead letters"
         assert source.group is not None, "only streams have dead letters"
         write_dead_letters(connect.log_of(bootstrap), spans, isolation, typed, source.group, done)
 
 
-def _takes_the_same(typed: TypedValues, done: TypedValues) -> bool:
+def _accepts_same_records(typed: TypedValues, done: TypedValues) -> bool:
     """Return whether both decodings accept the same records, differing at most in a lossless widening to
     doubles.
     """
     shapes, done = done.described.shapes, replace(done, marked=typed.marked)
     return typed.arrow_schema.names == done.arrow_schema.names and all(
         new.type == old.type
-        or (old.name in shapes and new.type == with_room(old.name, old.type, shapes[old.name], None))
+        or (old.name in shapes and new.type == widen_new_integers(old.name, old.type, shapes[old.name], None))
         for new, old in zip(typed.arrow_schema, done.arrow_schema, strict=True)
     )
 
@@ -133,7 +133,7 @@ class DeadLetters(TypedValues):
         rows = sorted(reasons.keys() - (self.done.decode(table)[2] if self.done and reasons else ()))
         errors = pa.array([reasons[row] for row in rows], pa.string())
         unfit = table.take(pa.array(rows, pa.int64())).append_column(ERROR, errors)
-        headers = [self._headers(row) for row in unfit.select(_ABOUT).to_pylist()]
+        headers = [self._headers(row) for row in unfit.select(_HEADER_SOURCE_COLUMNS).to_pylist()]
         columns = {name: unfit.column(name) for name in _COLUMNS}
         columns["headers"] = pa.array(headers, SCHEMA.field("headers").type)
         return pa.table(columns, schema=self.arrow_schema)

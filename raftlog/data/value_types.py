@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftlog.data")
 
 
-def typing_of(
+def make_schema_resolver(
     schema: Any,
     topics: Sequence[str],
     columns: Sequence[str] | None,
@@ -98,10 +98,10 @@ class Typing:
         self._on_error = on_error
         self._is_stream = is_stream
         self._warned: set[str] = set()
-        self._schemas = {name: self._ask(name) for name in self._given}
+        self._schemas = {name: self._resolve_schema(name) for name in self._given}
         self._seen: Seen = {name: Objects() for name, each in self._schemas.items() if each is None}
         self._inferred: dict[str, ValueSchema] = {}
-        self._looked_at: dict[tuple[bytes, int], range] = {}
+        self._scanned_offsets: dict[tuple[bytes, int], range] = {}
         """The offsets that have already been scanned into ``_seen``, by topic id and partition."""
         self._typed()
 
@@ -113,7 +113,7 @@ class Typing:
         """
         for name, given in self._given.items():
             if isinstance(given, Registry):
-                self._schemas[name] = self._ask(name)
+                self._schemas[name] = self._resolve_schema(name)
         if self._seen:
             self._survey(log, spans, isolation)
         if not self._is_stream:
@@ -125,17 +125,17 @@ class Typing:
 
     def _survey(self, log: Log | None, spans: Sequence[Span], isolation: str) -> None:
         """Scan the records that no earlier call has scanned, and add their JSON fields to ``_seen``."""
-        looked_at, unseen = dict(self._looked_at), []
+        scanned_offsets, unseen = dict(self._scanned_offsets), []
         for span in spans:
-            known = looked_at.get((span.topic_id, span.partition), range(0))
+            known = scanned_offsets.get((span.topic_id, span.partition), range(0))
             if not known.start <= span.start <= known.stop:
                 known = range(span.start, span.start)
             if known.stop < span.end:
                 unseen.append(span.between(known.stop, span.end))
-                looked_at[span.topic_id, span.partition] = range(known.start, span.end)
-        self._seen, self._looked_at = survey(log, unseen, isolation, self._seen), looked_at
+                scanned_offsets[span.topic_id, span.partition] = range(known.start, span.end)
+        self._seen, self._scanned_offsets = survey(log, unseen, isolation, self._seen), scanned_offsets
 
-    def _ask(self, name: str) -> ValueSchema | None:
+    def _resolve_schema(self, name: str) -> ValueSchema | None:
         return schema_of(self._given[name], self._topics[0], name == "key")
 
     def _typed(self) -> TypedValues:
@@ -148,7 +148,7 @@ class Typing:
             schemas["value"], self._columns, self._on_error, marked=self._marked, keys=keys, seen=self._seen
         )
         for field in typed.naming.displaced:
-            if self._is_news(field):
+            if self._is_first_warning(field):
                 logger.warning(
                     "field %r of the values is in column %r of this Dataset. To keep the field's own "
                     "name, pass record_columns=[…] instead of columns=; the record's columns then begin "
@@ -171,7 +171,7 @@ class Typing:
                     if other
                     else []
                 )
-                if lost and self._is_news(f"{topic} {lost}"):
+                if lost and self._is_first_warning(f"{topic} {lost}"):
                     logger.warning(
                         "the columns come from topic %r, so the fields %s of topic %r are omitted: read "
                         "that topic separately",
@@ -180,7 +180,7 @@ class Typing:
                         topic,
                     )
 
-    def _is_news(self, what: str) -> bool:
-        is_news = what not in self._warned
+    def _is_first_warning(self, what: str) -> bool:
+        is_first = what not in self._warned
         self._warned.add(what)
-        return is_news
+        return is_first

@@ -15,15 +15,15 @@ To support a new request, write a handler and add it to the table in :mod:`raftl
   fields that this version lacks. Use the field names of kio's newest version: ``throttle_time``, not
   ``throttle_time_ms``.
 - A handler reaches the brokers only through its :class:`raftlog.kafka.session.Session`. ``ask`` sends a
-  request to any broker, ``call`` sends one to this broker, and ``router.ask`` sends one to the leader of a
+  request to any broker, ``call`` sends one to this broker, and ``router.send_to_leader`` sends one to the leader of a
   log. The session also exposes the metadata (``image``) and this broker's ``replicas``. Changes to topics,
   users or the cluster go through :func:`raftlog.kafka.controller.change_metadata`. A long poll must end when
-  ``session.followed`` is done.
+  ``session.interrupted`` is done.
 - If a handler raises a RaftlogError, it becomes the response's ``error_code``. If the response has only
   per-topic or per-partition errors, the handler must catch the errors itself and convert them with
   :func:`raftlog.kafka.errors.error_code`.
 - Check the client's permissions first, with :meth:`raftlog.kafka.session.Session.check`, or with
-  :func:`raftlog.kafka.permissions.refuse_topics` for many topics. ``tests/kafka/permission_table.py`` has a
+  :func:`raftlog.kafka.permissions.topic_denials` for many topics. ``tests/kafka/permission_table.py`` has a
   row for each request, which both the tests and the documentation use.
 - Any other exception from a handler is a bug. It is logged, and the connection is closed.
 

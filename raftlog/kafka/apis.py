@@ -38,9 +38,9 @@ from raftlog.kafka.entities import API_KEYS, load_schema, make_entity
 from raftlog.kafka.session import Session
 from raftlog.state.queues import OpenQueue
 
-_SHARES: Final = "share.version"
-_TRANSACTIONS: Final = "transaction.version"
-_KIP_890: Final = 2
+_SHARE_FEATURE: Final = "share.version"
+_TRANSACTION_FEATURE: Final = "transaction.version"
+_KIP_890_LEVEL: Final = 2
 """The ``transaction.version`` level from which clients use a new producer epoch for each transaction."""
 
 Handler: TypeAlias = Callable[[Session, Any], Awaitable[Any]]
@@ -89,13 +89,21 @@ def _encode_versions(version: int, *, has_queues: bool) -> bytes:
     values = {
         "api_keys": _advertised(),
         "supported_features": [
-            {"name": _TRANSACTIONS, "min_version": 0, "max_version": _KIP_890},
-            {"name": _SHARES, "min_version": 0, "max_version": 1},
+            {"name": _TRANSACTION_FEATURE, "min_version": 0, "max_version": _KIP_890_LEVEL},
+            {"name": _SHARE_FEATURE, "min_version": 0, "max_version": 1},
         ],
         "finalized_features_epoch": 0,
         "finalized_features": [
-            {"name": _TRANSACTIONS, "min_version_level": _KIP_890, "max_version_level": _KIP_890},
-            *([{"name": _SHARES, "min_version_level": 1, "max_version_level": 1}] if has_queues else []),
+            {
+                "name": _TRANSACTION_FEATURE,
+                "min_version_level": _KIP_890_LEVEL,
+                "max_version_level": _KIP_890_LEVEL,
+            },
+            *(
+                [{"name": _SHARE_FEATURE, "min_version_level": 1, "max_version_level": 1}]
+                if has_queues
+                else []
+            ),
         ],
     }
     response = make_entity(load_response_schema(key, version), values)
@@ -103,7 +111,7 @@ def _encode_versions(version: int, *, has_queues: bool) -> bytes:
     return encoded.getvalue()
 
 
-async def refuse_anonymous(session: Session, request: Any) -> Any:
+async def reject_anonymous(session: Session, request: Any) -> Any:
     """Respond to a request from a client that must log in first but has not done so.
 
     Raises:
@@ -114,9 +122,9 @@ async def refuse_anonymous(session: Session, request: Any) -> Any:
         "this cluster does not accept anonymous clients: set security.protocol=SASL_SSL, sasl.mechanism, "
         "the user and the password"
     )
-    session.note_anonymous(error)
+    session.report_missing_login(error)
     if request.__api_key__ == API_KEYS["metadata"]:
-        answer = await metadata.hide_topics(session, request)
+        answer = await metadata.deny_requested_topics(session, request)
         if answer is not None:
             return answer
     raise error

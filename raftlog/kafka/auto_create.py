@@ -11,14 +11,14 @@ from kio.schema.errors import ErrorCode
 from raftlog.errors import RaftlogError, RequestTimeout
 from raftlog.kafka.controller import change_metadata, check_collision, wait_for_leaders
 from raftlog.kafka.errors import error_code
-from raftlog.kafka.permissions import refuse_creation
+from raftlog.kafka.permissions import creation_denial
 from raftlog.kafka.session import Session
 from raftlog.net.rpc import CreateTopicRequest
 
 _TIMEOUT_S: Final = 10.0
-_AT_ONCE: Final = 10
+_CONCURRENCY_MAX: Final = 10
 """The maximum number of topics that one request creates concurrently."""
-_KAFKAS_OWN: Final = frozenset({"__cluster_metadata", "__consumer_offsets", "__transaction_state"})
+_KAFKA_INTERNAL_TOPICS: Final = frozenset({"__cluster_metadata", "__consumer_offsets", "__transaction_state"})
 """Kafka's internal topics, which are never auto-created. Tools look for them, and empty topics with these
 names would mislead those tools.
 """
@@ -34,16 +34,16 @@ async def create_missing(session: Session, names: Sequence[str]) -> Mapping[str,
     errors = dict.fromkeys(names, ErrorCode.unknown_topic_or_partition)
     if not config.kafka_auto_create:
         return errors
-    denied = [name for name in names if refuse_creation(session, name) is not None]
+    denied = [name for name in names if creation_denial(session, name) is not None]
     errors.update(dict.fromkeys(denied, ErrorCode.topic_authorization_failed))
-    wanted = set(names) - {*denied, *_KAFKAS_OWN}
-    turn = asyncio.Semaphore(_AT_ONCE)
+    wanted = set(names) - {*denied, *_KAFKA_INTERNAL_TOPICS}
+    semaphore = asyncio.Semaphore(_CONCURRENCY_MAX)
 
     async def create(name: str) -> None:
         request = CreateTopicRequest(name, config.num_partitions, 0, {}, exist_ok=True)
         try:
             check_collision(session, name)
-            async with turn:
+            async with semaphore:
                 await change_metadata(session, request, _TIMEOUT_S)
                 await wait_for_leaders(session, name, _TIMEOUT_S)
         except RequestTimeout:

@@ -14,9 +14,9 @@ _FRAME: Final = struct.Struct(">I8xB")
 """The layout of the length and kind fields in a log frame's header."""
 _ATTRIBUTES_AT: Final = 22
 """The position of the low byte of the attributes field in a batch header."""
-_BEGINNING: Final = struct.Struct(">q35xq")
+_OFFSET_AND_PRODUCER_ID: Final = struct.Struct(">q35xq")
 """The layout of the base offset and producer id fields in a batch header."""
-_NEVER: Final = 1 << 63
+_ABOVE_ALL_OFFSETS: Final = 1 << 63
 """A sentinel that is greater than every offset."""
 
 
@@ -101,7 +101,7 @@ class FetchedBatches:
             return []
         named = {producer_id for producer_id, _ in aborted}
         for marker in self._markers:
-            offset, producer_id = _BEGINNING.unpack_from(marker)
+            offset, producer_id = _OFFSET_AND_PRODUCER_ID.unpack_from(marker)
             if producer_id not in named and not decode_marker(marker, BatchHeader.parse(marker)).commit:
                 named.add(producer_id)
                 aborted.add((producer_id, offset))
@@ -109,6 +109,6 @@ class FetchedBatches:
             return list(aborted)
         first: dict[int, int] = {}
         for batch in self.found:
-            offset, producer_id = _BEGINNING.unpack_from(batch)
+            offset, producer_id = _OFFSET_AND_PRODUCER_ID.unpack_from(batch)
             first.setdefault(producer_id, offset)
-        return sorted(aborted, key=lambda each: max(each[1], first.get(each[0], _NEVER)))
+        return sorted(aborted, key=lambda each: max(each[1], first.get(each[0], _ABOVE_ALL_OFFSETS)))

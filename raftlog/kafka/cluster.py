@@ -19,7 +19,7 @@ from raftlog.errors import RaftlogError
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.errors import error_code
 from raftlog.kafka.items import failure
-from raftlog.kafka.metadata import error_of_missing
+from raftlog.kafka.metadata import missing_topic_error
 from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
 from raftlog.kafka.settings import BROKER, GROUP, TOPIC
@@ -27,10 +27,10 @@ from raftlog.net.rpc import BrokerStatusRequest, ReplicaRow
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.image import Topic
 
-KAFKAS_METADATA: Final = "__cluster_metadata"
+KAFKA_METADATA_TOPIC: Final = "__cluster_metadata"
 PARTITIONS_MAX: Final = 2000
 """The maximum number of partitions in one DescribeTopicPartitions response, as in Kafka."""
-_PLACED: Final = (
+_REASSIGNMENT_UNSUPPORTED: Final = (
     "replicas cannot be reassigned, because the controller places them; use raftlog drain to empty a broker"
 )
 
@@ -142,7 +142,10 @@ async def alter_partition_reassignments(session: Session, request: Any) -> Any:
         hosts = {broker_id for _, broker_id in topic.partitions[asked.partition_index].replicas}
         if set(asked.replicas) == hosts:
             return {}
-        return {"error_code": ErrorCode.invalid_replica_assignment, "error_message": _PLACED}
+        return {
+            "error_code": ErrorCode.invalid_replica_assignment,
+            "error_message": _REASSIGNMENT_UNSUPPORTED,
+        }
 
     topics = session.image.topics
     responses = [
@@ -191,10 +194,10 @@ async def describe_topic_partitions(session: Session, request: Any) -> Any:
         if not topic.internal and session.allows(Operation.DESCRIBE, Resource.TOPIC, name)
     )
     names = sorted(asked or visible)
-    begun, reached = "", 0
+    cursor_topic, cursor_partition = "", 0
     if request.cursor is not None:
-        begun, reached = request.cursor.topic_name, max(request.cursor.partition_index, 0)
-        names = [name for name in names if name >= begun]
+        cursor_topic, cursor_partition = request.cursor.topic_name, max(request.cursor.partition_index, 0)
+        names = [name for name in names if name >= cursor_topic]
     left = min(max(request.response_partition_limit, 1), PARTITIONS_MAX)
     alive = session.alive_brokers()
     rows, cursor = [], None
@@ -204,12 +207,12 @@ async def describe_topic_partitions(session: Session, request: Any) -> Any:
             continue
         topic = session.image.topics.get(name)
         if topic is None:
-            rows.append({"name": name, "error_code": error_of_missing(name)})
+            rows.append({"name": name, "error_code": missing_topic_error(name)})
             continue
         if not left:
             cursor = {"topic_name": name, "partition_index": 0}
             break
-        first = reached if name == begun else 0
+        first = cursor_partition if name == cursor_topic else 0
         indexes = range(first, min(first + left, len(topic.partitions)))
         left -= len(indexes)
         rows.append(
@@ -269,7 +272,7 @@ async def describe_quorum(session: Session, request: Any) -> Any:
         "current_voters": [state(broker_id) for broker_id in leader.voters],
         "observers": [state(each) for each in session.image.brokers if each not in leader.voters],
     }
-    return response_to(request, topics=[{"topic_name": KAFKAS_METADATA, "partitions": [partition]}])
+    return response_to(request, topics=[{"topic_name": KAFKA_METADATA_TOPIC, "partitions": [partition]}])
 
 
 async def list_config_resources(session: Session, request: Any) -> Any:

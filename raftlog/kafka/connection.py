@@ -3,7 +3,7 @@
 Consecutive Produce requests are pipelined, because appending is synchronous and one disk sync can cover many
 of them. As in Kafka, every other request starts only when all earlier ones have been answered, and clients
 may rely on this. A waiting Fetch would therefore block the requests behind it, so it ends its wait as soon as
-another request arrives (:attr:`raftlog.kafka.session.Session.followed`).
+another request arrives (:attr:`raftlog.kafka.session.Session.interrupted`).
 
 The memory that a client can make this process use is limited. A frame's buffer grows with the bytes that have
 arrived, regardless of the length that the frame claims. Reading pauses while the in-flight requests of this
@@ -26,7 +26,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftlog.errors import AuthenticationFailed, Busy, ProtocolError, RaftlogError, TlsRequired
-from raftlog.kafka.apis import APIS, BEFORE_LOGIN, Api, refuse_anonymous, unsupported_version
+from raftlog.kafka.apis import APIS, BEFORE_LOGIN, Api, reject_anonymous, unsupported_version
 from raftlog.kafka.entities import API_KEYS, Schema, find_null, load_schema
 from raftlog.kafka.errors import refuse
 from raftlog.kafka.lengths import check_lengths, skip_header_tags
@@ -34,9 +34,9 @@ from raftlog.kafka.partial_frame import PartialFrame
 from raftlog.kafka.session import Session
 from raftlog.net.budget import REQUEST_BYTES
 from raftlog.net.frames import FRAME_BYTES_MAX, Buffer, thread_inbox
-from raftlog.net.read_pauses import ANSWERS_UNREAD, OVER_BROKER_BUDGET, OVER_CONNECTION_BUDGET, ReadPauses
+from raftlog.net.read_pauses import OVER_BROKER_BUDGET, OVER_CONNECTION_BUDGET, RESPONSES_UNREAD, ReadPauses
 from raftlog.net.stream import JOIN_BYTES_MAX
-from raftlog.net.tls import client_certificate, is_encrypted, let_go
+from raftlog.net.tls import break_tls_reference_cycle, client_certificate, is_encrypted
 from raftlog.security.client_quotas import PAUSE_MAX_S, PRODUCED
 
 if TYPE_CHECKING:
@@ -45,12 +45,12 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftlog.kafka")
 
 _LENGTH: Final = struct.Struct(">i")
-_START: Final = struct.Struct(">ih")  # length, api key
+_LENGTH_AND_API_KEY: Final = struct.Struct(">ih")  # length, api key
 _HEADER: Final = struct.Struct(">hhih")  # api key, api version, correlation id, length of the client id
 _RESPONSE: Final = struct.Struct(">ii")  # length, correlation id
 _PRODUCE: Final = API_KEYS["produce"]
 _AUTHENTICATE: Final = API_KEYS["sasl_authenticate"]
-_OF_MEMBERS: Final = frozenset(
+_GROUP_MEMBER_API_KEYS: Final = frozenset(
     API_KEYS[name]
     for name in ("consumer_group_heartbeat", "heartbeat", "join_group", "share_group_heartbeat", "sync_group")
 )
@@ -62,9 +62,9 @@ _REQUEST_BYTES_MAX: Final = 1 << 20
 TLS_REQUIRED: Final = TlsRequired(
     "the cluster does not accept connections without TLS: set security.protocol=SSL"
 )
-SILENCE_S: Final = 60.0
+FIRST_REQUEST_TIMEOUT_S: Final = 60.0
 """A connection that has not yet sent a complete request is closed after this long without data."""
-REFUSED_S: Final = 1.0
+CLOSE_AFTER_FAILED_LOGIN_S: Final = 1.0
 """The delay between sending the response to a failed login and closing the connection. A client that finds
 the connection closed before it reads the response would not report the reason.
 """
@@ -75,17 +75,24 @@ _LOGIN_BYTES_MAX: Final = 1 << 16
 class _Call:
     """A request that has not been answered yet."""
 
-    __slots__ = ("answer", "api", "body", "correlation", "is_bare", "is_done", "size", "version")
+    __slots__ = ("answer", "api", "body", "correlation", "is_done", "is_raw_token", "size", "version")
 
     def __init__(
-        self, api: Api, version: int, correlation: int, body: memoryview, size: int, *, is_bare: bool = False
+        self,
+        api: Api,
+        version: int,
+        correlation: int,
+        body: memoryview,
+        size: int,
+        *,
+        is_raw_token: bool = False,
     ) -> None:
         self.api = api
         self.version = version
         self.correlation = correlation
         self.body = body
         self.size = size
-        self.is_bare = is_bare
+        self.is_raw_token = is_raw_token
         """True for a raw SASL token, which has no request header. Its response has no header either."""
         self.is_done = False
         self.answer: Sequence[Buffer] = ()
@@ -101,11 +108,11 @@ class KafkaConnection(asyncio.BufferedProtocol):
     Attributes:
         buffered_bytes: the size of the incomplete request and the unread responses, as of the last count.
         is_encrypted: whether the connection uses TLS.
-        used_s: the loop time at which the client last sent data.
+        last_active_s: the loop time at which the client last sent data.
     """
 
     def __init__(self, port: KafkaListener, serial: int) -> None:
-        self._port = port
+        self._listener = port
         self._serial = serial
         self._limits = port.limits
         self._budget = port.budget
@@ -113,19 +120,19 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._partial: PartialFrame | None = None
-        self._is_direct = False
+        self._is_reading_in_place = False
         """True if the current read goes directly into the buffer of the incomplete request."""
         self._waiting: deque[_Call] = deque()
         self._started: deque[_Call] = deque()
         self._held_bytes = 0
         self._pauses: ReadPauses
         self._closed = False
-        self._is_early = not port.is_open
+        self._accepted_before_ready = not port.is_open
         self._session: Session
         self.buffered_bytes = 0
         self.is_encrypted = False
-        self.used_s = self._loop.time()
-        self._silence: asyncio.TimerHandle | None = None
+        self.last_active_s = self._loop.time()
+        self._first_request_timer: asyncio.TimerHandle | None = None
         """The timer that closes a silent connection. It is cancelled when the first request arrives."""
 
     def __hash__(self) -> int:
@@ -150,16 +157,18 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._pauses = ReadPauses(self._transport)
         self._transport.set_write_buffer_limits(high=self._limits.write_buffer_bytes)
         host, port = (transport.get_extra_info("peername") or ("?", 0))[:2]
-        self._session = self._port.session(str(host), int(port))
+        self._session = self._listener.session(str(host), int(port))
         self.is_encrypted = is_encrypted(transport)
         self._session.connected(self, is_encrypted=self.is_encrypted)
-        self._silence = self._loop.call_later(SILENCE_S, self._check_silence)
-        self._port.opened(self)
+        self._first_request_timer = self._loop.call_later(
+            FIRST_REQUEST_TIMEOUT_S, self._check_first_request_timeout
+        )
+        self._listener.opened(self)
         # Not every response can report "try again later", but every client reconnects after a close.
-        if self._is_early:
+        if self._accepted_before_ready:
             self.close(Busy("the broker is starting, and has not loaded the permissions yet"))
             return
-        if self._port.tls.is_required and not self.is_encrypted:
+        if self._listener.tls.is_required and not self.is_encrypted:
             self.close(TLS_REQUIRED)
         certificate = client_certificate(transport)
         if certificate is not None:
@@ -169,37 +178,37 @@ class KafkaConnection(asyncio.BufferedProtocol):
                 self._session.refuse(error)
                 self.close(error)
 
-    def _check_silence(self) -> None:
-        left = self.used_s + SILENCE_S - self._loop.time()
+    def _check_first_request_timeout(self) -> None:
+        left = self.last_active_s + FIRST_REQUEST_TIMEOUT_S - self._loop.time()
         if left > 0:
-            self._silence = self._loop.call_later(left, self._check_silence)
+            self._first_request_timer = self._loop.call_later(left, self._check_first_request_timeout)
         else:
-            self.close(ProtocolError(f"no request arrived within {SILENCE_S:.0f} s"))
+            self.close(ProtocolError(f"no request arrived within {FIRST_REQUEST_TIMEOUT_S:.0f} s"))
 
-    def _end_silence(self) -> None:
-        if self._silence is not None:
-            self._silence.cancel()
-            self._silence = None
+    def _cancel_first_request_timer(self) -> None:
+        if self._first_request_timer is not None:
+            self._first_request_timer.cancel()
+            self._first_request_timer = None
 
     # -- reading ---------------------------------------------------------------------------------------------
 
     def get_buffer(self, sizehint: int) -> memoryview:
         room = None if self._partial is None else self._partial.room()
-        self._is_direct = room is not None
+        self._is_reading_in_place = room is not None
         return thread_inbox() if room is None else room
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._closed or self._session.is_over:
             return
-        self.used_s = self._loop.time()
+        self.last_active_s = self._loop.time()
         data = b""
-        if self._is_direct:
+        if self._is_reading_in_place:
             assert self._partial is not None
-            self._partial.have += nbytes
+            self._partial.received_bytes += nbytes
         else:
             data = bytes(thread_inbox()[:nbytes])
         try:
-            self._divide(data)
+            self._split_frames(data)
         except ProtocolError as error:
             self.close(error)
             return
@@ -212,11 +221,11 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._pause_for_quota()
         self._check_buffered()
 
-    def _divide(self, data: bytes) -> None:
+    def _split_frames(self, data: bytes) -> None:
         """Split received bytes into frames, queue the complete ones, and keep the start of the next one."""
         partial, position, end, view = self._partial, 0, len(data), memoryview(data)
-        start, frame_size = _START, _frame_size
-        if self._session.takes_tokens:
+        start, frame_size = _LENGTH_AND_API_KEY, _frame_size
+        if self._session.expects_raw_sasl_tokens:
             start, frame_size = _LENGTH, _token_size
         elif self._session.must_log_in:
             frame_size = _size_before_login
@@ -225,38 +234,40 @@ class KafkaConnection(asyncio.BufferedProtocol):
             # are not copied at all.
             if not partial.size:
                 position = partial.fill(start.size, data, position)
-                if partial.have < start.size:
+                if partial.received_bytes < start.size:
                     return
                 partial.size = frame_size(partial.view(), 0)
             position = partial.fill(partial.size, data, position)
-            if partial.have < partial.size:
+            if partial.received_bytes < partial.size:
                 return
             self._partial = None
-            self._take(partial.view()[_LENGTH.size :])
+            self._accept_frame(partial.view()[_LENGTH.size :])
         while end - position >= start.size:
             size = frame_size(data, position)
             if size > end - position:
-                self._keep(data, position, size)
+                self._buffer_partial_frame(data, position, size)
                 return
-            self._take(view[position + _LENGTH.size : position + size])
+            self._accept_frame(view[position + _LENGTH.size : position + size])
             position += size
         if position < end:
-            self._keep(data, position, 0)
+            self._buffer_partial_frame(data, position, 0)
 
-    def _keep(self, data: bytes, position: int, size: int) -> None:
+    def _buffer_partial_frame(self, data: bytes, position: int, size: int) -> None:
         """Buffer the start of an incomplete frame. ``size`` is the frame's total size, or 0 if that is not
         known yet.
         """
         partial = self._partial = PartialFrame()
-        partial.fill(size or _START.size, data, position)
+        partial.fill(size or _LENGTH_AND_API_KEY.size, data, position)
         partial.size = size
 
-    def _take(self, frame: memoryview) -> None:
-        self._end_silence()
-        if self._session.takes_tokens:
+    def _accept_frame(self, frame: memoryview) -> None:
+        self._cancel_first_request_timer()
+        if self._session.expects_raw_sasl_tokens:
             # A raw SASL token with its length prefix is the body of a SaslAuthenticate v0 request.
             body = memoryview(_LENGTH.pack(len(frame)) + frame)
-            self._wait(_Call(APIS[_AUTHENTICATE], 0, 0, body, len(frame) + REQUEST_BYTES, is_bare=True))
+            self._enqueue(
+                _Call(APIS[_AUTHENTICATE], 0, 0, body, len(frame) + REQUEST_BYTES, is_raw_token=True)
+            )
             return
         key, version, correlation, name_length = _HEADER.unpack_from(frame)
         position = _HEADER.size
@@ -277,13 +288,13 @@ class KafkaConnection(asyncio.BufferedProtocol):
             position = len(frame)
         elif load_schema(key, version).has_request_tags:
             position = skip_header_tags(frame, position)
-        if key in _OF_MEMBERS:
+        if key in _GROUP_MEMBER_API_KEYS:
             self._session.pause_max_s = PAUSE_MAX_S
         if key == _PRODUCE:
             self._session.use_quota(PRODUCED, len(frame))
-        self._wait(_Call(api, version, correlation, frame[position:], len(frame) + REQUEST_BYTES))
+        self._enqueue(_Call(api, version, correlation, frame[position:], len(frame) + REQUEST_BYTES))
 
-    def _wait(self, call: _Call) -> None:
+    def _enqueue(self, call: _Call) -> None:
         self._waiting.append(call)
         self._held_bytes += call.size
         self._budget.used += call.size
@@ -292,18 +303,18 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
     def _start_ready(self) -> None:
         started, waiting = self._started, self._waiting
-        while waiting and not self._pauses.reasons & ANSWERS_UNREAD:
+        while waiting and not self._pauses.reasons & RESPONSES_UNREAD:
             if started and not (waiting[0].api.is_pipelined and started[-1].api.is_pipelined):
-                self._session.end_wait()
+                self._session.interrupt_wait()
                 return
             call = waiting.popleft()
-            self._session.begin_wait()
+            self._session.reset_interrupt()
             started.append(call)
-            self._port.spawn(self._serve_counted(call) if self._quotas.is_set else self._serve(call))
+            self._listener.spawn(self._serve_with_quota(call) if self._quotas.is_set else self._serve(call))
 
-    async def _serve_counted(self, call: _Call) -> None:
+    async def _serve_with_quota(self, call: _Call) -> None:
         """Serve a request, and charge the event loop time of each of its steps to the client's quota."""
-        await _in_steps(self._serve(call), self._session.begin_step, self._end_step)
+        await _run_with_step_hooks(self._serve(call), self._session.begin_step, self._end_step)
 
     def _end_step(self) -> None:
         self._session.end_step()
@@ -320,7 +331,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
                 schema, response = load_schema(api.key, 0), unsupported_version()
             if self._quotas.is_set:
                 response = self._with_throttle(response)
-            if not call.is_bare:
+            if not call.is_raw_token:
                 call.answer = _encode(call.correlation, schema, response)
             elif not self._session.is_over:
                 call.answer = [_LENGTH.pack(len(response.auth_bytes)), response.auth_bytes]
@@ -347,7 +358,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         session = self._session
         try:
             if session.must_log_in and api.key not in BEFORE_LOGIN:
-                return await refuse_anonymous(session, request)
+                return await reject_anonymous(session, request)
             return await api.handler(session, request)
         except RaftlogError as error:
             return refuse(request, error)
@@ -371,7 +382,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._check_buffered()
         if self._session.is_over:
             self._drop_waiting()
-            self._loop.call_later(REFUSED_S, self.close)
+            self._loop.call_later(CLOSE_AFTER_FAILED_LOGIN_S, self.close)
         else:
             self._start_ready()
 
@@ -395,22 +406,22 @@ class KafkaConnection(asyncio.BufferedProtocol):
         size = 0 if self._partial is None else self._partial.held_bytes
         if self._transport is not None and not self._transport.is_closing():
             size += self._transport.get_write_buffer_size()
-        self._port.buffered_bytes += size - self.buffered_bytes
+        self._listener.buffered_bytes += size - self.buffered_bytes
         self.buffered_bytes = size
 
     def _check_buffered(self) -> None:
         self.count_buffered()
-        if self._port.buffered_bytes > self._limits.broker_bytes:
-            self._port.relieve()
+        if self._listener.buffered_bytes > self._limits.broker_bytes:
+            self._listener.enforce_buffer_limit()
 
     def resume_within_budget(self) -> None:
         self._pauses.resume(OVER_BROKER_BUDGET)
 
     def pause_writing(self) -> None:
-        self._pauses.pause(ANSWERS_UNREAD)
+        self._pauses.pause(RESPONSES_UNREAD)
 
     def resume_writing(self) -> None:
-        self._pauses.resume(ANSWERS_UNREAD)
+        self._pauses.resume(RESPONSES_UNREAD)
         self._start_ready()
 
     # -- the end ---------------------------------------------------------------------------------------------
@@ -427,12 +438,12 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._end()
-        self._port.lost(self)
-        let_go(self._transport)
+        self._listener.lost(self)
+        break_tls_reference_cycle(self._transport)
 
     def _end(self) -> None:
         self._closed = True
-        self._end_silence()
+        self._cancel_first_request_timer()
         self._partial = None
         self.count_buffered()
         self._budget.forget(self)
@@ -446,7 +457,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
 
 @types.coroutine
-def _in_steps(
+def _run_with_step_hooks(
     work: Coroutine[Any, Any, None], begin: Callable[[], None], end: Callable[[], None]
 ) -> Generator[Any, None, None]:
     """Run the coroutine ``work``, calling ``begin`` each time it resumes and ``end`` each time it suspends or
@@ -470,7 +481,7 @@ def _in_steps(
 
 def _frame_size(data: Buffer, position: int) -> int:
     """Return the size of the request frame at ``position``, including its length prefix."""
-    length, key = _START.unpack_from(data, position)
+    length, key = _LENGTH_AND_API_KEY.unpack_from(data, position)
     limit = FRAME_BYTES_MAX if key == _PRODUCE else _REQUEST_BYTES_MAX
     if _HEADER.size <= length <= limit:
         return _LENGTH.size + cast(int, length)

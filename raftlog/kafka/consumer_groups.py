@@ -44,10 +44,10 @@ from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied, Raftlog
 from raftlog.kafka.coordinators import find_group, group_error
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.groups import state_of
-from raftlog.kafka.items import serve_once
+from raftlog.kafka.items import serve_distinct
 from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
-from raftlog.kafka.share_queues import refuse_share_group
+from raftlog.kafka.share_queues import reject_if_share_group
 from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH, GroupHeartbeatRequest, GroupHeartbeatResponse
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.groups import Assignment, Member
@@ -61,7 +61,7 @@ HEARTBEAT_MS: Final = 1_000
 Kafka's 5 s.
 """
 REBALANCE_TIMEOUT_MS: Final = 300_000
-_MEMBERS_NAME_THEMSELVES: Final = 1
+_CLIENT_MEMBER_IDS_VERSION: Final = 1
 """The first version of ConsumerGroupHeartbeat in which members generate their own ids."""
 _CLASSIC_MEMBER: Final = 0
 _CONSUMER_MEMBER: Final = 1
@@ -78,12 +78,12 @@ async def consumer_group_heartbeat(session: Session, request: Any) -> Any:
     if request.server_assignor is not None and request.server_assignor not in ASSIGNORS:
         known = f"{request.server_assignor!r} is not one of {', '.join(ASSIGNORS)}"
         return response_to(request, error_code=ErrorCode.unsupported_assignor, error_message=known)
-    wrong = _find_mistake(request)
-    if wrong:
-        return response_to(request, error_code=ErrorCode.invalid_request, error_message=wrong)
+    problem = _validation_error(request)
+    if problem:
+        return response_to(request, error_code=ErrorCode.invalid_request, error_message=problem)
     try:
         replica = find_group(session, request.group_id)
-        refuse_share_group(replica, request.group_id, "group_id_not_found")
+        reject_if_share_group(replica, request.group_id, "group_id_not_found")
         member_id = request.member_id or replica.new_member_suffix()
         answer, assigned = await _heartbeat(session, replica, request, member_id)
     except RaftlogError as error:
@@ -97,12 +97,12 @@ async def consumer_group_heartbeat(session: Session, request: Any) -> Any:
     )
 
 
-def _find_mistake(request: Any) -> str:
+def _validation_error(request: Any) -> str:
     """Return the reason why the request is invalid for any group, or "" if it is valid."""
     epoch = request.member_epoch
     if epoch < LEAVE_STATIC_EPOCH + (request.instance_id is None):
         return f"member epoch {epoch} is invalid with instance id {request.instance_id!r}"
-    if not request.member_id and (epoch != JOIN_EPOCH or request.__version__ >= _MEMBERS_NAME_THEMSELVES):
+    if not request.member_id and (epoch != JOIN_EPOCH or request.__version__ >= _CLIENT_MEMBER_IDS_VERSION):
         return "the member id must not be empty"
     if "" in (request.instance_id, request.rack_id):
         return "the instance id and the rack id must be null or a non-empty string"
@@ -181,12 +181,12 @@ def _subscription(session: Session, member: Member | None, request: Any) -> tupl
     if expression is None:
         patterns = [topic for topic in before if is_pattern(topic)]
     else:
-        if not session.access.is_free(session.client):
+        if not session.access.is_unrestricted(session.client):
             check_expressions([expression])
         patterns = [pattern_of(expression)] if expression else []
     access, client = session.access, session.client
     is_visible = None
-    if not access.is_free(client):
+    if not access.is_unrestricted(client):
         is_visible = partial(access.allows, client, Operation.DESCRIBE, Resource.TOPIC)
     return restrict({*names, *patterns}, session.image.topics, is_visible)
 
@@ -240,7 +240,7 @@ async def consumer_group_describe(session: Session, request: Any) -> Any:
             row["authorized_operations"] = authorized_operations(session, Resource.GROUP, group_id)
         return {"group_id": group_id, **row}
 
-    return response_to(request, groups=await serve_once(request.group_ids, describe))
+    return response_to(request, groups=await serve_distinct(request.group_ids, describe))
 
 
 async def _describe(session: Session, group_id: str) -> dict[str, Any]:
@@ -264,7 +264,7 @@ async def _describe(session: Session, group_id: str) -> dict[str, Any]:
         for instance_id, each in replica.machine.static.get(group_id, {}).items()
     }
 
-    guests = replica.machine.guests.get(group_id, {})
+    classic_members = replica.machine.classic_members.get(group_id, {})
 
     def describe_member(member: Member) -> dict[str, Any]:
         instance_id, is_away = instances.get(member.member_id, (None, False))
@@ -278,7 +278,7 @@ async def _describe(session: Session, group_id: str) -> dict[str, Any]:
             "subscribed_topic_regex": next(map(expression_of, filter(is_pattern, member.topics)), None),
             "assignment": describe(member.assigned),
             "target_assignment": describe(member.target),
-            "member_type": _CLASSIC_MEMBER if member.member_id in guests else _CONSUMER_MEMBER,
+            "member_type": _CLASSIC_MEMBER if member.member_id in classic_members else _CONSUMER_MEMBER,
         }
 
     return {

@@ -56,7 +56,9 @@ async def change_metadata(
     router, loop = session.router, asyncio.get_running_loop()
     deadline = loop.time() + min(max(timeout, 1.0), CHANGE_TIMEOUT_S)
     try:
-        answer = await router.ask(METADATA_LOG, request, within=deadline - loop.time(), pause=_RETRY_S)
+        answer = await router.send_to_leader(
+            METADATA_LOG, request, retry_for_s=deadline - loop.time(), backoff_s=_RETRY_S
+        )
     except RaftlogError as error:
         if not (error.retriable and error.indeterminate) or loop.time() + _RETRY_S >= deadline:
             raise
@@ -65,14 +67,18 @@ async def change_metadata(
         if isinstance(request, CreateTopicRequest):  # The previous attempt may have created the topic.
             repeated = msgspec.structs.replace(request, exist_ok=True)
         try:
-            answer = await router.ask(
-                METADATA_LOG, repeated, within=deadline - loop.time(), again=is_retriable, pause=_RETRY_S
+            answer = await router.send_to_leader(
+                METADATA_LOG,
+                repeated,
+                retry_for_s=deadline - loop.time(),
+                should_retry=is_retriable,
+                backoff_s=_RETRY_S,
             )
         except RaftlogError as refusal:
             if done_before is not None and isinstance(refusal, done_before):
                 return None
             raise
-    await _until_known(session, getattr(answer, "version", 0), deadline)
+    await _wait_until_applied(session, getattr(answer, "version", 0), deadline)
     return answer
 
 
@@ -83,11 +89,11 @@ async def apply_command(session: Session, command: Command) -> None:
         RaftlogError: the command was rejected, or the last attempt failed.
     """
     deadline = asyncio.get_running_loop().time() + CHANGE_TIMEOUT_S
-    version = await session.metadata.call(command, within=CHANGE_TIMEOUT_S)
-    await _until_known(session, version, deadline)
+    version = await session.metadata.call(command, retry_for_s=CHANGE_TIMEOUT_S)
+    await _wait_until_applied(session, version, deadline)
 
 
-async def _until_known(session: Session, version: int, deadline: float) -> None:
+async def _wait_until_applied(session: Session, version: int, deadline: float) -> None:
     """Wait until this broker has applied the metadata log up to index ``version``. Raise RequestTimeout at
     loop time ``deadline``.
     """

@@ -34,7 +34,7 @@ from raftlog.net.rpc import LEAVE_EPOCH
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.transactions import Target
 
-_KINDS: Final = {0: (Resource.GROUP, GROUPS_TOPIC), 1: (Resource.TRANSACTIONAL_ID, TRANSACTIONS_TOPIC)}
+_KEY_TYPES: Final = {0: (Resource.GROUP, GROUPS_TOPIC), 1: (Resource.TRANSACTIONAL_ID, TRANSACTIONS_TOPIC)}
 """Maps the key type in a FindCoordinator request to its ACL resource type and the coordinators' internal
 topic.
 """
@@ -59,9 +59,9 @@ async def find_coordinator(session: Session, request: Any) -> Any:
 
 
 async def _find(session: Session, kind: int, name: str) -> dict[str, Any]:
-    if kind not in _KINDS:
+    if kind not in _KEY_TYPES:
         return _failure(ErrorCode.invalid_request, f"coordinator key type {kind} is not supported")
-    resource, topic_name = _KINDS[kind]
+    resource, topic_name = _KEY_TYPES[kind]
     refusal = session.refusal(Operation.DESCRIBE, resource, name)
     if refusal is not None:
         return _failure(error_code(refusal), refusal.message)
@@ -100,7 +100,7 @@ def find_group(session: Session, group_id: str) -> GroupReplica:
     raise NotLeader(f"broker {session.broker_id} does not coordinate group {group_id!r}")
 
 
-def find_transactions(session: Session, transactional_id: str) -> Target:
+def find_transaction_partition(session: Session, transactional_id: str) -> Target:
     """Return the partition of ``__transactions`` that holds a transactional id.
 
     Raises:
@@ -112,21 +112,26 @@ def find_transactions(session: Session, transactional_id: str) -> Target:
     return topic.topic_id, partition_of(transactional_id, len(topic.partitions))
 
 
-_ENDS_WITH_ITS_TRANSACTION: Final = frozenset({"", "kafka-python"})
+_CLIENTS_WITHOUT_EPOCH_BUMP: Final = frozenset({"", "kafka-python"})
 """The client software names whose producers cannot recover when their transaction is aborted externally. The
 empty name covers aiokafka and KafkaJS, which send no name.
 """
 
 
-def goes_on(session: Session) -> bool:
+def can_recover_from_abort(session: Session) -> bool:
     """Return whether this client's producer can request a new epoch after its transaction was aborted
     (KIP-360).
     """
-    return session.software.partition(" ")[0] not in _ENDS_WITH_ITS_TRANSACTION
+    return session.software.partition(" ")[0] not in _CLIENTS_WITHOUT_EPOCH_BUMP
 
 
 def transaction_error(
-    session: Session, error: RaftlogError, version: int, *, names_fenced: int = 2, names_abortable: int = 4
+    session: Session,
+    error: RaftlogError,
+    version: int,
+    *,
+    fenced_since_version: int = 2,
+    abortable_since_version: int = 4,
 ) -> ErrorCode:
     """Return the Kafka error code for an error from a transaction coordinator.
 
@@ -134,16 +139,18 @@ def transaction_error(
         session: the client's session.
         error: the coordinator's error.
         version: the version of the request.
-        names_fenced: the first version of the request that supports PRODUCER_FENCED.
-        names_abortable: the first version of the request that supports TRANSACTION_ABORTABLE (KIP-890).
+        fenced_since_version: the first version of the request that supports PRODUCER_FENCED.
+        abortable_since_version: the first version of the request that supports TRANSACTION_ABORTABLE (KIP-890).
     """
     is_abort = isinstance(error, TransactionAborted)  # The abort did not come from the producer itself.
-    if is_abort and version >= names_abortable:
+    if is_abort and version >= abortable_since_version:
         return ErrorCode.transaction_abortable
-    if is_abort and goes_on(session):
+    if is_abort and can_recover_from_abort(session):
         return ErrorCode.unknown_producer_id
     if is_abort or isinstance(error, ProducerFenced):
-        return ErrorCode.producer_fenced if version >= names_fenced else ErrorCode.invalid_producer_epoch
+        return (
+            ErrorCode.producer_fenced if version >= fenced_since_version else ErrorCode.invalid_producer_epoch
+        )
     if isinstance(error, InvalidTopic):
         return ErrorCode.topic_authorization_failed  # The topic is internal.
     if isinstance(error, StorageFull | StorageFailed):
@@ -165,7 +172,7 @@ def group_error(error: RaftlogError) -> ErrorCode:
 
 
 @contextmanager
-def cancelled_when_gone(session: Session) -> Iterator[None]:
+def cancel_on_disconnect(session: Session) -> Iterator[None]:
     """Cancel the current task if the client disconnects. Use this around a long wait."""
     task = asyncio.current_task()
     assert task is not None, "handlers run in tasks"

@@ -15,7 +15,7 @@ from uuid import UUID
 I16: Final = struct.Struct(">h")
 I32: Final = struct.Struct(">i")
 NO_TAGS: Final = b"\0"
-_SHORT: Final = tuple(bytes((size,)) for size in range(0x80))
+_ONE_BYTE_VARINTS: Final = tuple(bytes((size,)) for size in range(0x80))
 
 
 def length(size: int, is_flexible: bool) -> bytes:
@@ -24,7 +24,7 @@ def length(size: int, is_flexible: bool) -> bytes:
         return I32.pack(size)
     size += 1
     if size < 0x80:
-        return _SHORT[size]
+        return _ONE_BYTE_VARINTS[size]
     encoded = bytearray()
     while size > 0x7F:
         encoded.append(size & 0x7F | 0x80)

@@ -26,7 +26,7 @@ from kio.schema.index import api_key_map, schema_name_map
 from kio.serial import entity_reader, entity_writer
 from kio.static.constants import EntityType
 
-from raftlog.kafka.lengths import Step, step_over
+from raftlog.kafka.lengths import Step, compile_skipper
 
 API_KEYS: Final[Mapping[str, int]] = {name: key for key, name in api_key_map.items()}
 """Maps a request's name in kio's schemas (such as ``list_offsets``) to its API key."""
@@ -59,7 +59,7 @@ def load_schema(api_key: int, version: int) -> Schema:
     response: Any = load_response_schema(api_key, version)
     return Schema(
         entity_reader(request),
-        step_over(request),
+        compile_skipper(request),
         entity_writer(response),
         request.__header_schema__.__version__ >= 2,
         response.__header_schema__.__version__ >= 1,

@@ -23,20 +23,20 @@ from raftlog.errors import (
 from raftlog.kafka.coordinators import find_group, group_error
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.errors import error_code
-from raftlog.kafka.items import not_seen, serve_once
+from raftlog.kafka.items import serve_distinct, unseen_partitions
 from raftlog.kafka.partitions import find_topic_id, partition_error
-from raftlog.kafka.permissions import refuse_topics
+from raftlog.kafka.permissions import topic_denials
 from raftlog.kafka.session import Session
-from raftlog.kafka.share_queues import refuse_share_group
+from raftlog.kafka.share_queues import reject_if_share_group
 from raftlog.net.rpc import LEAVE_EPOCH, DeleteOffsetsRequest, GroupOffset
 from raftlog.net.rpc_transactions import KafkaTransaction
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.groups import Key, Offset
 from raftlog.state.transactions import Identity
 
-_ENLISTS_GROUPS: Final = 5
+_IMPLICIT_ADD_OFFSETS_VERSION: Final = 5
 """The first version of TxnOffsetCommit in which the broker adds the group to the transaction (KIP-890)."""
-_ABORTABLE: Final = 4
+_ABORTABLE_VERSION: Final = 4
 """The first version of TxnOffsetCommit that supports TRANSACTION_ABORTABLE."""
 
 
@@ -45,7 +45,7 @@ async def offset_commit(session: Session, request: Any) -> Any:
     generation = request.generation_id_or_member_epoch
 
     async def commit(group: GroupReplica, name: MemberName, offsets: Sequence[GroupOffset]) -> None:
-        refuse_share_group(group, request.group_id, "group_id_not_found")
+        reject_if_share_group(group, request.group_id, "group_id_not_found")
         await group.classic.commit(request.group_id, name, generation, offsets)
 
     refusal = session.refusal(Operation.READ, Resource.GROUP, request.group_id)
@@ -55,15 +55,15 @@ async def offset_commit(session: Session, request: Any) -> Any:
 async def txn_offset_commit(session: Session, request: Any) -> Any:
     """Add offsets to a transaction. They take effect when the transaction commits."""
     version, generation = request.__version__, getattr(request, "generation_id", LEAVE_EPOCH)
-    transaction = KafkaTransaction(request.transactional_id, version < _ENLISTS_GROUPS)
+    transaction = KafkaTransaction(request.transactional_id, version < _IMPLICIT_ADD_OFFSETS_VERSION)
     identity = Identity(request.producer_id, request.producer_epoch)
 
     async def stage(group: GroupReplica, name: MemberName, offsets: Sequence[GroupOffset]) -> None:
-        refuse_share_group(group, request.group_id, "group_id_not_found")
+        reject_if_share_group(group, request.group_id, "group_id_not_found")
         await group.classic.stage(request.group_id, name, generation, offsets, identity, transaction)
 
     def code_of(error: RaftlogError) -> ErrorCode:
-        if isinstance(error, TransactionAborted) and version < _ABORTABLE:
+        if isinstance(error, TransactionAborted) and version < _ABORTABLE_VERSION:
             # This is the only code after which every client can abort and continue.
             return ErrorCode.illegal_generation
         if isinstance(error, TransactionAborted):
@@ -92,7 +92,7 @@ async def _commit(
     offsets = list[GroupOffset]()
     in_transaction = hasattr(request, "transactional_id")
     rows: list[tuple[Any, list[dict[str, Any]]]] = []
-    refusals = refuse_topics(session, Operation.READ, request.topics, refusal)
+    refusals = topic_denials(session, Operation.READ, request.topics, refusal)
     for topic, refused in zip(request.topics, refusals, strict=True):
         partitions = []
         for each in topic.partitions:
@@ -115,7 +115,7 @@ async def _commit(
             for row in partitions:
                 row["error_code"] = row["error_code"] or code_of(error)
     return response_to(
-        request, topics=[{**_names(topic), "partitions": partitions} for topic, partitions in rows]
+        request, topics=[{**_topic_identity(topic), "partitions": partitions} for topic, partitions in rows]
     )
 
 
@@ -156,7 +156,7 @@ async def offset_fetch(session: Session, request: Any) -> Any:
         )
         return {"group_id": group.group_id, **found}
 
-    return response_to(request, groups=await serve_once(groups, fetch))
+    return response_to(request, groups=await serve_distinct(groups, fetch))
 
 
 async def _fetch(
@@ -214,13 +214,15 @@ async def _fetch(
         seen.add(group_id)
     else:
         rows = []
-        for topic, refusal in zip(topics, refuse_topics(session, Operation.DESCRIBE, topics), strict=True):
+        for topic, refusal in zip(topics, topic_denials(session, Operation.DESCRIBE, topics), strict=True):
             topic_id = None if refusal is not None else _topic_id(session, topic)
-            named = group_id, *_names(topic).values()
-            partitions = [describe(topic_id, each) for each in not_seen(seen, named, topic.partition_indexes)]
+            named = group_id, *_topic_identity(topic).values()
+            partitions = [
+                describe(topic_id, each) for each in unseen_partitions(seen, named, topic.partition_indexes)
+            ]
             if refusal is not None:
                 partitions = [{**row, "error_code": error or error_code(refusal)} for row in partitions]
-            rows.append({**_names(topic), "partitions": partitions})
+            rows.append({**_topic_identity(topic), "partitions": partitions})
     return {"error_code": error, "topics": rows}
 
 
@@ -256,7 +258,7 @@ async def offset_delete(session: Session, request: Any) -> Any:
     try:
         session.check(Operation.DELETE, Resource.GROUP, request.group_id)
         spec = find_group(session, request.group_id).log.spec
-        refusals = refuse_topics(session, Operation.READ, request.topics)
+        refusals = topic_denials(session, Operation.READ, request.topics)
         for topic, refusal in zip(request.topics, refusals, strict=True):
             known = session.image.topics.get(topic.name)
             missing = ErrorCode.unknown_topic_or_partition if refusal is None else error_code(refusal)
@@ -277,7 +279,7 @@ async def offset_delete(session: Session, request: Any) -> Any:
     return response_to(request, topics=rows)
 
 
-def _names(topic: Any) -> dict[str, Any]:
+def _topic_identity(topic: Any) -> dict[str, Any]:
     """Return the fields by which a request identifies a topic: its name, or its id in newer versions."""
     return {field: getattr(topic, field) for field in ("name", "topic_id") if hasattr(topic, field)}
 

@@ -13,27 +13,27 @@ from raftlog.security.users import Client
 EARLIEST, LATEST, BY_DURATION = "earliest", "latest", "by_duration:"
 _OFFSET_RESET: Final = "share.auto.offset.reset"
 _ISOLATION: Final = "share.isolation.level"
-_LOCK: Final = "share.record.lock.duration.ms"
+_LOCK_DURATION: Final = "share.record.lock.duration.ms"
 _SESSION: Final = "share.session.timeout.ms"
 _HEARTBEAT: Final = "share.heartbeat.interval.ms"
 _ATTEMPTS: Final = "share.delivery.count.limit"
-_LOCKS: Final = "share.partition.max.record.locks"
+_RECORD_LOCKS: Final = "share.partition.max.record.locks"
 _RENEWS: Final = "share.renew.acknowledge.enable"
-_LEVELS: Final = dict.fromkeys((_ATTEMPTS, _LOCKS, _RENEWS), 7)
+_MIN_FEATURE_LEVELS: Final = dict.fromkeys((_ATTEMPTS, _RECORD_LOCKS, _RENEWS), 7)
 """The minimum feature level of each of these settings. At a lower level, some brokers would ignore the
 setting.
 """
 LOCKS_MAX: Final = 4_000
 _DEAD_LETTERS: Final = "errors.deadletterqueue.topic.name"
-_COPIES_DEAD: Final = "errors.deadletterqueue.copy.record.enable"
-_DEAD_LETTERS_BEGIN: Final = "dlq."
-_SET_BY: Final = {name: f"{name}.set.by" for name in (_DEAD_LETTERS, _COPIES_DEAD)}
+_COPY_RECORD: Final = "errors.deadletterqueue.copy.record.enable"
+_DEAD_LETTER_TOPIC_PREFIX: Final = "dlq."
+_SET_BY: Final = {name: f"{name}.set.by" for name in (_DEAD_LETTERS, _COPY_RECORD)}
 """The hidden metadata keys that record who set each dead-letter setting, as "HOST PRINCIPAL". Clients never
 see them.
 """
 VALUE_CHARS_MAX: Final = 249
 _BOOLEANS: Final = "false", "true"
-_SWITCHES: Final = {_RENEWS: "true", _COPIES_DEAD: "false"}
+_BOOLEAN_DEFAULTS: Final = {_RENEWS: "true", _COPY_RECORD: "false"}
 _COMMITTED: Final = "read_committed"
 _DURATION: Final = re.compile(
     r"P(?:(?P<days>\d+)D)?(?:T(?:(?P<hours>\d+)H)?(?:(?P<minutes>\d+)M)?(?:(?P<seconds>\d+(?:\.\d+)?)S)?)?",
@@ -48,11 +48,11 @@ class _Range(NamedTuple):
 
 
 RANGES: Final = {
-    _LOCK: _Range(30_000, 15_000, 60_000),
+    _LOCK_DURATION: _Range(30_000, 15_000, 60_000),
     _SESSION: _Range(45_000, 45_000, 60_000),
     _HEARTBEAT: _Range(5_000, 5_000, 15_000),
     _ATTEMPTS: _Range(5, 2, 10),
-    _LOCKS: _Range(2_000, 100, LOCKS_MAX),
+    _RECORD_LOCKS: _Range(2_000, 100, LOCKS_MAX),
 }
 """The default, minimum and maximum of each numeric setting. The limits match Kafka's broker defaults."""
 DEFAULTS: Final[Mapping[str, str]] = {
@@ -60,21 +60,21 @@ DEFAULTS: Final[Mapping[str, str]] = {
     _ISOLATION: _COMMITTED,
     **{name: str(each.default) for name, each in RANGES.items()},
     _DEAD_LETTERS: "",
-    **_SWITCHES,
+    **_BOOLEAN_DEFAULTS,
 }
-MEANINGS: Final[Mapping[str, str]] = {
+DESCRIPTIONS: Final[Mapping[str, str]] = {
     _OFFSET_RESET: "Where the group starts in a partition: earliest, latest, or by_duration:PnDTnHnMn.nS "
     "(that long ago).",
     _ISOLATION: "The group receives only committed records.",
-    _LOCK: "How long a member holds the lock on a record before the record may be delivered to other "
+    _LOCK_DURATION: "How long a member holds the lock on a record before the record may be delivered to other "
     "members.",
     _SESSION: "A member that sends no heartbeat for this long is removed from the group.",
     _HEARTBEAT: "How often members send heartbeats.",
     _ATTEMPTS: "The maximum number of times that a record is delivered.",
-    _LOCKS: "The maximum number of records per partition that the members may hold at the same time.",
+    _RECORD_LOCKS: "The maximum number of records per partition that the members may hold at the same time.",
     _RENEWS: "Whether members may renew the locks of their records.",
     _DEAD_LETTERS: "The dead-letter topic, for records that are rejected or reach the delivery limit.",
-    _COPIES_DEAD: "Whether dead letters include the key, value and headers of the original record.",
+    _COPY_RECORD: "Whether dead letters include the key, value and headers of the original record.",
 }
 """The description of each setting, which DescribeConfigs returns as its documentation."""
 
@@ -94,14 +94,14 @@ class GroupSettings:
         renews: whether members may renew locks.
         offset_reset: where the group starts: EARLIEST, LATEST, or BY_DURATION followed by a duration.
         dead_letters: the dead-letter topic, or "" if there is none.
-        copies_dead: whether dead letters include the original record.
+        copies_records_to_dead_letters: whether dead letters include the original record.
         setters: the users who set the two dead-letter settings, except for users with unrestricted
             permissions.
     """
 
     __slots__ = (
         "attempts_max",
-        "copies_dead",
+        "copies_records_to_dead_letters",
         "dead_letters",
         "heartbeat_ms",
         "lock_ms",
@@ -114,25 +114,25 @@ class GroupSettings:
 
     def __init__(self, given: Mapping[str, str]) -> None:
         values = {**DEFAULTS, **given}
-        self.lock_ms: Final = int(values[_LOCK])
+        self.lock_ms: Final = int(values[_LOCK_DURATION])
         self.session_ms: Final = int(values[_SESSION])
         self.heartbeat_ms: Final = int(values[_HEARTBEAT])
         self.attempts_max: Final = int(values[_ATTEMPTS])
-        self.locks_max: Final = int(values[_LOCKS])
+        self.locks_max: Final = int(values[_RECORD_LOCKS])
         self.renews: Final = values[_RENEWS] == "true"
         self.offset_reset: Final = values[_OFFSET_RESET]
         self.dead_letters: Final = values[_DEAD_LETTERS]
-        self.copies_dead: Final = values[_COPIES_DEAD] == "true"
+        self.copies_records_to_dead_letters: Final = values[_COPY_RECORD] == "true"
         noted = (given[name].partition(" ") for name in _SET_BY.values() if name in given)
         self.setters: Final = [Client(principal, host) for host, _, principal in noted]
 
     @property
-    def ago_ms(self) -> int:
+    def lookback_ms(self) -> int:
         """With BY_DURATION, how far in the past the group starts reading."""
         return _parse_duration(self.offset_reset.removeprefix(BY_DURATION)) // timedelta(milliseconds=1)
 
 
-def note_setter(changes: Mapping[str, str | None], setter: Client | None) -> dict[str, str | None]:
+def with_setter_recorded(changes: Mapping[str, str | None], setter: Client | None) -> dict[str, str | None]:
     """Return the changes to store, with hidden entries that record who changed the dead-letter settings.
 
     ``setter`` is None if the user has unrestricted permissions, and so need not be recorded.
@@ -160,9 +160,9 @@ def check_setting(name: str, value: str) -> None:
         elif value not in (EARLIEST, LATEST):
             raise ConfigError(f"{name} must be earliest, latest or by_duration:PnDTnHnMn.nS, got {value!r}")
     elif name == _DEAD_LETTERS:
-        if value and not value.startswith(_DEAD_LETTERS_BEGIN):
-            raise ConfigError(f"{name} must begin with {_DEAD_LETTERS_BEGIN!r}, got {value!r}")
-    elif name in _SWITCHES:
+        if value and not value.startswith(_DEAD_LETTER_TOPIC_PREFIX):
+            raise ConfigError(f"{name} must begin with {_DEAD_LETTER_TOPIC_PREFIX!r}, got {value!r}")
+    elif name in _BOOLEAN_DEFAULTS:
         if value not in _BOOLEANS:
             raise ConfigError(f"{name} must be true or false, got {value!r}")
     elif name != _ISOLATION:
@@ -177,7 +177,7 @@ def check_setting(name: str, value: str) -> None:
 def check_levels(changes: Mapping[str, str | None], level: int) -> None:
     """Raise NeedsUpgrade if one of the changed settings requires a higher feature level than ``level``."""
     for name, value in changes.items():
-        needed = _LEVELS.get(name, 0)
+        needed = _MIN_FEATURE_LEVELS.get(name, 0)
         if value not in (None, DEFAULTS[name]) and level < needed:
             message = f"{name} needs feature level {needed}; the cluster runs at {level}"
             raise NeedsUpgrade(message, level=level, needed=needed)
@@ -186,7 +186,7 @@ def check_levels(changes: Mapping[str, str | None], level: int) -> None:
 def setting_rows(given: Mapping[str, str]) -> Iterator[tuple[str, str, str, str]]:
     """Yield (name, value, default, type) for each share group setting."""
     for name, default in DEFAULTS.items():
-        kind = "int" if name in RANGES else "boolean" if name in _SWITCHES else "string"
+        kind = "int" if name in RANGES else "boolean" if name in _BOOLEAN_DEFAULTS else "string"
         yield name, given.get(name, default), default, kind
 
 

@@ -21,9 +21,9 @@ from raftlog.broker.coordinators.classic_group_coordinator import (
 from raftlog.broker.coordinators.group_coordinator import has_reached_target
 from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.errors import ConfigError, NeedsUpgrade, RaftlogError, UnknownGroup
-from raftlog.kafka.coordinators import cancelled_when_gone, find_group, group_error
+from raftlog.kafka.coordinators import cancel_on_disconnect, find_group, group_error
 from raftlog.kafka.entities import response_to
-from raftlog.kafka.items import serve_once
+from raftlog.kafka.items import serve_distinct
 from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
 from raftlog.kafka.share_queues import (
@@ -31,7 +31,7 @@ from raftlog.kafka.share_queues import (
     delete_queues,
     find_queues,
     list_share_groups,
-    refuse_share_group,
+    reject_if_share_group,
 )
 from raftlog.net.rpc import DeleteGroupRequest
 from raftlog.security.acls import Operation, Resource
@@ -58,12 +58,12 @@ async def join_group(session: Session, request: Any) -> Any:
         session_timeout_ms if rebalance_timeout_ms < 0 else rebalance_timeout_ms,
         request.protocol_type,
         {each.name: each.metadata for each in request.protocols},
-        joins_twice=request.__version__ >= 4,
-        skips_assignment=request.__version__ >= 9,
+        expects_member_id_first=request.__version__ >= 4,
+        supports_skip_assignment=request.__version__ >= 9,
     )
     try:
         group = _find_group(session, request.group_id)
-        with cancelled_when_gone(session):
+        with cancel_on_disconnect(session):
             joined = await group.classic.join(joining)
     except RaftlogError as error:
         if isinstance(error, NeedsUpgrade):  # The response has no field for the reason, so log it.
@@ -101,7 +101,7 @@ async def sync_group(session: Session, request: Any) -> Any:
     )
     try:
         group = _find_group(session, request.group_id)
-        with cancelled_when_gone(session):
+        with cancel_on_disconnect(session):
             synced = await group.classic.sync(syncing)
     except RaftlogError as error:
         return response_to(request, error_code=group_error(error))
@@ -148,7 +148,7 @@ def _find_group(session: Session, group_id: str) -> GroupReplica:
     if not group_id:
         raise ConfigError("the group id must not be empty")
     replica = find_group(session, group_id)
-    refuse_share_group(replica, group_id, "inconsistent_group_protocol")
+    reject_if_share_group(replica, group_id, "inconsistent_group_protocol")
     return replica
 
 
@@ -238,7 +238,7 @@ async def describe_groups(session: Session, request: Any) -> Any:
             row["authorized_operations"] = authorized_operations(session, Resource.GROUP, group_id)
         return {"group_id": group_id, **row}
 
-    return response_to(request, groups=await serve_once(request.groups, describe))
+    return response_to(request, groups=await serve_distinct(request.groups, describe))
 
 
 async def _describe(replica: GroupReplica, group_id: str, version: int) -> dict[str, Any]:
@@ -282,7 +282,7 @@ async def delete_groups(session: Session, request: Any) -> Any:
         try:
             session.check(Operation.DELETE, Resource.GROUP, group_id)
             replica = find_group(session, group_id)
-            refuse_share_group(replica, group_id, "non_empty_group")
+            reject_if_share_group(replica, group_id, "non_empty_group")
             spec = replica.log.spec
             try:
                 await session.call(DeleteGroupRequest(spec.topic_id, spec.partition, group_id))
@@ -295,4 +295,4 @@ async def delete_groups(session: Session, request: Any) -> Any:
             return {"group_id": group_id, "error_code": group_error(error)}
         return {"group_id": group_id}
 
-    return response_to(request, results=await serve_once(request.groups_names, delete))
+    return response_to(request, results=await serve_distinct(request.groups_names, delete))

@@ -14,7 +14,7 @@ from kio.schema.errors import ErrorCode
 from raftlog.errors import NeedsUpgrade, ProtocolError, RaftlogError
 from raftlog.kafka.errors import error_code
 
-_AT_ONCE: Final = 100
+_CONCURRENCY_MAX: Final = 100
 
 N = TypeVar("N", bound=Hashable)
 
@@ -35,14 +35,14 @@ async def serve_each(
     """
     names = [tuple(key(item).values()) for item in items]
     counts = Counter(names)
-    turn = asyncio.Semaphore(_AT_ONCE)
+    semaphore = asyncio.Semaphore(_CONCURRENCY_MAX)
 
     async def row(item: Any) -> Row:
         name = key(item)
         try:
             if counts[tuple(name.values())] > 1:
                 raise ProtocolError("the request lists this item more than once")
-            async with turn:
+            async with semaphore:
                 # Yield to other clients, because a request may have thousands of items.
                 await asyncio.sleep(0)
                 return {**name, **await serve(item)}
@@ -52,24 +52,24 @@ async def serve_each(
     return list(await asyncio.gather(*map(row, dict(zip(names, items, strict=True)).values())))
 
 
-async def serve_once(names: Iterable[N], serve: Callable[[N], Coroutine[Any, Any, Row]]) -> list[Row]:
+async def serve_distinct(names: Iterable[N], serve: Callable[[N], Coroutine[Any, Any, Row]]) -> list[Row]:
     """Return one response entry per distinct name, serving the names with bounded concurrency.
 
     Duplicates are dropped to prevent amplification: a name takes three bytes, but its entry may take
     megabytes.
     """
     left, rows = list(dict.fromkeys(names)), list[Row]()
-    for start in range(0, len(left), _AT_ONCE):
-        rows += await asyncio.gather(*map(serve, left[start : start + _AT_ONCE]))
+    for start in range(0, len(left), _CONCURRENCY_MAX):
+        rows += await asyncio.gather(*map(serve, left[start : start + _CONCURRENCY_MAX]))
     return rows
 
 
-def not_seen(seen: set[Any], of: Hashable, partitions: Iterable[int]) -> list[int]:
-    """Return the partitions of topic ``of`` that are not in ``seen``, and add them to it. This keeps
+def unseen_partitions(seen: set[Any], topic_key: Hashable, partitions: Iterable[int]) -> list[int]:
+    """Return the partitions of topic ``topic_key`` that are not in ``seen``, and add them to it. This keeps
     duplicates in a request from inflating the response.
     """
-    new = [each for each in dict.fromkeys(partitions) if (of, each) not in seen]
-    seen.update((of, each) for each in new)
+    new = [each for each in dict.fromkeys(partitions) if (topic_key, each) not in seen]
+    seen.update((topic_key, each) for each in new)
     return new
 
 

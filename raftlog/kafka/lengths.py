@@ -75,18 +75,18 @@ def check_lengths(step: Step, request: memoryview) -> memoryview:
         is_valid = False
     if not is_valid:
         raise ProtocolError("a length is invalid, or the request is truncated")
-    return _leave_out(unknown, request) if unknown else request
+    return _strip_tags(unknown, request) if unknown else request
 
 
-def _leave_out(unknown: _UnknownTags, request: memoryview) -> memoryview:
+def _strip_tags(unknown: _UnknownTags, request: memoryview) -> memoryview:
     """Return a copy of the request without the given tagged fields, which must be sorted by position."""
     counted = bytearray(request)
     for count, _, _ in unknown:
         counted[count] -= 1
     parts, position = list[memoryview](), 0
-    for _, begin, behind in unknown:
+    for _, begin, field_end in unknown:
         parts.append(memoryview(counted)[position:begin])
-        position = behind
+        position = field_end
     return memoryview(b"".join((*parts, memoryview(counted)[position:])))
 
 
@@ -104,9 +104,9 @@ def skip_header_tags(request: memoryview, position: int) -> int:
 
 
 @cache
-def step_over(entity: Any) -> Step:
+def compile_skipper(entity: Any) -> Step:
     """Return a generated function that skips over one encoded ``kio`` entity."""
-    return _compile(lambda names: _struct(entity, names, 1))
+    return _compile(lambda names: _struct_lines(entity, names, 1))
 
 
 def _compile(write: Callable[[dict[str, Any]], Iterator[str]]) -> Step:
@@ -120,7 +120,7 @@ def _compile(write: Callable[[dict[str, Any]], Iterator[str]]) -> Step:
         "i32": struct.Struct(">i").unpack_from,
         "varint": _varint,
         "skip_tags": _skip_tags,
-        "refuse": _refuse,
+        "refuse": _raise_too_many_elements,
     }
     lines = ["def step(d, p, end, unknown):", f"    left = {ELEMENTS_MAX}", *write(names), "    return p"]
     exec("\n".join(lines), names)
@@ -128,7 +128,7 @@ def _compile(write: Callable[[dict[str, Any]], Iterator[str]]) -> Step:
     return step
 
 
-def _struct(entity: Any, names: dict[str, Any], depth: int) -> Iterator[str]:
+def _struct_lines(entity: Any, names: dict[str, Any], depth: int) -> Iterator[str]:
     """Yield the source lines that skip an entity, indented by ``depth`` levels."""
     is_flexible, indent = entity.__flexible__, "    " * depth
     tags: dict[int, Step] = {}
@@ -136,14 +136,14 @@ def _struct(entity: Any, names: dict[str, Any], depth: int) -> Iterator[str]:
     for field in fields(entity):
         kind, kafka_type = field.type, field.metadata.get("kafka_type")
         if "tag" in field.metadata:
-            tags[field.metadata["tag"]] = _tag(kind, kafka_type)
+            tags[field.metadata["tag"]] = _tag_skipper(kind, kafka_type)
         elif kafka_type in _SIZES and not _is_array(kind):
             fixed += _SIZES[kafka_type]
         else:
             if fixed:
                 yield f"{indent}p += {fixed}"
                 fixed = 0
-            yield from _field(kind, kafka_type, is_flexible, names, depth)
+            yield from _field_lines(kind, kafka_type, is_flexible, names, depth)
     if fixed:
         yield f"{indent}p += {fixed}"
     if is_flexible:
@@ -159,13 +159,13 @@ def _is_array(kind: Any) -> bool:
     return any(typing.get_origin(each) is tuple for each in options)
 
 
-def _tag(kind: Any, kafka_type: str | None) -> Step:
+def _tag_skipper(kind: Any, kafka_type: str | None) -> Step:
     if kafka_type in _SIZES:
         return lambda _data, position, _end, _unknown: position + _SIZES[kafka_type]
-    return _compile(lambda names: _field(kind, kafka_type, True, names, 1))
+    return _compile(lambda names: _field_lines(kind, kafka_type, True, names, 1))
 
 
-def _field(
+def _field_lines(
     kind: Any, kafka_type: str | None, is_flexible: bool, names: dict[str, Any], depth: int
 ) -> Iterator[str]:
     """Yield the source lines that skip a variable-size field."""
@@ -177,7 +177,7 @@ def _field(
         if is_optional:
             yield f"{indent}p += 1"
             yield f"{indent}if d[p - 1] < 128:"
-        yield from _struct(kind, names, depth + is_optional)
+        yield from _struct_lines(kind, names, depth + is_optional)
         return
     count = f"n{depth}"
     if is_flexible:
@@ -198,12 +198,12 @@ def _field(
         return
     yield f"{indent}for _ in range({count}):"
     if is_dataclass(element):
-        yield from _struct(element, names, depth + 1)
+        yield from _struct_lines(element, names, depth + 1)
     else:
-        yield from _field(element, kafka_type, is_flexible, names, depth + 1)
+        yield from _field_lines(element, kafka_type, is_flexible, names, depth + 1)
 
 
-def _refuse() -> None:
+def _raise_too_many_elements() -> None:
     raise ProtocolError(f"a request must have at most {ELEMENTS_MAX} elements")
 
 
@@ -219,20 +219,20 @@ def _skip_tags(
         begin = position
         tag, position = _varint(data, position)
         size, position = _varint(data, position)
-        behind = position + size + 1
-        if behind > end:
+        field_end = position + size + 1
+        if field_end > end:
             raise IndexError
         step = tags.get(tag + 1)
         if step is not None:
             # An unknown tag nested in this field is an error, because removing it would invalidate this
             # field's size.
-            if step(data, position, end, None) > behind:
+            if step(data, position, end, None) > field_end:
                 raise IndexError
         elif unknown is None or len(unknown) == _UNKNOWN_TAGS_MAX:
             raise IndexError
         else:
-            unknown.append((number_at, begin, behind))
-        position = behind
+            unknown.append((number_at, begin, field_end))
+        position = field_end
     return position
 
 

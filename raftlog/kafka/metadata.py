@@ -21,7 +21,7 @@ from raftlog.errors import InvalidTopic
 from raftlog.kafka.auto_create import create_missing
 from raftlog.kafka.encoding import I16, I32, NO_TAGS, length, text
 from raftlog.kafka.entities import response_to
-from raftlog.kafka.permissions import authorized_operations, refuse_topics
+from raftlog.kafka.permissions import authorized_operations, topic_denials
 from raftlog.kafka.session import Session
 from raftlog.names import validate_topic_name
 from raftlog.net.frames import Buffer
@@ -30,9 +30,9 @@ from raftlog.state.image import Topic
 
 _NO_ID: Final = UUID(int=0)
 _NOT_REQUESTED: Final = -(2**31)
-_BROKERS: Final = 1
+_BROKER_ENDPOINT_TYPE: Final = 1
 """The DescribeCluster endpoint type that requests brokers instead of controllers (KIP-919)."""
-_NOT_LIBRDKAFKA: Final = frozenset(
+_CLIENTS_SHOWN_ONLY_LIVE_BROKERS: Final = frozenset(
     {"apache-kafka-java", "kafka-python", "kgo", "platformatic-kafka", "sarama"}
 )
 """The client software names that are told only about live brokers, because they would contact dead ones and
@@ -57,22 +57,22 @@ async def metadata(session: Session, request: Any) -> list[Buffer]:
     if asked is not None and (asked or request.__version__ > 0):
         found, refused = await _find(session, asked, getattr(request, "allow_auto_topic_creation", True))
         if any(each.code is not ErrorCode.leader_not_available for each in refused):
-            await session.space_refusals()
+            await session.throttle_error_responses()
         return [_Writer(session, request).write(found, refused)]
     writer = _Writer(session, request)
     topics = [each for each in session.image.topics.values() if not each.internal]
-    if not session.access.is_free(session.client):
+    if not session.access.is_unrestricted(session.client):
         visible = [each for each in topics if _may_see(session, each.name)]
         if writer.wants_operations or len(visible) < len(topics):
             return [writer.write(visible, [])]
     state = (session.image.applied_index, session.leaders.revision, writer.alive)
-    known = session.shared.get(writer.form)
+    known = session.shared.get(writer.cache_key)
     if known is None or known[0] != state:
-        known = session.shared[writer.form] = state, writer.write(topics, [])
+        known = session.shared[writer.cache_key] = state, writer.write(topics, [])
     return [known[1]]
 
 
-async def hide_topics(session: Session, request: Any) -> list[Buffer] | None:
+async def deny_requested_topics(session: Session, request: Any) -> list[Buffer] | None:
     """Return a Metadata response that denies every requested topic, for a client that has not logged in.
 
     Clients report this error immediately, whereas they would keep retrying if the connection were closed.
@@ -81,15 +81,15 @@ async def hide_topics(session: Session, request: Any) -> list[Buffer] | None:
     asked = request.topics
     if asked is None or (not asked and request.__version__ == 0):
         return None
-    await session.space_refusals()
+    await session.throttle_error_responses()
     writer = _Writer(session, request)
     writer.alive = {session.broker_id}
     code = ErrorCode.topic_authorization_failed
     ids = ((getattr(each, "topic_id", None) or _NO_ID).bytes for each in asked)
-    return [writer.write([], [_Refused(code, each.name, of) for each, of in zip(asked, ids, strict=True)])]
+    return [writer.write([], [_Rejected(code, each.name, of) for each, of in zip(asked, ids, strict=True)])]
 
 
-class _Refused(NamedTuple):
+class _Rejected(NamedTuple):
     """A requested topic that cannot be described, with its error code."""
 
     code: ErrorCode
@@ -99,27 +99,27 @@ class _Refused(NamedTuple):
 
 async def _find(
     session: Session, asked: Collection[Any], may_create: bool
-) -> tuple[Collection[Topic], list[_Refused]]:
+) -> tuple[Collection[Topic], list[_Rejected]]:
     """Look up the requested topics, auto-creating them if allowed. Return the distinct topics found, and
     errors for the rest.
     """
     image = session.image
     found: dict[str, Topic] = {}
     errors: dict[str, ErrorCode] = {}
-    refused: list[_Refused] = []
-    for each, refusal in zip(asked, refuse_topics(session, Operation.DESCRIBE, asked), strict=True):
+    refused: list[_Rejected] = []
+    for each, refusal in zip(asked, topic_denials(session, Operation.DESCRIBE, asked), strict=True):
         topic_id = (getattr(each, "topic_id", None) or _NO_ID).bytes
         if refusal is not None:
-            refused.append(_Refused(ErrorCode.topic_authorization_failed, each.name, topic_id))
+            refused.append(_Rejected(ErrorCode.topic_authorization_failed, each.name, topic_id))
             continue
         if each.name is not None:
             topic = image.topics.get(each.name)
             if topic is None:
-                errors[each.name] = error_of_missing(each.name)
+                errors[each.name] = missing_topic_error(each.name)
         else:
             topic = image.topic_by_id(topic_id)
             if topic is None:
-                refused.append(_Refused(ErrorCode.unknown_topic_id, topic_id=topic_id))
+                refused.append(_Rejected(ErrorCode.unknown_topic_id, topic_id=topic_id))
         if topic is not None:
             found[topic.name] = topic
     missing = [name for name, error in errors.items() if error is ErrorCode.unknown_topic_or_partition]
@@ -132,7 +132,7 @@ async def _find(
                 del errors[name]
             else:  # If the topic was created, this broker's metadata will have it shortly.
                 errors[name] = failed.get(name, ErrorCode.leader_not_available)
-    refused += [_Refused(error, name) for name, error in errors.items()]
+    refused += [_Rejected(error, name) for name, error in errors.items()]
     return found.values(), refused
 
 
@@ -140,7 +140,7 @@ def _may_see(session: Session, name: str) -> bool:
     return session.allows(Operation.DESCRIBE, Resource.TOPIC, name)
 
 
-def error_of_missing(name: str) -> ErrorCode:
+def missing_topic_error(name: str) -> ErrorCode:
     """Return the error code for a topic that does not exist, which depends on whether its name is valid."""
     try:
         validate_topic_name(name)
@@ -155,7 +155,7 @@ class _Writer:
     Attributes:
         alive: the ids of the brokers that are up.
         wants_operations: whether the request asks for the client's authorized operations on each topic.
-        form: a cache key that covers the request options which affect the response, apart from the topics.
+        cache_key: a cache key that covers the request options which affect the response, apart from the topics.
     """
 
     def __init__(self, session: Session, request: Any) -> None:
@@ -169,12 +169,12 @@ class _Writer:
         self.wants_operations: bool = getattr(request, "include_topic_authorized_operations", False)
         wants_cluster = getattr(request, "include_cluster_authorized_operations", False)
         name = session.software.partition(" ")[0]
-        self._knows_all = name != "" and name not in _NOT_LIBRDKAFKA
+        self._lists_dead_brokers = name != "" and name not in _CLIENTS_SHOWN_ONLY_LIVE_BROKERS
         self._cluster_operations = I32.pack(_cluster_operations(session) if wants_cluster else _NOT_REQUESTED)
         operations = self.wants_operations, self._cluster_operations
-        self.form = "metadata", self._version, *operations, self._knows_all
+        self.cache_key = "metadata", self._version, *operations, self._lists_dead_brokers
 
-    def write(self, topics: Collection[Topic], refused: Collection[_Refused]) -> bytes:
+    def write(self, topics: Collection[Topic], refused: Collection[_Rejected]) -> bytes:
         """Encode the whole response body."""
         version, flexible = self._version, self._is_flexible
         rows = [length(len(topics) + len(refused), flexible)]
@@ -203,7 +203,7 @@ class _Writer:
     def _brokers(self) -> Iterator[bytes]:
         flexible = self._is_flexible
         wanted = self.alive | self._leaders
-        if self._knows_all:
+        if self._lists_dead_brokers:
             wanted |= self._session.leaders.kafka_addresses.keys()
         rows = list(_reachable(self._session, wanted))
         yield length(len(rows), flexible)
@@ -274,8 +274,8 @@ def _cluster_operations(session: Session) -> int:
 
 async def describe_cluster(session: Session, request: Any) -> Any:
     """Describe the brokers that are up."""
-    endpoints = getattr(request, "endpoint_type", _BROKERS)
-    if endpoints != _BROKERS:
+    endpoints = getattr(request, "endpoint_type", _BROKER_ENDPOINT_TYPE)
+    if endpoints != _BROKER_ENDPOINT_TYPE:
         return response_to(
             request,
             error_code=ErrorCode.mismatched_endpoint_type,

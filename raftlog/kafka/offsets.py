@@ -16,8 +16,8 @@ from raftlog.broker.requests.offsets import find_end, find_newest_record, find_r
 from raftlog.broker.requests.truncation_check import end_of_term
 from raftlog.errors import PermissionDenied, RaftlogError
 from raftlog.kafka.entities import response_to
-from raftlog.kafka.partitions import UNKNOWN_EPOCH, check_epoch, find_replica, reading_error
-from raftlog.kafka.permissions import refuse_topics
+from raftlog.kafka.partitions import UNKNOWN_EPOCH, check_epoch, consumer_error_code, find_replica
+from raftlog.kafka.permissions import topic_denials
 from raftlog.kafka.session import Session
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.security.acls import Operation, Resource
@@ -27,8 +27,8 @@ _OFFSET_EARLIEST_LOCAL: Final = -4
 """The ListOffsets query for the earliest local offset. It equals the earliest offset, because raftlog does
 not expose tiered storage (KIP-405).
 """
-_BEGINNING: Final = (OFFSET_EARLIEST, _OFFSET_EARLIEST_LOCAL)
-_SINCE: Final = {
+_EARLIEST_QUERIES: Final = (OFFSET_EARLIEST, _OFFSET_EARLIEST_LOCAL)
+_MIN_VERSION_BY_TIMESTAMP: Final = {
     OFFSET_LATEST: 1,
     OFFSET_EARLIEST: 1,
     _OFFSET_GREATEST_TIME: 7,
@@ -51,13 +51,15 @@ async def list_offsets(session: Session, request: Any) -> Any:
     searching = defaultdict[PartitionReplica, asyncio.Lock](asyncio.Lock)
 
     async def find(session: Session, replica: PartitionReplica, data: Any) -> dict[str, Any]:
-        if data.timestamp < 0 and request.__version__ < _SINCE.get(data.timestamp, sys.maxsize):
+        if data.timestamp < 0 and request.__version__ < _MIN_VERSION_BY_TIMESTAMP.get(
+            data.timestamp, sys.maxsize
+        ):
             return {"error_code": ErrorCode.unsupported_version}
         # Each timestamp search holds a batch in memory, so run one per partition at a time.
         async with searching[replica]:
             return await _find_offset(session, replica, data.timestamp, isolation)
 
-    refusals = refuse_topics(session, Operation.DESCRIBE, request.topics)
+    refusals = topic_denials(session, Operation.DESCRIBE, request.topics)
     topics = await _answer_partitions(session, request, refusals, "partition_index", find)
     return response_to(request, topics=[{"name": name, "partitions": rows} for name, rows in topics])
 
@@ -66,7 +68,7 @@ async def offset_for_leader_epoch(session: Session, request: Any) -> Any:
     """Return the end offset of a leader epoch (a Raft term) for each requested partition."""
     refusals: Iterable[PermissionDenied | None] = repeat(None, len(request.topics))
     if not session.allows(Operation.CLUSTER_ACTION, Resource.CLUSTER):
-        refusals = refuse_topics(session, Operation.DESCRIBE, request.topics)
+        refusals = topic_denials(session, Operation.DESCRIBE, request.topics)
     topics = await _answer_partitions(session, request, refusals, "partition", _find_end_of_term)
     return response_to(request, topics=[{"topic": name, "partitions": rows} for name, rows in topics])
 
@@ -84,7 +86,7 @@ async def _answer_partitions(
             if refusal is not None:
                 raise refusal
             replica = find_replica(session, topic, partition)
-            if getattr(data, "timestamp", None) in _BEGINNING:
+            if getattr(data, "timestamp", None) in _EARLIEST_QUERIES:
                 # As for native clients, the earliest offset is served without confirming leadership with a
                 # quorum.
                 replica.check_readable(replica.machine.log_start)
@@ -94,7 +96,7 @@ async def _answer_partitions(
             code = check_epoch(replica, getattr(data, "current_leader_epoch", -1))
             found = {"error_code": code} if code else await answer(session, replica, data)
         except RaftlogError as error:
-            found = {"error_code": reading_error(error, topic)}
+            found = {"error_code": consumer_error_code(error, topic)}
         return {index: partition, **found}
 
     async def answer_topic(topic: Any, refusal: PermissionDenied | None) -> tuple[str, list[dict[str, Any]]]:
@@ -107,7 +109,7 @@ async def _answer_partitions(
 async def _find_offset(
     session: Session, replica: PartitionReplica, timestamp_ms: int, isolation: int
 ) -> dict[str, Any]:
-    if timestamp_ms in _BEGINNING:
+    if timestamp_ms in _EARLIEST_QUERIES:
         return {"offset": replica.machine.log_start}
     end = await find_end(session, replica, isolation)
     if timestamp_ms == OFFSET_LATEST:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftlog.buffers import unwritten_buffer
+from raftlog.buffers import uninitialized_buffer
 from raftlog.net.frames import GROWTH_BYTES, INBOX_BYTES, Buffer
 
 _DIRECT_BYTES: Final = INBOX_BYTES // 2
@@ -20,15 +20,15 @@ class PartialFrame:
     doubles in size, and from _DIRECT_BYTES on it grows by at least GROWTH_BYTES.
 
     Attributes:
-        have: the number of bytes that have arrived.
+        received_bytes: the number of bytes that have arrived.
         size: the total size of the frame, or 0 while that is unknown.
     """
 
-    __slots__ = ("_data", "have", "size")
+    __slots__ = ("_data", "received_bytes", "size")
 
     def __init__(self) -> None:
         self._data = bytearray()
-        self.have = 0
+        self.received_bytes = 0
         self.size = 0
 
     @property
@@ -41,30 +41,30 @@ class PartialFrame:
 
         Returns the position in ``data`` after the copied bytes.
         """
-        count = min(max(size - self.have, 0), len(data) - position)
-        end = self.have + count
+        count = min(max(size - self.received_bytes, 0), len(data) - position)
+        end = self.received_bytes + count
         if end > len(self._data):
             self._grow(size, end)
-        self._data[self.have : end] = memoryview(data)[position : position + count]
-        self.have = end
+        self._data[self.received_bytes : end] = memoryview(data)[position : position + count]
+        self.received_bytes = end
         return position + count
 
     def room(self) -> memoryview | None:
         """Return the buffer into which the next bytes can be received directly, or None to use the shared
         read buffer.
 
-        After a direct read, the caller must add the number of bytes received to ``have``.
+        After a direct read, the caller must add the number of bytes received to ``received_bytes``.
         """
-        if self.have < _DIRECT_BYTES or self.size - self.have <= INBOX_BYTES:
+        if self.received_bytes < _DIRECT_BYTES or self.size - self.received_bytes <= INBOX_BYTES:
             return None
-        if self.have == len(self._data):
-            self._grow(self.size, self.have)
-        return memoryview(self._data)[self.have :]
+        if self.received_bytes == len(self._data):
+            self._grow(self.size, self.received_bytes)
+        return memoryview(self._data)[self.received_bytes :]
 
     def _grow(self, size: int, end: int) -> None:
         more = max(end, GROWTH_BYTES) if end >= _DIRECT_BYTES else end
-        grown = unwritten_buffer(min(size, end + more))
-        grown[: self.have] = memoryview(self._data)[: self.have]
+        grown = uninitialized_buffer(min(size, end + more))
+        grown[: self.received_bytes] = memoryview(self._data)[: self.received_bytes]
         self._data = grown
 
     def view(self) -> memoryview:

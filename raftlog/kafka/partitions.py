@@ -63,7 +63,7 @@ def partition_error(error: RaftlogError, topic: Any) -> ErrorCode:
     return error_code(error)
 
 
-_READERS_KNOW: Final = frozenset(
+_CODES_CONSUMERS_EXPECT: Final = frozenset(
     {
         ErrorCode.fenced_leader_epoch,
         ErrorCode.kafka_storage_error,
@@ -76,14 +76,14 @@ _READERS_KNOW: Final = frozenset(
 )
 
 
-def reading_error(error: RaftlogError, topic: Any) -> ErrorCode:
+def consumer_error_code(error: RaftlogError, topic: Any) -> ErrorCode:
     """Return the error code like :func:`partition_error`, but only codes that consumers expect, because
     others make them fail.
     """
     if isinstance(error, InvalidTopic):
         return ErrorCode.topic_authorization_failed  # The topic is internal.
     code = partition_error(error, topic)
-    return code if code in _READERS_KNOW else ErrorCode.replica_not_available
+    return code if code in _CODES_CONSUMERS_EXPECT else ErrorCode.replica_not_available
 
 
 def check_epoch(replica: PartitionReplica, epoch: int) -> ErrorCode:

@@ -48,7 +48,7 @@ _ALL: Final = {resource: sum(1 << each for each in found) for resource, found in
 
 def authorized_operations(session: Session, resource: Resource, name: str = CLUSTER_NAME) -> int:
     """Return a bit field of the operations that the client may perform on a resource."""
-    if session.access.is_free(session.client):
+    if session.access.is_unrestricted(session.client):
         return _ALL[resource]
     return sum(1 << each for each in _APPLICABLE[resource] if session.allows(each, resource, name))
 
@@ -63,7 +63,7 @@ def name_of(session: Session, topic: Any) -> str | None:
     return name
 
 
-def refuse_creation(session: Session, name: str) -> PermissionDenied | None:
+def creation_denial(session: Session, name: str) -> PermissionDenied | None:
     """Return the error if the client has CREATE permission on neither the cluster nor this topic, and None
     otherwise.
     """
@@ -72,7 +72,7 @@ def refuse_creation(session: Session, name: str) -> PermissionDenied | None:
     return session.refusal(Operation.CREATE, Resource.TOPIC, name)
 
 
-def refuse_topics(
+def topic_denials(
     session: Session, operation: Operation, topics: Collection[Any], refusal: PermissionDenied | None = None
 ) -> Iterable[PermissionDenied | None]:
     """Return, for each topic of a request, the error if the client may not perform ``operation`` on it, or
@@ -80,12 +80,12 @@ def refuse_topics(
 
     ``refusal`` is the error for the whole request, if there is one. It then applies to every topic.
     """
-    if refusal is not None or session.access.is_free(session.client):
+    if refusal is not None or session.access.is_unrestricted(session.client):
         return repeat(refusal, len(topics))
-    return [refuse_topic(session, operation, topic) for topic in topics]
+    return [topic_denial(session, operation, topic) for topic in topics]
 
 
-def refuse_topic(session: Session, operation: Operation, topic: Any) -> PermissionDenied | None:
+def topic_denial(session: Session, operation: Operation, topic: Any) -> PermissionDenied | None:
     """Return the error if the client may not perform ``operation`` on one topic, and None otherwise.
 
     If the request gives only the topic's id and the client may not describe the topic, the error does not

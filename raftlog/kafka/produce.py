@@ -41,8 +41,8 @@ from raftlog.errors import (
 )
 from raftlog.kafka.encoding import I32, NO_TAGS, length, text, topic_key
 from raftlog.kafka.partitions import find_replica, partition_error
-from raftlog.kafka.permissions import refuse_topics
-from raftlog.kafka.producer_ids import must_repeat
+from raftlog.kafka.permissions import topic_denials
+from raftlog.kafka.producer_ids import should_retry_rejected_batch
 from raftlog.kafka.session import Session
 from raftlog.net.rpc import Produced
 from raftlog.net.rpc_transactions import KafkaTransaction
@@ -58,20 +58,20 @@ from raftlog.record.batch import (
 )
 from raftlog.record.codec import check_records_decode
 from raftlog.record.frame import Buffer
-from raftlog.record.record_keys import no_key, records_without_key
+from raftlog.record.record_keys import missing_key_error, records_without_key
 from raftlog.security.acls import Operation, Resource
 
 _FLEXIBLE: Final = 9
 _HAS_LOG_START: Final = 5
 _HAS_ZSTD: Final = 7
 _HAS_MESSAGE: Final = 8
-_ENLISTS_PARTITIONS: Final = 12
+_IMPLICIT_ADD_PARTITIONS_VERSION: Final = 12
 """The first version of Produce in which the broker adds partitions to the transaction (KIP-890)."""
 _HAS_TOPIC_IDS: Final = 13
 _PARTITION: Final = struct.Struct(">ihqq")
 _OFFSET: Final = struct.Struct(">q")
-_BUSY_S: Final = 0.005
-_NAMED_MAX: Final = 10_000
+_BUSY_BACKOFF_S: Final = 0.005
+_RECORD_ERRORS_MAX: Final = 10_000
 """The maximum number of invalid records that one response lists. Without a limit, small compressed batches
 could cause a response of gigabytes.
 """
@@ -89,7 +89,7 @@ async def produce(session: Session, request: Any) -> list[Buffer] | None:
     end = asyncio.get_running_loop().time() + request.timeout.total_seconds()
     transaction = _transaction_of(request)
     async with session.appending:
-        for topic, refusal in zip(request.topic_data, _refuse(session, request), strict=True):
+        for topic, refusal in zip(request.topic_data, _write_denials(session, request), strict=True):
             for data in topic.partition_data:
                 number = results.add()
                 try:
@@ -99,38 +99,42 @@ async def produce(session: Session, request: Any) -> list[Buffer] | None:
                         raise _InvalidAcks(f"acks must be -1, 0 or 1, got {request.acks}")
                     replica = find_replica(session, topic, data.index)
                     await _until_new_leader_serves(session, replica, end)
-                    if replica.sets_time:
-                        results.stamped.add(number)
+                    if replica.uses_log_append_time:
+                        results.log_append_timed.add(number)
                     # Read this once, because it may change while a large batch is decoded.
                     needs_keys = replica.needs_keys
                     records = data.records or b""
                     _check_compression(request.__version__, records)
                     batch = await _check(session, replica, records, needs_keys, results)
-                    done = partial(results.settle, number)
+                    done = partial(results.resolve, number)
                     await _append(session, replica, batch, done, end, transaction, keyed=needs_keys)
                 except RaftlogError as error:
-                    results.settle(number, None, error)
+                    results.resolve(number, None, error)
     if request.acks == 0:
         results.check()
         return None
-    if results.unsettled:
+    if results.unresolved:
         await results.wait_until(end)
     return _encode(session, request, results)
 
 
 def _transaction_of(request: Any) -> KafkaTransaction | None:
     name = request.transactional_id
-    return None if name is None else KafkaTransaction(name, request.__version__ < _ENLISTS_PARTITIONS)
+    return (
+        None
+        if name is None
+        else KafkaTransaction(name, request.__version__ < _IMPLICIT_ADD_PARTITIONS_VERSION)
+    )
 
 
-def _refuse(session: Session, request: Any) -> Iterable[PermissionDenied | None]:
+def _write_denials(session: Session, request: Any) -> Iterable[PermissionDenied | None]:
     """Return, for each topic, the error if the client may not write to it or use its transactional id, or
     None.
     """
     name, refusal = request.transactional_id, None
     if name is not None:
         refusal = session.refusal(Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
-    return refuse_topics(session, Operation.WRITE, request.topic_data, refusal)
+    return topic_denials(session, Operation.WRITE, request.topic_data, refusal)
 
 
 class _InvalidAcks(RaftlogError):
@@ -156,11 +160,13 @@ async def _check(
     def check() -> int:
         greatest = check_records_decode(batch)
         if needs_keys:
-            found = list(islice(records_without_key(batch, header), results.nameable + 1))
+            found = list(islice(records_without_key(batch, header), results.record_errors_left + 1))
             if found:
-                named = found if len(found) <= results.nameable else []
-                results.nameable -= len(named)
-                raise no_key(replica.log.spec.topic, f"record {found[0]} of a batch", records=named)
+                named = found if len(found) <= results.record_errors_left else []
+                results.record_errors_left -= len(named)
+                raise missing_key_error(
+                    replica.log.spec.topic, f"record {found[0]} of a batch", records=named
+                )
         return greatest
 
     header = BatchHeader.parse(batch)
@@ -188,7 +194,7 @@ async def _until_new_leader_serves(session: Session, replica: PartitionReplica, 
     while node.role is Role.LEADER and not node.serving:
         if loop.time() >= end or session.gone.done():
             return
-        await asyncio.sleep(_BUSY_S)
+        await asyncio.sleep(_BUSY_BACKOFF_S)
 
 
 async def _append(
@@ -217,37 +223,37 @@ async def _append(
         except Busy:
             if loop.time() >= end or session.gone.done():
                 raise
-        await asyncio.sleep(_BUSY_S)
+        await asyncio.sleep(_BUSY_BACKOFF_S)
 
 
 class _Results:
     """Collects the outcome of each batch of one Produce request, which is either ``Produced`` or an error."""
 
-    __slots__ = ("_all_settled", "nameable", "outcomes", "stamped", "unsettled")
+    __slots__ = ("_all_resolved", "log_append_timed", "outcomes", "record_errors_left", "unresolved")
 
     def __init__(self) -> None:
-        self.stamped: set[int] = set()
+        self.log_append_timed: set[int] = set()
         """The indexes of the batches whose timestamps the broker sets (LogAppendTime)."""
         self.outcomes: list[Produced | RaftlogError | None] = []
-        self.unsettled = 0
-        self.nameable = _NAMED_MAX
+        self.unresolved = 0
+        self.record_errors_left = _RECORD_ERRORS_MAX
         """How many more invalid records the response may list. A batch that has more is rejected without
         listing them.
         """
-        self._all_settled: asyncio.Future[None] | None = None
+        self._all_resolved: asyncio.Future[None] | None = None
 
     def add(self) -> int:
         """Register another pending batch, and return its index."""
         self.outcomes.append(None)
-        self.unsettled += 1
+        self.unresolved += 1
         return len(self.outcomes) - 1
 
-    def settle(self, number: int, produced: Produced | None, error: RaftlogError | None) -> None:
+    def resolve(self, number: int, produced: Produced | None, error: RaftlogError | None) -> None:
         """Record the result or the error of a batch."""
         self.outcomes[number] = error if produced is None else produced
-        self.unsettled -= 1
-        if not self.unsettled and self._all_settled is not None and not self._all_settled.done():
-            self._all_settled.set_result(None)
+        self.unresolved -= 1
+        if not self.unresolved and self._all_resolved is not None and not self._all_resolved.done():
+            self._all_resolved.set_result(None)
 
     def check(self) -> None:
         """Raise the first error that has been recorded so far, if any."""
@@ -258,7 +264,7 @@ class _Results:
     async def wait_until(self, end: float) -> None:
         """Wait until every batch has an outcome, or until loop time ``end``."""
         loop = asyncio.get_running_loop()
-        settled = self._all_settled = loop.create_future()
+        settled = self._all_resolved = loop.create_future()
         timer = loop.call_at(end, self._expire)
         try:
             await settled
@@ -266,9 +272,9 @@ class _Results:
             timer.cancel()
 
     def _expire(self) -> None:
-        assert self._all_settled is not None
-        if not self._all_settled.done():
-            self._all_settled.set_result(None)
+        assert self._all_resolved is not None
+        if not self._all_resolved.done():
+            self._all_resolved.set_result(None)
 
 
 def _encode(session: Session, request: Any, results: _Results) -> list[Buffer]:
@@ -285,7 +291,7 @@ def _encode(session: Session, request: Any, results: _Results) -> list[Buffer]:
         for data in topic.partition_data:
             number, outcome = next(left)
             if isinstance(outcome, Produced):
-                time_ms = outcome.timestamp_ms if number in results.stamped else -1
+                time_ms = outcome.timestamp_ms if number in results.log_append_timed else -1
                 parts.append(_PARTITION.pack(data.index, 0, outcome.base_offset, time_ms))
                 log_start, errors = outcome.log_start, no_error
             else:
@@ -339,7 +345,7 @@ def _code_of(session: Session, error: RaftlogError, topic: Any, data: Any) -> Er
     if isinstance(error, UnknownProducer | Busy):
         header = BatchHeader.parse(data.records)
         with contextlib.suppress(RaftlogError):  # The replica may have been removed in the meantime.
-            if header.producer_id >= 0 and must_repeat(
+            if header.producer_id >= 0 and should_retry_rejected_batch(
                 find_replica(session, topic, data.index), header, error
             ):
                 return ErrorCode.not_enough_replicas

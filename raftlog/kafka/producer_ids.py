@@ -19,11 +19,13 @@ from raftlog.security.acls import Operation, Resource
 logger = logging.getLogger("raftlog.kafka")
 
 
-async def give_producer_id(session: Session, request: Any) -> Any:
+async def allocate_producer_id(session: Session, request: Any) -> Any:
     """Handle InitProducerId without a transactional id, by allocating a unique producer id."""
     access, client = session.access, session.client
     may_write = session.allows(Operation.IDEMPOTENT_WRITE, Resource.CLUSTER)
-    if not may_write and not access.allows_somewhere(client, Operation.WRITE, Resource.TOPIC):  # KIP-679
+    if not may_write and not access.allows_on_any_resource(
+        client, Operation.WRITE, Resource.TOPIC
+    ):  # KIP-679
         refusal = access.refusal(client, Operation.IDEMPOTENT_WRITE, Resource.CLUSTER)
         assert refusal is not None
         return response_to(request, error_code=error_code(refusal), producer_id=-1, producer_epoch=-1)
@@ -37,16 +39,20 @@ async def give_producer_id(session: Session, request: Any) -> Any:
     return response_to(request, producer_id=producer_id, producer_epoch=0)
 
 
-_REPEATED_WITHIN_MS: Final = 30_000
+_RETRY_WINDOW_MS: Final = 30_000
 """How long a rejected batch is remembered. Clients retry within seconds."""
 _PRODUCERS_MAX: Final = 10_000
-_refused: Final[WeakKeyDictionary[PartitionReplica, dict[int, tuple[int, int]]]] = WeakKeyDictionary()
+_rejected_sequences: Final[WeakKeyDictionary[PartitionReplica, dict[int, tuple[int, int]]]] = (
+    WeakKeyDictionary()
+)
 """For each replica, maps a producer id to (the lowest sequence number of its rejected batches, the time of
 that rejection).
 """
 
 
-def must_repeat(replica: PartitionReplica, batch: BatchHeader, error: UnknownProducer | Busy) -> bool:
+def should_retry_rejected_batch(
+    replica: PartitionReplica, batch: BatchHeader, error: UnknownProducer | Busy
+) -> bool:
     """Return whether the producer should be told to retry a rejected batch.
 
     As in Kafka, a producer that the partition has forgotten may continue, but here it has to retry first. A
@@ -56,9 +62,9 @@ def must_repeat(replica: PartitionReplica, batch: BatchHeader, error: UnknownPro
     number first. The producer is therefore resumed at the lowest rejected sequence number, once that number
     arrives a second time.
     """
-    refused, now_ms = _refused.setdefault(replica, {}), replica.host.now_ms()
-    sequence, since_ms = refused.get(batch.producer_id, (-1, -_REPEATED_WITHIN_MS))
-    if now_ms - since_ms >= _REPEATED_WITHIN_MS or batch.base_sequence < sequence:
+    refused, now_ms = _rejected_sequences.setdefault(replica, {}), replica.host.now_ms()
+    sequence, since_ms = refused.get(batch.producer_id, (-1, -_RETRY_WINDOW_MS))
+    if now_ms - since_ms >= _RETRY_WINDOW_MS or batch.base_sequence < sequence:
         if len(refused) >= _PRODUCERS_MAX:
             refused.clear()
         refused[batch.producer_id] = batch.base_sequence, now_ms

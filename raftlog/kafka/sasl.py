@@ -26,7 +26,7 @@ async def sasl_handshake(session: Session, request: Any) -> Any:
         session.attempt = logins.begin(
             request.mechanism, host=session.host, is_encrypted=session.is_encrypted
         )
-        session.takes_tokens = request.__version__ == 0
+        session.expects_raw_sasl_tokens = request.__version__ == 0
     except AuthenticationFailed as refusal:
         session.refuse(refusal)
         error = ErrorCode.unsupported_sasl_mechanism

@@ -47,7 +47,7 @@ _MATCH: Final = 2
 wildcard and prefixed ones.
 """
 _FLEXIBLE_FROM: Final = 2
-_WITHOUT_PAUSE: Final = 1000
+_ITEMS_PER_YIELD: Final = 1000
 """How many ACLs are decoded or encoded before yielding to the event loop."""
 _RESOURCES: Final = frozenset({*Resource, 6})
 _OPERATIONS: Final = frozenset({*Operation, 13, 14, 15})
@@ -55,10 +55,10 @@ _OPERATIONS: Final = frozenset({*Operation, 13, 14, 15})
 prepared transactions, which no raftlog ACL uses.
 """
 _MECHANISMS: Final = {1: "SCRAM-SHA-256", 2: "SCRAM-SHA-512"}
-_NUMBERS: Final = {name: number for number, name in _MECHANISMS.items()}
+_MECHANISM_NUMBERS: Final = {name: number for number, name in _MECHANISMS.items()}
 _USER, _CLIENT_ID, _IP = "user", "client-id", "ip"
-_NOT_LIMITED: Final = "controller_mutation_rate"
-_SHUT_OUT: Final = {
+_UNSUPPORTED_LIMIT: Final = "controller_mutation_rate"
+_LOCKED_OUT: Final = {
     "error_code": ErrorCode.security_disabled,
     "error_message": "there are no ACLs yet, and these first ones would lock you out of changing ACLs: "
     "begin with `raftlog acls`, or name super users with `raftlog security`",
@@ -92,15 +92,15 @@ async def describe_acls(session: Session, request: Any) -> list[Buffer]:
     session.check(Operation.DESCRIBE, Resource.CLUSTER)
     chosen = _parse_filter(request)
     found: dict[tuple[int, str, int], list[Acl]] = defaultdict(list)
-    async for acl in _with_pauses(list(session.image.acls)):
+    async for acl in _yielding(list(session.image.acls)):
         if chosen is not None and chosen.matches(acl):
             found[acl.resource, acl.name, acl.pattern].append(acl)
     writer = _AclWriter(request)
     parts = [I32.pack(0), I16.pack(0), writer.text(None), writer.length(len(found))]
-    async for (resource, name, pattern), acls in _with_pauses(found.items()):
+    async for (resource, name, pattern), acls in _yielding(found.items()):
         parts += (struct.pack(">b", resource), writer.text(name), struct.pack(">b", pattern))
         parts.append(writer.length(len(acls)))
-        parts += [writer.entry(acl) async for acl in _with_pauses(acls)]
+        parts += [writer.entry(acl) async for acl in _yielding(acls)]
         parts.append(writer.tags)
     parts.append(writer.tags)
     return [b"".join(parts)]
@@ -113,7 +113,7 @@ async def create_acls(session: Session, request: Any) -> Any:
         return response_to(request, results=[failure(refusal)] * len(request.creations))
     acls: list[Acl] = []
     rows: list[Row] = []
-    async for creation in _with_pauses(request.creations):
+    async for creation in _yielding(request.creations):
         try:
             acl = _parse_acl(creation)
             check_acl(acl)
@@ -123,8 +123,8 @@ async def create_acls(session: Session, request: Any) -> Any:
             acls.append(acl)
             rows.append({})
     if acls:
-        if _shuts_out(session, acls):
-            rows = [row or _SHUT_OUT for row in rows]
+        if _would_lock_out(session, acls):
+            rows = [row or _LOCKED_OUT for row in rows]
             return response_to(request, results=rows)
         try:
             await _change(session, AlterAclsRequest(tuple(acls)))
@@ -133,7 +133,7 @@ async def create_acls(session: Session, request: Any) -> Any:
     return response_to(request, results=rows)
 
 
-def _shuts_out(session: Session, acls: Iterable[Acl]) -> bool:
+def _would_lock_out(session: Session, acls: Iterable[Acl]) -> bool:
     """Return whether these would be the cluster's first ACLs, and would lock their creator out of changing
     them.
 
@@ -184,7 +184,7 @@ async def _write_removed(writer: _AclWriter, results: Sequence[Row | list[Acl]])
         parts += (I16.pack(row.get("error_code", 0)), writer.text(row.get("error_message")))
         acls = [] if isinstance(result, dict) else result
         parts.append(writer.length(len(acls)))
-        async for acl in _with_pauses(acls):
+        async for acl in _yielding(acls):
             parts += (I16.pack(0), writer.text(None), struct.pack(">b", acl.resource), writer.text(acl.name))
             parts += (struct.pack(">b", acl.pattern), writer.entry(acl))
         parts.append(writer.tags)
@@ -192,10 +192,10 @@ async def _write_removed(writer: _AclWriter, results: Sequence[Row | list[Acl]])
     return b"".join(parts)
 
 
-async def _with_pauses(items: Iterable[T]) -> AsyncIterator[T]:
+async def _yielding(items: Iterable[T]) -> AsyncIterator[T]:
     for number, each in enumerate(items, 1):
         yield each
-        if number % _WITHOUT_PAUSE == 0:
+        if number % _ITEMS_PER_YIELD == 0:
             await asyncio.sleep(0)
 
 
@@ -280,7 +280,8 @@ async def describe_user_scram_credentials(session: Session, request: Any) -> Any
         else:
             verifiers = users[name].verifiers.items()
             infos = [
-                {"mechanism": _NUMBERS[each], "iterations": found.iterations} for each, found in verifiers
+                {"mechanism": _MECHANISM_NUMBERS[each], "iterations": found.iterations}
+                for each, found in verifiers
             ]
             return {"user": name, "credential_infos": infos}
         return {"user": name, "error_code": code, "error_message": message}
@@ -305,7 +306,7 @@ async def alter_user_scram_credentials(session: Session, request: Any) -> Any:
             change = AlterUserRequest(name, verifiers, replace=False)
             done_before = None if any(verifiers.values()) else UnknownUser
             await _change(session, change, done_before)
-        except _Refused as refused:
+        except _Rejected as refused:
             return {"user": name, "error_code": refused.code, "error_message": str(refused)}
         except RaftlogError as error:
             return {"user": name, **failure(error)}
@@ -314,7 +315,7 @@ async def alter_user_scram_credentials(session: Session, request: Any) -> Any:
     return response_to(request, results=[await row(name) for name in changes])
 
 
-class _Refused(Exception):
+class _Rejected(Exception):
     """Rejects one item of a request with a specific Kafka error code."""
 
     def __init__(self, code: ErrorCode, message: str) -> None:
@@ -327,9 +328,9 @@ def _parse_verifiers(name: str, changes: Sequence[tuple[int, Any]]) -> dict[str,
     for number, salted in changes:
         mechanism = _MECHANISMS.get(number)
         if mechanism is None:
-            raise _Refused(ErrorCode.unsupported_sasl_mechanism, f"unknown SCRAM mechanism {number}")
+            raise _Rejected(ErrorCode.unsupported_sasl_mechanism, f"unknown SCRAM mechanism {number}")
         if mechanism in found:
-            raise _Refused(
+            raise _Rejected(
                 ErrorCode.duplicate_resource,
                 f"the request changes the {mechanism} credential of {name!r} more than once",
             )
@@ -341,7 +342,7 @@ def _parse_verifiers(name: str, changes: Sequence[tuple[int, Any]]) -> dict[str,
                 check_verifier(mechanism, verifier)
                 found[mechanism] = verifier
         except ConfigError as error:
-            raise _Refused(ErrorCode.unacceptable_credential, error.message) from None
+            raise _Rejected(ErrorCode.unacceptable_credential, error.message) from None
     return found
 
 
@@ -430,6 +431,6 @@ def _parse_quota(entry: Any) -> AlterQuotaRequest:
     limits = {each.key: None if each.remove else each.value for each in entry.ops}
     if len(limits) < len(entry.ops):
         raise ProtocolError("the request changes a limit more than once")
-    if limits.get(_NOT_LIMITED, 0) is None:  # This limit cannot be set, so removing it is a no-op.
-        del limits[_NOT_LIMITED]
+    if limits.get(_UNSUPPORTED_LIMIT, 0) is None:  # This limit cannot be set, so removing it is a no-op.
+        del limits[_UNSUPPORTED_LIMIT]
     return AlterQuotaRequest(names.get(_USER), names.get(_CLIENT_ID), limits)

@@ -14,11 +14,11 @@ from typing import Final
 
 from raftlog.config import BrokerConfig, Settings
 
-WITHOUT_LIMIT: Final = {"max.compaction.lag.ms": str(2**63 - 1)}
+UNLIMITED_VALUES: Final = {"max.compaction.lag.ms": str(2**63 - 1)}
 """The value that means "no limit" in Kafka, for the settings where it is not -1."""
-_PAGE: Final = re.compile(r" \(docs/[A-Z_]+\.md\)")
+_DOCS_REFERENCE: Final = re.compile(r" \(docs/[A-Z_]+\.md\)")
 _NAME: Final = re.compile(r":\w+:`([^`]+)`|`+([^`]+)`+")
-_OF_TOPICS: Final = {
+_TOPIC_SETTING_BY_BROKER_DEFAULT: Final = {
     "log.cleanup.policy": "cleanup.policy",
     "log.retention.bytes": "retention.bytes",
     "log.retention.ms": "retention.ms",
@@ -26,14 +26,17 @@ _OF_TOPICS: Final = {
     "log.segment.bytes": "segment.bytes",
     "message.max.bytes": "max.message.bytes",
 }
-_ONLY_KAFKAS: Final = {
+_KAFKA_BROKER_DESCRIPTIONS: Final = {
     "advertised.listeners": "Where Kafka clients connect to this broker.",
     "broker.id": "The id of this broker.",
     "default.replication.factor": "The replication factor of a topic that is created without one. It is "
     "reduced if there are fewer brokers.",
     "delete.topic.enable": "Topics can be deleted.",
     "min.insync.replicas": "Writes always need a majority.",
-} | {name: f"Applies to topics that do not set their own {own}." for name, own in _OF_TOPICS.items()}
+} | {
+    name: f"Applies to topics that do not set their own {own}."
+    for name, own in _TOPIC_SETTING_BY_BROKER_DEFAULT.items()
+}
 """The documentation of the settings that only Kafka's brokers have."""
 
 
@@ -62,21 +65,23 @@ def setting_texts(model: type[Settings]) -> Mapping[str, str]:
     """Map the Kafka name of each of the model's settings to its documentation."""
     names = {own: own.replace("_", ".") for own in model.model_fields}
     names |= {own: name for name, own in model.kafka_names.items()}
-    texts = {names[own]: _in_kafkas_words(text, names, names[own]) for own, text in docstrings(model).items()}
+    texts = {
+        names[own]: _to_kafka_notation(text, names, names[own]) for own, text in docstrings(model).items()
+    }
     for name, stored in model.kafka_stored.items():
         texts[name] = f"{stored.meaning[0].upper()}{stored.meaning[1:]}."
-    return texts | (_ONLY_KAFKAS if model is BrokerConfig else {})
+    return texts | (_KAFKA_BROKER_DESCRIPTIONS if model is BrokerConfig else {})
 
 
-def _in_kafkas_words(text: str, names: Mapping[str, str], setting: str) -> str:
+def _to_kafka_notation(text: str, names: Mapping[str, str], setting: str) -> str:
     def name(found: re.Match[str]) -> str:
         own, equals, value = (found[1] or found[2]).partition("=")
         return names.get(own, own) + equals + value
 
     def constant(found: re.Match[str]) -> str:
         if found[0] == "None means":  # "no limit", which Kafka writes as a number
-            return WITHOUT_LIMIT.get(setting, "-1") + " means"
+            return UNLIMITED_VALUES.get(setting, "-1") + " means"
         return {"None": "null"}.get(found[0], found[0].lower())
 
-    line = _PAGE.sub("", " ".join(text.split()))
+    line = _DOCS_REFERENCE.sub("", " ".join(text.split()))
     return re.sub(r"\b(?:None means|None|True|False)", constant, _NAME.sub(name, line))

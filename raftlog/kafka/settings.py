@@ -20,21 +20,21 @@ from raftlog.kafka.encoding import I16, I32, NO_TAGS, length, text
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.group_settings import (
     DEFAULTS,
-    MEANINGS,
+    DESCRIPTIONS,
     check_levels,
     check_setting,
-    note_setter,
     setting_rows,
+    with_setter_recorded,
 )
 from raftlog.kafka.items import Row, failure, serve_each
 from raftlog.kafka.session import Session
-from raftlog.kafka.setting_texts import WITHOUT_LIMIT, setting_texts
+from raftlog.kafka.setting_texts import UNLIMITED_VALUES, setting_texts
 from raftlog.kafka_settings import Kind
 from raftlog.names import validate_topic_name
 from raftlog.net.frames import Buffer
 from raftlog.net.rpc_cluster import ConfigureTopicRequest
 from raftlog.security.acls import CLUSTER_NAME, Operation, Resource
-from raftlog.security.reserve import FEW, is_reserved
+from raftlog.security.reserve import HEAVY_USER_THRESHOLD, is_only_reserve_left
 from raftlog.state.image import Topic
 from raftlog.state.metadata import GROUPS_WITH_SETTINGS_MAX
 from raftlog.state.metadata_commands import ChangeGroupSettings
@@ -43,16 +43,16 @@ TOPIC: Final = 2
 BROKER: Final = 4
 GROUP: Final = 32
 """Kafka's config resource types."""
-_GUARDED_BY: Final = {TOPIC: Resource.TOPIC, GROUP: Resource.GROUP}
+_ACL_RESOURCES: Final = {TOPIC: Resource.TOPIC, GROUP: Resource.GROUP}
 """Maps a config resource type to the ACL resource type that protects it. All other types are protected by the
 cluster resource.
 """
-_OF_TOPIC: Final = 1
-_OF_BROKER: Final = 4
-_DEFAULT: Final = 5
-_OF_GROUP: Final = 8
+_SOURCE_TOPIC: Final = 1
+_SOURCE_BROKER: Final = 4
+_SOURCE_DEFAULT: Final = 5
+_SOURCE_GROUP: Final = 8
 """Kafka's ``config_source`` values, which say where a setting's value comes from."""
-_WITHOUT_PAUSE: Final = 50
+_ITEMS_PER_YIELD: Final = 50
 """How many resources are described before yielding to the event loop."""
 _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
 _KINDS: Final = {"boolean": 1, "string": 2, "int": 3, "long": 5, "double": 6, "list": 7}
@@ -88,11 +88,11 @@ def topic_settings(given: Mapping[str, Any], replicas: int = 1) -> Iterator[Sett
         yield Setting(name, value, default, name in given, stored.kind)
 
 
-def rows_of_new_topic(config: Mapping[str, Any]) -> Iterator[Row]:
+def new_topic_config_rows(config: Mapping[str, Any]) -> Iterator[Row]:
     """Yield the explicitly set settings of a topic, as entries for the CreateTopics response."""
     for setting in sorted(topic_settings(config)):
         if setting.is_set:
-            yield {"name": setting.name, "value": setting.value, "config_source": _OF_TOPIC}
+            yield {"name": setting.name, "value": setting.value, "config_source": _SOURCE_TOPIC}
 
 
 def _broker_settings(session: Session) -> Iterator[Setting]:
@@ -123,7 +123,7 @@ def _own_settings(config: Settings, kinds: Mapping[str, Kind] = MappingProxyType
         name, value = kafka_names.get(own, own.replace("_", ".")), getattr(config, own)
         kind = "boolean" if isinstance(value, bool) else "string" if isinstance(value, str) else "long"
         value, default = (
-            WITHOUT_LIMIT[name] if each is None and name in WITHOUT_LIMIT else _text(each)
+            UNLIMITED_VALUES[name] if each is None and name in UNLIMITED_VALUES else _text(each)
             for each in (value, field.default)
         )
         yield Setting(name, value, default, own in config.model_fields_set, kinds.get(name, kind))
@@ -149,7 +149,7 @@ async def describe_configs(session: Session, request: Any) -> list[Buffer]:
     resources = dict.fromkeys(request.resources)
     rows = [I32.pack(0), length(len(resources), writer.is_flexible)]  # The 0 is throttle_time_ms.
     for number, resource in enumerate(resources):
-        if number % _WITHOUT_PAUSE == _WITHOUT_PAUSE - 1:
+        if number % _ITEMS_PER_YIELD == _ITEMS_PER_YIELD - 1:
             await asyncio.sleep(0)
         try:
             rows.append(writer.resource(resource, *_find_settings(session, resource)))
@@ -169,16 +169,16 @@ def _find_settings(session: Session, resource: Any) -> tuple[Iterable[Setting], 
         validate_topic_name(name)
         topic = session.image.topic(name)
         replicas = min(len(each.replicas) for each in topic.partitions)
-        return topic_settings(topic.config, replicas), _OF_TOPIC
+        return topic_settings(topic.config, replicas), _SOURCE_TOPIC
     if kind == GROUP:
         _check_group(name)
         given = session.image.group_settings.get(name, {})
         rows = (Setting(*row[:3], row[0] in given, row[3]) for row in setting_rows(given))
-        return rows, _OF_GROUP
+        return rows, _SOURCE_GROUP
     if kind == BROKER and name == "":
         return (), 0  # There are no dynamic cluster-wide broker settings.
     if kind == BROKER and name == str(session.broker_id):
-        return _broker_settings(session), _OF_BROKER
+        return _broker_settings(session), _SOURCE_BROKER
     if kind == BROKER:
         raise ProtocolError(
             f"the settings of broker {name!r} must be requested from that broker, but this is broker "
@@ -194,7 +194,7 @@ def _check_group(name: str) -> None:
 
 def _check_permission(session: Session, operation: Operation, resource: Any) -> None:
     """Raise PermissionDenied if the client may not perform ``operation`` on the settings of this resource."""
-    kind = _GUARDED_BY.get(resource.resource_type, Resource.CLUSTER)
+    kind = _ACL_RESOURCES.get(resource.resource_type, Resource.CLUSTER)
     session.check(operation, kind, CLUSTER_NAME if kind is Resource.CLUSTER else resource.resource_name)
 
 
@@ -204,7 +204,7 @@ class _Writer:
     def __init__(self, request: Any) -> None:
         self._version: int = request.__version__
         self._with_synonyms: bool = request.include_synonyms
-        self._with_texts: bool = getattr(request, "include_documentation", False)
+        self._with_documentation: bool = getattr(request, "include_documentation", False)
         self.is_flexible = self._version >= 4
         self.tags = NO_TAGS if self.is_flexible else b""
 
@@ -231,28 +231,28 @@ class _Writer:
     def _setting(self, setting: Setting, source: int) -> bytes:
         flexible, name = self.is_flexible, text(setting.name, self.is_flexible)
         origins = [(setting.value, source)] if setting.is_set else []
-        origins.append((setting.default, _DEFAULT))
+        origins.append((setting.default, _SOURCE_DEFAULT))
         synonyms = [
             name + text(value, flexible) + struct.pack(">b", where) + self.tags for value, where in origins
         ]
         parts = [
             name,
             text(setting.value, flexible),
-            struct.pack(">?b?", source == _OF_BROKER, origins[0][1], False),
+            struct.pack(">?b?", source == _SOURCE_BROKER, origins[0][1], False),
             length(len(synonyms) if self._with_synonyms else 0, flexible),
             *(synonyms if self._with_synonyms else ()),
         ]
         if self._version >= 3:
-            what_it_does = _meanings(source).get(setting.name) if self._with_texts else None
+            what_it_does = _descriptions(source).get(setting.name) if self._with_documentation else None
             parts += (struct.pack(">b", _KINDS[setting.kind]), text(what_it_does, flexible))
         return b"".join((*parts, self.tags))
 
 
-def _meanings(source: int) -> Mapping[str, str]:
+def _descriptions(source: int) -> Mapping[str, str]:
     """Return the documentation of each setting, for the kind of resource that ``source`` stands for."""
-    if source == _OF_GROUP:
-        return MEANINGS
-    return setting_texts(BrokerConfig if source == _OF_BROKER else TopicConfig)
+    if source == _SOURCE_GROUP:
+        return DESCRIPTIONS
+    return setting_texts(BrokerConfig if source == _SOURCE_BROKER else TopicConfig)
 
 
 # -- alter ---------------------------------------------------------------------------------------------------
@@ -287,7 +287,7 @@ async def _alter(
 ) -> Any:
     async def alter(resource: Any) -> Row:
         _check_permission(session, Operation.ALTER_CONFIGS, resource)
-        _check_names(resource.configs)
+        _check_no_duplicates(resource.configs)
         if resource.resource_type == BROKER:
             _check_unchanged(dict(_settings_by_name(session, resource)), resource.configs)
             return {}
@@ -297,9 +297,11 @@ async def _alter(
             changed_group = _group_changes(resource.configs, replace=replace)
             check_levels(changed_group, session.feature_level)
             if changed_group and not request.validate_only:
-                _check_room(session, name, changed_group)
-                setter = None if session.access.is_free(session.client) else session.client
-                await apply_command(session, ChangeGroupSettings(name, note_setter(changed_group, setter)))
+                _check_group_settings_limit(session, name, changed_group)
+                setter = None if session.access.is_unrestricted(session.client) else session.client
+                await apply_command(
+                    session, ChangeGroupSettings(name, with_setter_recorded(changed_group, setter))
+                )
             return {}
         if resource.resource_type != TOPIC:
             raise ProtocolError("only the settings of topics and groups can be changed")
@@ -321,7 +323,7 @@ async def _alter(
     return response_to(request, responses=await serve_each(request.resources, key, alter))
 
 
-def _check_room(session: Session, group: str, changes: Mapping[str, str | None]) -> None:
+def _check_group_settings_limit(session: Session, group: str, changes: Mapping[str, str | None]) -> None:
     """Raise ConfigError if only the reserved slots for group settings are left, and this user can already
     configure many of the groups that have settings.
     """
@@ -329,11 +331,14 @@ def _check_room(session: Session, group: str, changes: Mapping[str, str | None])
     is_new = group not in known and any(value is not None for value in changes.values())
     if (
         not is_new
-        or not is_reserved(len(known), GROUPS_WITH_SETTINGS_MAX)
-        or session.access.is_free(session.client)
+        or not is_only_reserve_left(len(known), GROUPS_WITH_SETTINGS_MAX)
+        or session.access.is_unrestricted(session.client)
     ):
         return
-    if sum(session.allows(Operation.ALTER_CONFIGS, Resource.GROUP, each) for each in known) >= FEW:
+    if (
+        sum(session.allows(Operation.ALTER_CONFIGS, Resource.GROUP, each) for each in known)
+        >= HEAVY_USER_THRESHOLD
+    ):
         raise ConfigError(
             f"too many groups ({len(known)}) have settings already: delete the settings of some groups first"
         )
@@ -379,7 +384,7 @@ def _check_unchanged(settings: Mapping[str, Setting], configs: Iterable[Any]) ->
             raise ProtocolError(f"{each.name}: broker settings are fixed at startup, and cannot be changed")
 
 
-def _check_names(configs: Iterable[Any]) -> None:
+def _check_no_duplicates(configs: Iterable[Any]) -> None:
     twice = [name for name, count in Counter(each.name for each in configs).items() if count > 1]
     if twice:
         raise ProtocolError(f"{', '.join(twice)}: named more than once")

@@ -26,7 +26,7 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from raftlog.kafka.coordinators import group_error
-from raftlog.kafka.dead_letters import REJECTED, write_letters
+from raftlog.kafka.dead_letters import REJECTED, write_dead_letters
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.errors import error_code
 from raftlog.kafka.group_settings import GroupSettings
@@ -35,7 +35,7 @@ from raftlog.kafka.session import Session
 from raftlog.kafka.share_sessions import (
     CLOSE_EPOCH,
     OPEN_EPOCH,
-    Place,
+    PartitionKey,
     ShareSession,
     check_member,
     id_of,
@@ -45,7 +45,7 @@ from raftlog.record.runs import OFFSET_MAX, Runs
 from raftlog.security.acls import Operation, Resource
 
 _GAP, _ACCEPT, _RELEASE, _REJECT, _RENEW = range(5)
-_RENEWS_SINCE: Final = 2
+_RENEW_VERSION: Final = 2
 """The first version that supports lock renewals (KIP-1222)."""
 
 
@@ -56,10 +56,10 @@ class Outcome(NamedTuple):
     message: str | None = None
 
 
-Outcomes: TypeAlias = Mapping[Place, Outcome]
+Outcomes: TypeAlias = Mapping[PartitionKey, Outcome]
 
 
-class _Named:
+class _TopicById:
     """Wraps a topic id to look like a topic entry of a request, for the lookup functions in
     ``partitions``.
     """
@@ -68,7 +68,7 @@ class _Named:
         self.topic_id = UUID(bytes=topic_id)
 
 
-def find_leader(session: Session, place: Place) -> PartitionReplica:
+def find_leader(session: Session, place: PartitionKey) -> PartitionReplica:
     """Return this broker's replica of a partition, after checking that the member may read it and that the
     replica is the leader.
 
@@ -81,12 +81,12 @@ def find_leader(session: Session, place: Place) -> PartitionReplica:
         # Omit the topic's name, which the client may not be allowed to know.
         message = f"{session.client.principal} may not read this topic"
         raise PermissionDenied(message, resource=Resource.TOPIC.name)
-    replica = find_replica(session, _Named(topic_id), partition)
+    replica = find_replica(session, _TopicById(topic_id), partition)
     replica.check_leading()
     return replica
 
 
-def leading_error(error: RaftlogError) -> ErrorCode:
+def leader_error_code(error: RaftlogError) -> ErrorCode:
     """Return the Kafka error code for an error from :func:`find_leader`, or from an operation on the leader
     replica.
     """
@@ -128,8 +128,8 @@ class Acknowledgements:
         following = 0
         for batch in batches:
             first, last, types = batch.first_offset, batch.last_offset, batch.acknowledge_types
-            is_sound = following <= first <= last < OFFSET_MAX and types
-            if not is_sound or len(types) not in (1, last - first + 1):
+            is_valid = following <= first <= last < OFFSET_MAX and types
+            if not is_valid or len(types) not in (1, last - first + 1):
                 raise refusal(
                     "invalid_request",
                     f"invalid acknowledgement batch: offsets {first} to {last} with {len(types or ())} types",
@@ -165,7 +165,7 @@ async def acknowledge(session: Session, share: ShareSession, request: Any) -> Ou
     The changes are decided before the first wait, unless an archive cut (cluster snapshot) is in progress or
     dead letters must be written first.
     """
-    renews = request.__version__ >= _RENEWS_SINCE and request.is_renew_ack
+    renews = request.__version__ >= _RENEW_VERSION and request.is_renew_ack
     settings = GroupSettings(session.image.group_settings.get(share.group_id, {}))
     named = {
         (id_of(topic), row.partition_index): row.acknowledgement_batches
@@ -174,17 +174,17 @@ async def acknowledge(session: Session, share: ShareSession, request: Any) -> Ou
         if row.acknowledgement_batches
     }
     # Like every request that settles tasks, wait while an archive cut (cluster snapshot) is being taken.
-    if named and session.cut_part.is_held:
-        await session.cut_part.released()
-    waiting: dict[Place, asyncio.Future[Any]] = {}
-    outcomes: dict[Place, Outcome] = {}
+    if named and session.cut_participant.is_held:
+        await session.cut_participant.released()
+    waiting: dict[PartitionKey, asyncio.Future[Any]] = {}
+    outcomes: dict[PartitionKey, Outcome] = {}
     for place, batches in named.items():
         try:
             acknowledged = Acknowledgements(batches, renews=renews)
             if acknowledged.renewed and not settings.renews:
                 raise refusal("invalid_record_state", "the group's share.renew.acknowledge.enable is false")
             if settings.dead_letters and acknowledged.rejected:
-                await _write_letters_of_rejected(session, share, place, acknowledged)
+                await _dead_letter_rejected(session, share, place, acknowledged)
             waiting[place] = _settle(session, share, place, acknowledged, settings.lock_ms)
         except RaftlogError as error:
             outcomes[place] = _outcome(error)
@@ -198,8 +198,8 @@ async def acknowledge(session: Session, share: ShareSession, request: Any) -> Ou
     return outcomes
 
 
-async def _write_letters_of_rejected(
-    session: Session, share: ShareSession, place: Place, said: Acknowledgements
+async def _dead_letter_rejected(
+    session: Session, share: ShareSession, place: PartitionKey, acknowledged: Acknowledgements
 ) -> None:
     """Write dead letters for the rejected records, unless the member no longer holds all the records that it
     acknowledges.
@@ -209,16 +209,16 @@ async def _write_letters_of_rejected(
     if queue is None:
         return
     try:
-        queue.check_held(share.member_id, said.named)
+        queue.check_held(share.member_id, acknowledged.named)
     except TaskLost:
         return  # _settle reports this error to the member.
-    found = said.rejected.common(queue.leases.get(share.member_id, Runs()))
+    found = acknowledged.rejected.common(queue.leases.get(share.member_id, Runs()))
     if found:
-        await write_letters(session, share.group_id, replica, found, REJECTED)
+        await write_dead_letters(session, share.group_id, replica, found, REJECTED)
 
 
 def _settle(
-    session: Session, share: ShareSession, place: Place, acknowledged: Acknowledgements, limit_ms: int
+    session: Session, share: ShareSession, place: PartitionKey, acknowledged: Acknowledgements, limit_ms: int
 ) -> asyncio.Future[Any]:
     queue = find_leader(session, place).queues.get(share.group_id)
     if queue is None:
@@ -237,14 +237,14 @@ def _settle(
     try:
         queue.acknowledge(share.member_id, *sets, limit_ms, done)
     except TaskLost as error:
-        if acknowledged.named.end > queue.given_end:
+        if acknowledged.named.end > queue.delivered_end_offset:
             raise refusal("invalid_request", "these records have not been delivered yet") from error
         raise refusal("invalid_record_state", error.message) from error
     return answered
 
 
 def _outcome(error: RaftlogError) -> Outcome:
-    code = group_error(error) if isinstance(error, GroupRefusal) else leading_error(error)
+    code = group_error(error) if isinstance(error, GroupRefusal) else leader_error_code(error)
     return Outcome(code, None if isinstance(error, PermissionDenied) else error.message)
 
 
@@ -255,7 +255,7 @@ async def share_acknowledge(session: Session, request: Any) -> Any:
         check_member(session, request.group_id, request.member_id)
         if epoch == OPEN_EPOCH:
             raise refusal("invalid_share_session_epoch", "a share session must be opened with ShareFetch")
-        share = sessions.follow(session, request, epoch)
+        share = sessions.advance(session, request, epoch)
     except RaftlogError as error:
         return response_to(request, error_code=session_error(error), error_message=error.message)
     outcomes = await acknowledge(session, share, request)

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from kio.schema.errors import ErrorCode
 
-from raftlog.broker.partitions.deliveries import Deliveries, Given, Terms
+from raftlog.broker.partitions.deliveries import DeliveredTasks, Deliveries, DeliveryRules
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.partitions.task_queues import TaskQueue
 from raftlog.broker.requests.fetch import FETCH_BYTES_MAX, WAIT_MS_MAX
@@ -38,17 +38,17 @@ from raftlog.kafka.share_acknowledge import (
     acknowledge,
     endpoints,
     find_leader,
-    leading_error,
+    leader_error_code,
     session_error,
 )
-from raftlog.kafka.share_parts import MemberPart
+from raftlog.kafka.share_parts import FairShare
 from raftlog.kafka.share_sessions import (
     CLOSE_EPOCH,
     OPEN_EPOCH,
-    Place,
+    PartitionKey,
     ShareSession,
     check_member,
-    places_of,
+    requested_partitions,
     sessions_of,
 )
 from raftlog.record.batch import BatchHeader
@@ -56,11 +56,11 @@ from raftlog.record.frame import Buffer
 from raftlog.security.client_quotas import FETCHED
 from raftlog.state.queues import OpenQueue
 
-_ERROR_PAUSE_S: Final = 0.1
+_ERROR_BACKOFF_S: Final = 0.1
 """The backoff before a waiting request checks its partitions again, if some of them had errors."""
 _RECORD_LIMIT: Final = 1
 _ACQUIRED: Final = struct.Struct(">qqh")
-_MEMBERS_KNOW: Final = frozenset(
+_CODES_MEMBERS_EXPECT: Final = frozenset(
     {
         ErrorCode.corrupt_message,
         ErrorCode.kafka_storage_error,
@@ -96,28 +96,28 @@ async def share_fetch(session: Session, request: Any) -> Any:
                 raise ProtocolError("a request that opens a share session must not contain acknowledgements")
             share = sessions.open(session, request)
         else:
-            share = sessions.follow(session, request, epoch)
+            share = sessions.advance(session, request, epoch)
     except RaftlogError as error:
         code = session_error(error)
         if code == ErrorCode.share_session_limit_reached:
             await asyncio.wait([session.gone], timeout=request.max_wait.total_seconds())
         return response_to(request, error_code=code, error_message=error.message)
-    share.places.update(dict.fromkeys(places_of(request.topics)) if epoch != CLOSE_EPOCH else {})
-    for place in places_of(request.forgotten_topics_data if epoch != OPEN_EPOCH else ()):
+    share.places.update(dict.fromkeys(requested_partitions(request.topics)) if epoch != CLOSE_EPOCH else {})
+    for place in requested_partitions(request.forgotten_topics_data if epoch != OPEN_EPOCH else ()):
         share.places.pop(place, None)
     outcomes = asyncio.ensure_future(acknowledge(session, share, request))
     # Let the acknowledgements run first, so that released records can be delivered again in this response.
     await asyncio.sleep(0)
-    rows: dict[Place, _Row] = {}
+    rows: dict[PartitionKey, _Row] = {}
     if epoch != CLOSE_EPOCH and not is_renewal:
-        rows = await _Taking(session, share, request).take()
+        rows = await _Acquisition(session, share, request).take()
     acknowledged = await outcomes
     if epoch == CLOSE_EPOCH:
         sessions.close(share)
     return _encode(session, share, rows, acknowledged)
 
 
-class _Taking:
+class _Acquisition:
     """Acquires the records for one ShareFetch request."""
 
     def __init__(self, session: Session, share: ShareSession, request: Any) -> None:
@@ -128,13 +128,13 @@ class _Taking:
         self._records_left = request.max_records
         self._bytes_min = min(request.min_bytes, self._bytes_left)
         self._batch_size = request.batch_size
-        self._fills = getattr(request, "share_acquire_mode", 0) != _RECORD_LIMIT
+        self._rounds_up_to_batch = getattr(request, "share_acquire_mode", 0) != _RECORD_LIMIT
         self._is_empty = True
         """True while the response has no records."""
         self._loop = asyncio.get_running_loop()
         self._end = self._loop.time() + min(request.max_wait.total_seconds(), WAIT_MS_MAX / 1000)
         self._woken: asyncio.Future[None] = self._loop.create_future()
-        self._must_look = True
+        self._must_scan = True
         self._queues: set[TaskQueue] = set()
 
     def wake(self) -> None:
@@ -144,24 +144,24 @@ class _Taking:
 
     def moved(self) -> None:
         """Force a new scan of the partitions, because one has a new leader or its queue was reset."""
-        self._must_look = True
+        self._must_scan = True
         self.wake()
 
-    async def take(self) -> dict[Place, _Row]:
+    async def take(self) -> dict[PartitionKey, _Row]:
         """Wait for records and acquire them. Errors in some partitions do not end the wait for the others."""
         if self._records_left <= 0 or self._bytes_left <= 0:
             return dict(self._find_errors())
-        followed = self._session.followed
-        followed.add_done_callback(self._wake_followed)
+        interrupted = self._session.interrupted
+        interrupted.add_done_callback(self._wake_on_interrupt)
         try:
             while not self._share.is_over:
                 self._woken = self._loop.create_future()
-                is_late = followed.done() or self._loop.time() >= self._end
-                if is_late or self._must_look or any(queue.may_give for queue in self._queues):
-                    self._must_look = False
-                    rows = await self._look(is_late=is_late)
+                must_respond = interrupted.done() or self._loop.time() >= self._end
+                if must_respond or self._must_scan or any(queue.may_have_tasks for queue in self._queues):
+                    self._must_scan = False
+                    rows = await self._scan(must_respond=must_respond)
                     if (
-                        is_late
+                        must_respond
                         or any(row.acquired for row in rows.values())
                         or len(rows) == len(self._share.places)
                     ):
@@ -169,7 +169,7 @@ class _Taking:
                     # Back off after errors. A failed read releases its records, which wakes all waiters, so
                     # this loop would otherwise spin.
                     if rows:
-                        await asyncio.wait([followed], timeout=_ERROR_PAUSE_S)
+                        await asyncio.wait([interrupted], timeout=_ERROR_BACKOFF_S)
                 timer = self._loop.call_at(self._end, self.wake)
                 try:
                     await self._woken
@@ -177,26 +177,26 @@ class _Taking:
                     timer.cancel()
             return {}
         finally:
-            followed.remove_done_callback(self._wake_followed)
+            interrupted.remove_done_callback(self._wake_on_interrupt)
             for queue in self._queues:
                 queue.waiters.pop(self, None)
 
-    def _find_errors(self) -> Iterator[tuple[Place, _Row]]:
+    def _find_errors(self) -> Iterator[tuple[PartitionKey, _Row]]:
         for place in self._share.places:
             try:
                 find_leader(self._session, place)
             except RaftlogError as error:
                 yield place, _Row(_reading_error(error))
 
-    def _wake_followed(self, followed: asyncio.Future[None]) -> None:
+    def _wake_on_interrupt(self, interrupted: asyncio.Future[None]) -> None:
         self.wake()
 
-    async def _look(self, *, is_late: bool) -> dict[Place, _Row]:
+    async def _scan(self, *, must_respond: bool) -> dict[PartitionKey, _Row]:
         """Acquire the available records if they reach ``min_bytes``, or if the wait is over. Return the
         partitions that have records or errors.
         """
-        rows: dict[Place, _Row] = {}
-        found: list[tuple[Place, PartitionReplica, Deliveries]] = []
+        rows: dict[PartitionKey, _Row] = {}
+        found: list[tuple[PartitionKey, PartitionReplica, Deliveries]] = []
         for place in list(self._share.places):
             try:
                 replica = find_leader(self._session, place)
@@ -205,17 +205,17 @@ class _Taking:
                 rows[place] = _Row(_reading_error(error))
             else:
                 found.append((place, replica, queue))
-        if self._bytes_min > 1 and not is_late:
+        if self._bytes_min > 1 and not must_respond:
             sizes = [await queue.measure() for _, _, queue in found]
             if sum(sizes) < self._bytes_min:
                 return rows
-        parts: dict[bytes, MemberPart] = {}
+        parts: dict[bytes, FairShare] = {}
         for place, replica, queue in found:
             if self._records_left <= 0 or self._bytes_left <= 0:
                 break
             topic_id = place[0]
             if topic_id not in parts:
-                parts[topic_id] = await MemberPart.find(
+                parts[topic_id] = await FairShare.find(
                     self._share.member_id,
                     self._share.queue(topic_id, self._session.client_id),
                     [each for (of_topic, _), _, each in found if of_topic == topic_id],
@@ -234,7 +234,7 @@ class _Taking:
                 self._share.places[place] = None
         return rows
 
-    async def _open(self, replica: PartitionReplica, place: Place) -> Deliveries:
+    async def _open(self, replica: PartitionReplica, place: PartitionKey) -> Deliveries:
         """Return the group's queue in this partition, creating it at the offset given by the group's settings
         if it does not exist.
         """
@@ -273,27 +273,29 @@ class _Taking:
             return machine.log_start
         await replica.confirm_leadership()
         if reset.startswith(BY_DURATION):
-            since_ms = max(self._session.wall_ms() - self._settings.ago_ms, 0)
+            since_ms = max(self._session.wall_ms() - self._settings.lookback_ms, 0)
             found = await find_record(self._session, replica, since_ms)
             if found is not None:
                 return found.offset
         return machine.next_offset
 
-    async def _acquire(self, replica: PartitionReplica, queue: Deliveries, part: MemberPart) -> _Row | None:
+    async def _acquire(self, replica: PartitionReplica, queue: Deliveries, part: FairShare) -> _Row | None:
         member_id, settings = self._share.member_id, self._settings
-        room = part.room(queue, self._records_left, settings.locks_max)
-        if room.wanted <= 0:
+        allowance = part.allowance(queue, self._records_left, settings.locks_max)
+        if allowance.wanted <= 0:
             return None
         writer = dead_letter_writer(self._session, self._share.group_id, replica, queue)
-        terms = Terms(settings.attempts_max, self._fills, exceeds=self._is_empty, write_dead_letters=writer)
-        given = await queue.give(member_id, room.wanted, self._bytes_left, settings.lock_ms, terms)
+        terms = DeliveryRules(
+            settings.attempts_max, self._rounds_up_to_batch, exceeds=self._is_empty, write_dead_letters=writer
+        )
+        given = await queue.give(member_id, allowance.wanted, self._bytes_left, settings.lock_ms, terms)
         if given is None:
             return None
         if self._share.is_over:  # The share session ended during the read.
             queue.take_back(member_id, given.tasks)
             return None
-        if given.tasks.size > room.most:  # Leave the rest of the last batch to other members.
-            kept = given.tasks.first(room.most)
+        if given.tasks.size > allowance.hard_limit:  # Leave the rest of the last batch to other members.
+            kept = given.tasks.first(allowance.hard_limit)
             queue.take_back(member_id, given.tasks.without(kept))
             given = given._replace(tasks=kept)
         part.left -= given.tasks.size
@@ -306,18 +308,20 @@ class _Taking:
         replica.traffic.bytes_out += size
         return _Row(ErrorCode.none, records, list(self._ranges(given, records)))
 
-    def _ranges(self, given: Given, records: Sequence[Buffer]) -> Iterator[tuple[int, int, int]]:
+    def _ranges(self, given: DeliveredTasks, records: Sequence[Buffer]) -> Iterator[tuple[int, int, int]]:
         """Yield the acquired offsets as ranges with the same delivery count.
 
         Clients acknowledge a range as a whole, so a range is split at a batch boundary once it reaches the
         client's ``batch_size``.
         """
         failed = dict(given.failed)
-        ends = {BatchHeader.parse(each).next_offset for each in records} if self._fills else set()
-        cuts = sorted({*ends, *failed, *(offset + 1 for offset in failed)})
+        ends = (
+            {BatchHeader.parse(each).next_offset for each in records} if self._rounds_up_to_batch else set()
+        )
+        boundaries = sorted({*ends, *failed, *(offset + 1 for offset in failed)})
         for start, end in given.tasks:
             first, count = start, failed.get(start, 0)
-            for offset in cuts[bisect_right(cuts, start) : bisect_left(cuts, end)]:
+            for offset in boundaries[bisect_right(boundaries, start) : bisect_left(boundaries, end)]:
                 following = failed.get(offset, 0)
                 is_long = offset in ends and offset - first >= self._batch_size
                 if following != count or is_long:
@@ -327,12 +331,12 @@ class _Taking:
 
 
 def _reading_error(error: RaftlogError) -> ErrorCode:
-    code = leading_error(error)
-    return code if code in _MEMBERS_KNOW else ErrorCode.replica_not_available
+    code = leader_error_code(error)
+    return code if code in _CODES_MEMBERS_EXPECT else ErrorCode.replica_not_available
 
 
 def _encode(
-    session: Session, share: ShareSession, rows: dict[Place, _Row], outcomes: Outcomes
+    session: Session, share: ShareSession, rows: dict[PartitionKey, _Row], outcomes: Outcomes
 ) -> list[Buffer]:
     """Encode the response by hand, so that the records are not copied."""
     settings = GroupSettings(session.image.group_settings.get(share.group_id, {}))

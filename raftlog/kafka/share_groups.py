@@ -23,10 +23,10 @@ from raftlog.kafka.coordinators import group_error
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.errors import error_code
 from raftlog.kafka.group_settings import GroupSettings
-from raftlog.kafka.items import serve_once
+from raftlog.kafka.items import serve_distinct
 from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
-from raftlog.kafka.share_queues import ask_leader, delete_queues, find_coordinator_of, find_queues
+from raftlog.kafka.share_queues import ask_leader, delete_queues, find_queues, find_share_coordinator
 from raftlog.kafka.share_sessions import check_level, check_member
 from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH
 from raftlog.net.rpc_queues import MOVE, AlterQueueRequest, QueueRow
@@ -51,7 +51,7 @@ async def share_group_heartbeat(session: Session, request: Any) -> Any:
             raise ProtocolError(f"member epoch {request.member_epoch} is invalid")
         if request.member_epoch == JOIN_EPOCH and not topics:
             raise ProtocolError("a joining member must send its subscribed topic names")
-        replica = find_coordinator_of(session, request.group_id)
+        replica = find_share_coordinator(session, request.group_id)
         settings = GroupSettings(session.image.group_settings.get(request.group_id, {}))
         heartbeat = ShareHeartbeat(
             request.group_id,
@@ -100,7 +100,7 @@ async def share_group_describe(session: Session, request: Any) -> Any:
             row["authorized_operations"] = authorized_operations(session, Resource.GROUP, group_id)
         return {"group_id": group_id, **row}
 
-    return response_to(request, groups=await serve_once(request.group_ids, describe))
+    return response_to(request, groups=await serve_distinct(request.group_ids, describe))
 
 
 async def _find(session: Session, group_id: str) -> ShareGroup:
@@ -110,7 +110,7 @@ async def _find(session: Session, group_id: str) -> ShareGroup:
         NotLeader: another broker is the coordinator.
         GroupRefusal: there is no such group.
     """
-    replica = find_coordinator_of(session, group_id)
+    replica = find_share_coordinator(session, group_id)
     await replica.confirm_leadership()
     group = replica.shares.find(group_id, session.now_ms())
     if group is None and not await find_queues(session, group_id, names_only=True):
@@ -157,7 +157,7 @@ async def describe_share_group_offsets(session: Session, request: Any) -> Any:
         try:
             check_level(session, group_id)
             session.check(Operation.DESCRIBE, Resource.GROUP, group_id)
-            replica = find_coordinator_of(session, group_id)
+            replica = find_share_coordinator(session, group_id)
             queues = await find_queues(session, group_id)
         except RaftlogError as error:
             return {"group_id": group_id, "error_code": group_error(error), "error_message": str(error)}
@@ -172,7 +172,7 @@ async def describe_share_group_offsets(session: Session, request: Any) -> Any:
             wanted = [(each.topic_name, each.partitions) for each in wanted]
         return {"group_id": group_id, "topics": _describe_topics(session, wanted, by_place)}
 
-    return response_to(request, groups=await serve_once(request.groups, describe))
+    return response_to(request, groups=await serve_distinct(request.groups, describe))
 
 
 def _all_partitions(session: Session, names: Iterable[str]) -> list[tuple[str, Sequence[int]]]:
@@ -234,7 +234,7 @@ async def alter_share_group_offsets(session: Session, request: Any) -> Any:
     except RaftlogError as error:
         return response_to(request, error_code=group_error(error), error_message=str(error))
 
-    is_limited = not session.access.is_free(session.client)
+    is_limited = not session.access.is_unrestricted(session.client)
 
     async def alter(topic: Any, row: Any) -> dict[str, Any]:
         index = row.partition_index
@@ -250,7 +250,7 @@ async def alter_share_group_offsets(session: Session, request: Any) -> Any:
                 MOVE,
                 row.start_offset,
                 keeps=False,
-                leaves_reserve=is_limited,
+                spares_reserved_slots=is_limited,
             )
             await ask_leader(session, change)
         except RaftlogError as error:
@@ -273,7 +273,7 @@ def _id(session: Session, topic: Any) -> UUID | None:
 def _check_empty(session: Session, group_id: str) -> None:
     if not group_id:
         raise ConfigError("the group id must not be empty")
-    replica = find_coordinator_of(session, group_id)
+    replica = find_share_coordinator(session, group_id)
     if replica.shares.find(group_id, session.now_ms()) is not None:
         raise refusal("non_empty_group", f"share group {group_id!r} has members: stop them first")
 

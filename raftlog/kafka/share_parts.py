@@ -19,15 +19,15 @@ from raftlog.errors import RaftlogError
 from raftlog.record.runs import OFFSET_MAX
 
 
-class Room(NamedTuple):
+class Allowance(NamedTuple):
     """How many records of one partition a member may acquire."""
 
     wanted: int
-    most: int
+    hard_limit: int
     """The hard limit, which applies when the records are rounded up to the end of the last batch."""
 
 
-class MemberPart:
+class FairShare:
     """The remainder of a member's fair share of one topic.
 
     Attributes:
@@ -42,36 +42,36 @@ class MemberPart:
     @classmethod
     async def find(
         cls, member_id: str, queue: TaskQueue, partitions: Sequence[Deliveries], wanted: int
-    ) -> MemberPart:
+    ) -> FairShare:
         """Compute the fair share of a member that requests ``wanted`` records from these partitions of the
         queue.
         """
         workers = len(queue.workers)
         if workers < 2:
             return cls(member_id, 1, OFFSET_MAX)
-        plenty = wanted * workers
+        to_scan = wanted * workers
         # Scan ahead first, because unscanned offsets may be delayed tasks or no tasks at all.
         for partition in partitions:
-            if plenty > 0:
+            if to_scan > 0:
                 # The member gets the error later, when it acquires records from this partition.
                 with suppress(RaftlogError):
-                    await partition.look(plenty)
-                plenty -= partition.free
-        part = _part_of(sum(each.available + each.held for each in partitions), workers)
+                    await partition.scan(to_scan)
+                to_scan -= partition.free
+        part = _equal_share(sum(each.available + each.held for each in partitions), workers)
         held = sum(_count_held(each, member_id) for each in partitions)
         return cls(member_id, max(len(queue.members), 1), part - held)
 
-    def room(self, partition: Deliveries, wanted: int, locks_max: int) -> Room:
+    def allowance(self, partition: Deliveries, wanted: int, locks_max: int) -> Allowance:
         """Return how many records the member may acquire in a partition, where all members together may hold
         ``locks_max``.
         """
-        locks = _part_of(locks_max, self._members)
+        locks = _equal_share(locks_max, self._members)
         free_locks = min(locks_max - partition.counted, locks - _count_held(partition, self._member_id))
-        most = self.left if self._members == 1 else min(self.left, locks)
-        return Room(min(wanted, free_locks, most), most)
+        hard_limit = self.left if self._members == 1 else min(self.left, locks)
+        return Allowance(min(wanted, free_locks, hard_limit), hard_limit)
 
 
-def _part_of(count: int, workers: int) -> int:
+def _equal_share(count: int, workers: int) -> int:
     return -(-count // workers)
 
 

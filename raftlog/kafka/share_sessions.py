@@ -18,7 +18,7 @@ from raftlog.broker.partitions.task_queues import TaskQueue, TaskQueues
 from raftlog.errors import ProtocolError
 from raftlog.kafka.session import Session
 from raftlog.security.acls import Operation, Resource
-from raftlog.security.reserve import FEW, is_reserved
+from raftlog.security.reserve import HEAVY_USER_THRESHOLD, is_only_reserve_left
 from raftlog.state.command import needs_upgrade
 from raftlog.state.queues import DeleteQueue
 
@@ -29,7 +29,7 @@ _SESSIONS_MAX: Final = 2_000
 """The maximum number of share sessions on one broker, as in Kafka."""
 _MEMBER_CHARS_MAX: Final = 36
 
-Place: TypeAlias = tuple[bytes, int]
+PartitionKey: TypeAlias = tuple[bytes, int]
 """Identifies a partition as (topic id, partition number)."""
 
 
@@ -65,7 +65,7 @@ class ShareSession:
 
     def __init__(self, queues: TaskQueues, principal: str, group_id: str, member_id: str) -> None:
         self.epoch = OPEN_EPOCH + 1
-        self.places: dict[Place, None] = {}
+        self.places: dict[PartitionKey, None] = {}
         self.is_over = False
         self.principal: Final = principal
         self.group_id: Final = group_id
@@ -82,7 +82,7 @@ class ShareSession:
             self._joined[topic_id] = queue
         return queue
 
-    def follow(self, before: ShareSession) -> None:
+    def take_over(self, before: ShareSession) -> None:
         """Take over from the member's previous session, keeping the records that the member holds.
 
         The previous session is marked as over, because records acquired by its pending requests would never
@@ -107,7 +107,7 @@ class ShareSessions:
         self._counts = Counter[str]()
         """The number of open sessions of each principal."""
 
-    def follow(self, session: Session, request: Any, epoch: int) -> ShareSession:
+    def advance(self, session: Session, request: Any, epoch: int) -> ShareSession:
         """Return the existing session for a request, and advance its epoch.
 
         Raises:
@@ -138,7 +138,7 @@ class ShareSessions:
             self._counts[principal] += 1
         opened = self._sessions[key] = ShareSession(session.queues, *key)
         if before is not None:
-            opened.follow(before)
+            opened.take_over(before)
 
         def gone(_: asyncio.Future[None]) -> None:
             if self._sessions.get(key) is opened:
@@ -149,10 +149,10 @@ class ShareSessions:
 
     def _check_room(self, session: Session) -> None:
         taken = len(self._sessions)
-        has_many = self._counts[session.client.principal] >= FEW and not session.access.is_free(
-            session.client
-        )
-        if taken >= _SESSIONS_MAX or (has_many and is_reserved(taken, _SESSIONS_MAX)):
+        has_many = self._counts[
+            session.client.principal
+        ] >= HEAVY_USER_THRESHOLD and not session.access.is_unrestricted(session.client)
+        if taken >= _SESSIONS_MAX or (has_many and is_only_reserve_left(taken, _SESSIONS_MAX)):
             raise refusal(
                 "share_session_limit_reached",
                 f"too many share sessions: a broker allows at most {_SESSIONS_MAX}",
@@ -171,7 +171,7 @@ def sessions_of(session: Session) -> ShareSessions:
     return found
 
 
-def places_of(topics: Iterable[Any]) -> Iterable[Place]:
+def requested_partitions(topics: Iterable[Any]) -> Iterable[PartitionKey]:
     """Yield (topic id, partition) for each partition that a request lists."""
     for topic in topics:
         for partition in topic.partitions:

@@ -28,9 +28,9 @@ from raftlog.kafka.controller import change_metadata, check_collision, wait_for_
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.items import Row, serve_each
 from raftlog.kafka.partitions import find_replica, find_topic_id, partition_error
-from raftlog.kafka.permissions import name_of, refuse_creation, refuse_topic, refuse_topics
+from raftlog.kafka.permissions import creation_denial, name_of, topic_denial, topic_denials
 from raftlog.kafka.session import Session
-from raftlog.kafka.settings import rows_of_new_topic
+from raftlog.kafka.settings import new_topic_config_rows
 from raftlog.kafka_settings import NEVER
 from raftlog.net.rpc import CreateTopicRequest, DeleteTopicRequest
 from raftlog.net.rpc_cluster import AlterTopicRequest, DeleteRecordsRequest
@@ -60,7 +60,7 @@ async def create_topics(session: Session, request: Any) -> Any:
     time_left = _countdown(request)
 
     async def create(wanted: Any) -> Row:
-        refusal = refuse_creation(session, wanted.name)
+        refusal = creation_denial(session, wanted.name)
         if refusal is not None:
             raise refusal
         partitions, replicas = wanted.num_partitions, wanted.replication_factor
@@ -71,11 +71,11 @@ async def create_topics(session: Session, request: Any) -> Any:
                 raise ProtocolError(
                     "num_partitions and replication_factor must be -1 when assignments are given"
                 )
-            wrong = _check_placement(session, chosen)
-            if not wrong and [*range(len(wanted.assignments))] != sorted(placement):
-                wrong = "assignments must number the partitions consecutively from 0, without duplicates"
-            if wrong:
-                return _refusal(ErrorCode.invalid_replica_assignment, wrong)
+            problem = _check_placement(session, chosen)
+            if not problem and [*range(len(wanted.assignments))] != sorted(placement):
+                problem = "assignments must number the partitions consecutively from 0, without duplicates"
+            if problem:
+                return _refusal(ErrorCode.invalid_replica_assignment, problem)
             partitions, replicas = len(chosen), len(chosen[0])
         if partitions != _DEFAULT and not 0 < partitions <= TOPIC_PARTITIONS_MAX:
             return _refusal(
@@ -153,7 +153,7 @@ async def _create(
         "topic_id": UUID(bytes=topic_id),
         "num_partitions": request.partitions,
         "replication_factor": replicas,
-        "configs": list(rows_of_new_topic(config)),
+        "configs": list(new_topic_config_rows(config)),
     }
 
 
@@ -166,7 +166,7 @@ async def delete_topics(session: Session, request: Any) -> Any:
     async def delete(topic: Any) -> Row:
         if (getattr(topic, "topic_id", None) is None) == (topic.name is None):
             raise ProtocolError("a topic must be identified by either its name or its id")
-        refusal = None if may_delete_all else refuse_topic(session, Operation.DELETE, topic)
+        refusal = None if may_delete_all else topic_denial(session, Operation.DELETE, topic)
         name = name_of(session, topic)
         if refusal is not None and name is not None:
             # A client that may describe a missing topic gets "unknown topic" below instead.
@@ -184,7 +184,7 @@ async def delete_topics(session: Session, request: Any) -> Any:
         return {"name": found.name, "topic_id": UUID(bytes=found.topic_id)}
 
     if request.__version__ < 6:
-        names = [_Named(name) for name in request.topic_names]
+        names = [_TopicByName(name) for name in request.topic_names]
         rows = await serve_each(names, lambda each: {"name": each.name}, delete)
     else:
         rows = await serve_each(
@@ -193,7 +193,7 @@ async def delete_topics(session: Session, request: Any) -> Any:
     return response_to(request, responses=rows)
 
 
-class _Named:
+class _TopicByName:
     """A topic entry for request versions that have only topic names."""
 
     def __init__(self, name: str) -> None:
@@ -221,11 +221,13 @@ async def create_partitions(session: Session, request: Any) -> Any:
                 f"and at most {TOPIC_PARTITIONS_MAX}, got {wanted.count}",
             )
         if chosen:
-            wrong = _check_placement(session, chosen)
-            if not wrong and len(chosen) != wanted.count - current:
-                wrong = f"expected assignments for {wanted.count - current} new partitions, got {len(chosen)}"
-            if wrong:
-                return _refusal(ErrorCode.invalid_replica_assignment, wrong)
+            problem = _check_placement(session, chosen)
+            if not problem and len(chosen) != wanted.count - current:
+                problem = (
+                    f"expected assignments for {wanted.count - current} new partitions, got {len(chosen)}"
+                )
+            if problem:
+                return _refusal(ErrorCode.invalid_replica_assignment, problem)
         if not request.validate_only:
             change = AlterTopicRequest(
                 wanted.name, partitions=wanted.count, allow_key_reorder=True, assignment=chosen
@@ -253,8 +255,10 @@ async def delete_records(session: Session, request: Any) -> Any:
             change = DeleteRecordsRequest(find_topic_id(session, topic), index, partition.offset)
             answer, _ = await session.call(change)
         except RaftlogError as error:
-            is_kept = isinstance(error, ConfigError)  # The topic's cleanup.policy forbids deletion.
-            code = ErrorCode.policy_violation if is_kept else partition_error(error, topic)
+            is_forbidden_by_policy = isinstance(
+                error, ConfigError
+            )  # The topic's cleanup.policy forbids deletion.
+            code = ErrorCode.policy_violation if is_forbidden_by_policy else partition_error(error, topic)
             return {"partition_index": index, "low_watermark": -1, "error_code": code}
         return {"partition_index": index, "low_watermark": answer.log_start}
 
@@ -262,5 +266,5 @@ async def delete_records(session: Session, request: Any) -> Any:
         deleted = asyncio.gather(*(delete(topic, refusal, partition) for partition in topic.partitions))
         return {"name": topic.name, "partitions": await deleted}
 
-    refusals = refuse_topics(session, Operation.DELETE, request.topics)
+    refusals = topic_denials(session, Operation.DELETE, request.topics)
     return response_to(request, topics=await asyncio.gather(*map(row, request.topics, refusals)))

@@ -14,11 +14,11 @@ from kio.schema.errors import ErrorCode
 from raftlog.broker.coordinators.topic_patterns import InvalidPattern, check_expressions, matches
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import InvalidTopic, InvalidTransaction, PermissionDenied, RaftlogError
-from raftlog.kafka.coordinators import find_transactions, transaction_error
+from raftlog.kafka.coordinators import find_transaction_partition, transaction_error
 from raftlog.kafka.entities import response_to
-from raftlog.kafka.items import not_seen, serve_once
+from raftlog.kafka.items import serve_distinct, unseen_partitions
 from raftlog.kafka.partitions import find_replica, partition_error
-from raftlog.kafka.permissions import refuse_topics
+from raftlog.kafka.permissions import topic_denials
 from raftlog.kafka.session import ASK_TIMEOUT_S, Session
 from raftlog.net.rpc_transactions import (
     AbortTransactionRequest,
@@ -89,7 +89,7 @@ async def describe_transactions(session: Session, request: Any) -> Any:
     async def describe(name: str) -> dict[str, Any]:
         try:
             session.check(Operation.DESCRIBE, Resource.TRANSACTIONAL_ID, name)
-            place = find_transactions(session, name)
+            place = find_transaction_partition(session, name)
             answer, _ = await session.call(DescribeTransactionsRequest(*place, [name]))
         except RaftlogError as error:
             return _state(name, error_code=transaction_error(session, error, request.__version__))
@@ -106,7 +106,7 @@ async def describe_transactions(session: Session, request: Any) -> Any:
             topics=_topics(session, row.partitions),
         )
 
-    return response_to(request, transaction_states=await serve_once(request.transactional_ids, describe))
+    return response_to(request, transaction_states=await serve_distinct(request.transactional_ids, describe))
 
 
 def _state(name: str, start_ms: int = 0, **values: Any) -> dict[str, Any]:
@@ -151,12 +151,12 @@ async def describe_producers(session: Session, request: Any) -> Any:
             "partitions": await asyncio.gather(
                 *(
                     describe(topic, refusal, index)
-                    for index in not_seen(seen, topic.name, topic.partition_indexes)
+                    for index in unseen_partitions(seen, topic.name, topic.partition_indexes)
                 )
             ),
         }
         for topic, refusal in zip(
-            request.topics, refuse_topics(session, Operation.READ, request.topics), strict=True
+            request.topics, topic_denials(session, Operation.READ, request.topics), strict=True
         )
     ]
     return response_to(request, topics=rows)
@@ -232,7 +232,7 @@ async def _abort(session: Session, replica: PartitionReplica, identity: Identity
     hanging = None
     if owner is None or (owner.producer_id, owner.epoch) != identity:
         hanging = HangingTransaction(replica.log.spec.topic_id, replica.log.spec.partition, *identity)
-    place = find_transactions(session, name)
+    place = find_transaction_partition(session, name)
     request = AbortTransactionRequest(*place, name, hanging)
     # No retries here, because tools retry themselves.
-    await session.router.ask(place, request, within=0, timeout=ASK_TIMEOUT_S)
+    await session.router.send_to_leader(place, request, retry_for_s=0, timeout=ASK_TIMEOUT_S)

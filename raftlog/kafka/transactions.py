@@ -34,12 +34,12 @@ from raftlog.errors import (
     TransactionAborted,
     UnknownTransactionalId,
 )
-from raftlog.kafka.coordinators import find_transactions, goes_on, transaction_error
+from raftlog.kafka.coordinators import can_recover_from_abort, find_transaction_partition, transaction_error
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.errors import error_code
 from raftlog.kafka.partitions import find_topic_id, partition_error
-from raftlog.kafka.permissions import refuse_topics
-from raftlog.kafka.producer_ids import give_producer_id
+from raftlog.kafka.permissions import topic_denials
+from raftlog.kafka.producer_ids import allocate_producer_id
 from raftlog.kafka.session import Session
 from raftlog.names import ID_LENGTH_MAX
 from raftlog.net.rpc_transactions import (
@@ -53,9 +53,9 @@ from raftlog.state.transactions import Identity, Target
 
 logger = logging.getLogger("raftlog.kafka")
 
-_ENDS_EPOCH: Final = 5
+_EPOCH_PER_TRANSACTION_VERSION: Final = 5
 """The first version of EndTxn in which each transaction has its own producer epoch."""
-_NAMES_TRANSACTIONS: Final = 4
+_BATCHED_TRANSACTIONS_VERSION: Final = 4
 """The first version of AddPartitionsToTxn in which a request can cover several transactions."""
 
 
@@ -69,7 +69,7 @@ async def init_producer_id(session: Session, request: Any) -> Any:
     if (known.producer_id == -1) != (known.epoch == -1):
         return response_to(request, error_code=ErrorCode.invalid_request, **none)
     if name is None:
-        return await give_producer_id(session, request)
+        return await allocate_producer_id(session, request)
     timeout_ms = request.transaction_timeout // timedelta(milliseconds=1)
     try:
         session.check(Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
@@ -83,19 +83,21 @@ async def init_producer_id(session: Session, request: Any) -> Any:
         code = ErrorCode.invalid_request if is_name_wrong else ErrorCode.invalid_transaction_timeout
         return response_to(request, error_code=code, **none)
     except RaftlogError as error:
-        code = transaction_error(session, error, request.__version__, names_fenced=4, names_abortable=5)
+        code = transaction_error(
+            session, error, request.__version__, fenced_since_version=4, abortable_since_version=5
+        )
         return response_to(request, error_code=code, **none)
     return response_to(request, producer_id=found.producer_id, producer_epoch=found.epoch)
 
 
 async def _init(session: Session, name: str, timeout_ms: int, known: Identity) -> ProducerIdentity:
-    place = find_transactions(session, name)
+    place = find_transaction_partition(session, name)
     return (await session.call(InitTransactionsRequest(*place, name, timeout_ms, *known)))[0]
 
 
 async def add_partitions_to_txn(session: Session, request: Any) -> Any:
     """Add partitions to the transactions of producers that use the classic (pre-KIP-890) protocol."""
-    if request.__version__ < _NAMES_TRANSACTIONS:
+    if request.__version__ < _BATCHED_TRANSACTIONS_VERSION:
         identity = Identity(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
         name, topics = request.v3_and_below_transactional_id, request.v3_and_below_topics
         rows = await _add_partitions(session, name, identity, topics, request.__version__)
@@ -128,7 +130,7 @@ async def _add_partitions(
     targets: list[Target] = []
     codes: dict[tuple[str, int], ErrorCode] = {}
     refusal = session.refusal(Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
-    refusals = refuse_topics(session, Operation.WRITE, topics, refusal)
+    refusals = topic_denials(session, Operation.WRITE, topics, refusal)
     for topic, refused in zip(topics, refusals, strict=True):
         for index in topic.partitions:
             found = _find_target(session, topic, index) if refused is None else error_code(refused)
@@ -187,7 +189,7 @@ async def _enlist(
     groups: Iterable[str] = (),
 ) -> ErrorCode:
     try:
-        place = find_transactions(session, name)
+        place = find_transaction_partition(session, name)
         wanted = EnlistRequest(*place, name, *identity, list(partitions), list(groups), classic=True)
         await session.call(wanted)
     except NeedsUpgrade as error:  # The response has no field for the reason, so log it.
@@ -202,23 +204,23 @@ async def end_txn(session: Session, request: Any) -> Any:
     """Commit or abort a transaction."""
     name, version = request.transactional_id, request.__version__
     identity = Identity(request.producer_id, request.producer_epoch)
-    is_classic = version < _ENDS_EPOCH
-    following: Mapping[str, int] = {}
+    is_classic = version < _EPOCH_PER_TRANSACTION_VERSION
+    next_identity: Mapping[str, int] = {}
     code = ErrorCode.none
     try:
         session.check(Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
-        place = find_transactions(session, name)
+        place = find_transaction_partition(session, name)
         wanted = EndTransactionRequest(*place, name, *identity, request.committed, classic=is_classic)
         found = (await session.call(wanted))[0]
         if not is_classic:
-            following = {"producer_id": found.producer_id, "producer_epoch": found.epoch}
+            next_identity = {"producer_id": found.producer_id, "producer_epoch": found.epoch}
     except RaftlogError as error:
         # A classic producer may abort a transaction that is already aborted, and learns later that it needs a
         # new epoch. It may also abort a transaction that could not begin because the cluster's upgrade is not
         # finished.
         has_ended = isinstance(error, NeedsUpgrade) or (
-            isinstance(error, TransactionAborted) and goes_on(session)
+            isinstance(error, TransactionAborted) and can_recover_from_abort(session)
         )
         is_done = is_classic and not request.committed and has_ended
         code = ErrorCode.none if is_done else transaction_error(session, error, version)
-    return response_to(request, error_code=code, **following)
+    return response_to(request, error_code=code, **next_identity)

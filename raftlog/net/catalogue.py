@@ -68,7 +68,7 @@ REQUESTS: Final[dict[int, type[rpc.Request[Any]]]] = {
         rpc_transactions.AbortTransactionRequest,
         rpc_transactions.OpenTransactionsRequest,
         rpc_transactions.OutcomesRequest,
-        rpc_transactions.FindNumberRequest,
+        rpc_transactions.FindTransactionNumberRequest,
         rpc_queues.TakeTasksRequest,
         rpc_queues.SettleTasksRequest,
         rpc_queues.DescribeQueuesRequest,

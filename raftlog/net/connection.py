@@ -305,9 +305,9 @@ class RpcConnection(FrameStream):
         ensure(correlation not in self._pending, "more than 2^32 requests in flight")
         size = sum(map(len, payload)) if payload else 0
         head = encode_head(_REQUEST, request.api, self.rpc_version, correlation, request, size)
-        is_lone = not self._pending
+        skip_batching = not self._pending
         self._pending[correlation] = answered
-        self._write(head, payload, size, is_lone=is_lone)
+        self._write(head, payload, size, skip_batching=skip_batching)
 
     async def call(
         self, request: Request[R], payload: Sequence[Buffer] = (), *, timeout: float
@@ -332,10 +332,10 @@ class RpcConnection(FrameStream):
                 RequestTimeout(f"no answer to {what} from {self._address} within {round(timeout, 3):g} s")
             )
 
-    def send(self, message: OneWay, payload: Sequence[Buffer] = (), *, is_lone: bool = False) -> None:
+    def send(self, message: OneWay, payload: Sequence[Buffer] = (), *, skip_batching: bool = False) -> None:
         """Send a one-way message (one of ``catalogue.ONE_WAY``).
 
-        Set ``is_lone`` if no other frame is about to follow, so that no write batching is set up.
+        Set ``skip_batching`` if no other frame is about to follow, so that no write batching is set up.
 
         Raises:
             ConnectionLost: The connection is closed, and nothing was sent.
@@ -344,7 +344,7 @@ class RpcConnection(FrameStream):
             raise self._lost_error(sent=False)
         size = sum(map(len, payload)) if payload else 0
         head = encode_head(_ONE_WAY, message.api, self.rpc_version, 0, message, size)
-        self._write(head, payload, size, is_lone=is_lone)
+        self._write(head, payload, size, skip_batching=skip_batching)
 
     @property
     def is_writable(self) -> bool:

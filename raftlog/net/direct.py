@@ -20,8 +20,8 @@ from typing import Any
 from raftlog.net.network import RealNetwork, StreamProtocol, connecting
 from raftlog.net.tls import ClientTls
 
-_AGAIN_S = 0.01
-_LATER = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_CLOSE_RETRY_S = 0.01
+_WOULD_BLOCK_ERRORS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class DirectTransport(asyncio.Transport):
@@ -77,7 +77,7 @@ class DirectTransport(asyncio.Transport):
                 return
             try:
                 count = self._socket.recv_into(self._protocol.get_buffer(-1))
-            except _LATER:
+            except _WOULD_BLOCK_ERRORS:
                 return
             except OSError as error:
                 self._end(error)
@@ -101,7 +101,7 @@ class DirectTransport(asyncio.Transport):
             return
         self._loop.remove_reader(self._socket.fileno())
         if not self._lock.acquire(blocking=False):
-            self._loop.call_later(_AGAIN_S, self._lost, error)
+            self._loop.call_later(_CLOSE_RETRY_S, self._lost, error)
             return
         try:
             self._socket.close()

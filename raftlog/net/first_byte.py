@@ -79,7 +79,7 @@ class FirstByteListener:
         for silent in tuple(self._silent):
             self._drop(silent)
         for opening in self._opening.values():
-            _end(opening)
+            _abort_opening(opening)
 
     def _accept(self, listening: socket.socket) -> None:
         for _ in range(_ACCEPTS_AT_ONCE):
@@ -93,13 +93,13 @@ class FirstByteListener:
                 self._loop.call_later(_PAUSE_S, self._resume, listening)
                 return
             accepted.setblocking(False)
-            self._look(accepted)
+            self._peek(accepted)
 
     def _resume(self, listening: socket.socket) -> None:
         if listening in self._sockets:
             self._loop.add_reader(listening, self._accept, listening)
 
-    def _look(self, accepted: socket.socket) -> None:
+    def _peek(self, accepted: socket.socket) -> None:
         """Peek at the socket's first byte, and hand the socket to the event loop once that byte has
         arrived.
         """
@@ -117,7 +117,7 @@ class FirstByteListener:
             accepted.close()
             return
         if len(self._opening) >= WAITING_MAX:
-            _end(self._opening.pop(next(iter(self._opening))))
+            _abort_opening(self._opening.pop(next(iter(self._opening))))
         task = self._loop.create_task(self._open(accepted, first == _TLS))
         self._opening[task] = accepted
         task.add_done_callback(partial(self._opened, accepted))
@@ -126,7 +126,7 @@ class FirstByteListener:
         if len(self._silent) >= WAITING_MAX:
             self._drop(next(iter(self._silent)))
         self._silent[accepted] = self._loop.call_later(FIRST_BYTE_S, self._drop, accepted)
-        self._loop.add_reader(accepted, self._look, accepted)
+        self._loop.add_reader(accepted, self._peek, accepted)
 
     def _forget(self, accepted: socket.socket) -> None:
         self._silent.pop(accepted).cancel()
@@ -164,7 +164,7 @@ class FirstByteListener:
             logger.error("a connection could not be opened", exc_info=error)
 
 
-def _end(opening: socket.socket) -> None:
+def _abort_opening(opening: socket.socket) -> None:
     """Abort a connection that is being set up, by shutting down its socket.
 
     This notifies the protocol if it already exists, which cancelling the setup task would not do.

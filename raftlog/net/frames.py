@@ -23,7 +23,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from raftlog.buffers import unwritten_buffer
+from raftlog.buffers import uninitialized_buffer
 from raftlog.ensure import ensure
 from raftlog.errors import ProtocolError
 
@@ -169,7 +169,7 @@ class FrameParser:
         if partial is None or not self._is_direct:
             return self._inbox
         if have == len(partial):
-            self._partial = unwritten_buffer(min(self._needed, have + max(have, GROWTH_BYTES)))
+            self._partial = uninitialized_buffer(min(self._needed, have + max(have, GROWTH_BYTES)))
             self._partial[:have] = partial
             partial = self._partial
         return memoryview(partial)[have:]

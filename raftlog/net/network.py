@@ -88,7 +88,7 @@ class Network(Protocol):
         """
 
 
-async def compute_here(work: Callable[[], Any]) -> Any:
+async def compute_inline(work: Callable[[], Any]) -> Any:
     """Run ``work`` inline instead of in a thread. Simulations use this, because they must be
     deterministic.
     """
@@ -109,7 +109,7 @@ class Runtime:
     """Returns monotonic seconds, for measuring durations. Unlike the event loop's own time, this clock also
     advances within a loop iteration.
     """
-    compute: Callable[[Callable[[], Any]], Awaitable[Any]] = compute_here
+    compute: Callable[[Callable[[], Any]], Awaitable[Any]] = compute_inline
     """Runs a function that would block the event loop. In production, the function runs in a thread."""
     processor_s: Callable[[], float] = float
     """Returns the CPU time that the process has used, in seconds. Simulated processes always report 0."""

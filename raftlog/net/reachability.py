@@ -22,7 +22,7 @@ milliseconds since the last ACK.
 """
 
 
-def keep_probing(transport: asyncio.BaseTransport) -> None:
+def enable_keepalive(transport: asyncio.BaseTransport) -> None:
     """Enable TCP keepalive, so that the kernel checks whether the other machine is still there."""
     peer = transport.get_extra_info("socket")
     if peer is None or not hasattr(socket, "TCP_KEEPIDLE"):

@@ -9,7 +9,7 @@ from raftlog.security.client_quotas import PAUSE_MAX_S
 
 OVER_CONNECTION_BUDGET: Final = 1
 OVER_BROKER_BUDGET: Final = 2
-ANSWERS_UNREAD: Final = 4
+RESPONSES_UNREAD: Final = 4
 OVER_QUOTA: Final = 8
 
 

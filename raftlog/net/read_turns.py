@@ -15,7 +15,7 @@ from typing import Final
 READS_MAX: Final = 8
 
 
-class ReadTurns:
+class ReadPermits:
     """A semaphore whose permits limit the concurrent record reads of one connection."""
 
     __slots__ = ("_is_blocked", "_taken", "_waiting")
@@ -38,7 +38,7 @@ class ReadTurns:
         """Acquire a permit. The caller must have checked that one is available."""
         self._taken += 1
 
-    async def wait_and_take(self) -> None:
+    async def acquire(self) -> None:
         """Wait until a permit is available, and acquire it."""
         if self.is_free:
             self.take()
@@ -53,7 +53,7 @@ class ReadTurns:
         self.when_free(take)
         await taken
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Release a permit, after the response that needed it has been written."""
         self._taken -= 1
         self._call_waiting()

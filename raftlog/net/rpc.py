@@ -402,7 +402,7 @@ class JoinResponse(Struct, frozen=True):
     broker_id: int
     metadata_replica: int
     """The id of the new broker's replica of the metadata group."""
-    founders: tuple[tuple[int, int], ...]
+    initial_members: tuple[tuple[int, int], ...]
     """The (broker id, replica id) of each initial voter of the metadata group."""
     addresses: dict[int, tuple[int, str, int]]
     """Maps each broker id to that broker's (incarnation, host, port)."""
@@ -811,7 +811,7 @@ class OneWay(Protocol):
 # -- between brokers -----------------------------------------------------------------------------------------
 
 
-class Leads(Struct, frozen=True):
+class BrokerLeaderships(Struct, frozen=True):
     """A broker's Kafka address and the partitions that it leads, as relayed by another broker."""
 
     incarnation: int
@@ -838,7 +838,7 @@ class Addresses(Struct, frozen=True):
     """The Kafka addresses of the other brokers that the sender knows, sent in the first message on a
     connection. Some of those brokers may be down, so a new broker cannot learn their addresses directly.
     """
-    relayed: dict[int, Leads] = {}
+    relayed: dict[int, BrokerLeaderships] = {}
     """Updates from other brokers, by broker id. A metadata voter relays them to recipients that have no
     connection to those brokers.
     """
@@ -859,9 +859,9 @@ class RaftMessages(Struct, frozen=True):
     api: ClassVar[int] = 31
 
 
-OFTEN: Final = 0
-CALMLY: Final = 1
-RARELY: Final = 2
+HEARTBEAT_RATE_FULL: Final = 0
+HEARTBEAT_RATE_REDUCED: Final = 1
+HEARTBEAT_RATE_MINIMAL: Final = 2
 NEVER: Final = 3
 """The heartbeat rates between brokers, from fastest to slowest: once per heartbeat interval, twice per
 election timeout, once per election timeout, and never.
@@ -886,7 +886,7 @@ class BrokerHeartbeat(Struct, frozen=True):
     """The newest ``sent_ms`` from the receiver's heartbeats such that every message that arrived before it
     has either been answered or never will be.
     """
-    wanted: int = OFTEN
+    wanted: int = HEARTBEAT_RATE_FULL
     """The rate at which the sender needs heartbeats from the receiver."""
     pause_ms: int = 0
     """The additional time, beyond one heartbeat interval, that may pass before the sender's next

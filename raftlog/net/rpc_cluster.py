@@ -26,7 +26,7 @@ class ImageResponse(Struct, frozen=True):
     voters: tuple[int, ...] = ()
     """The brokers that are voters of the metadata group."""
     term: int = 0
-    are_entries: bool = False
+    payload_is_entries: bool = False
     """True if the payload holds entries of the metadata log rather than a snapshot."""
 
 
@@ -127,7 +127,7 @@ class DrainRequest(Request[DrainResponse], frozen=True):
     response = DrainResponse
 
 
-class LedRow(Struct, frozen=True):
+class LedPartitionRow(Struct, frozen=True):
     """The status of one partition that a broker leads, as reported to the controller."""
 
     replica_id: int
@@ -142,7 +142,7 @@ class LedRow(Struct, frozen=True):
 
 class ReportResponse(Struct, frozen=True):
     broker: BrokerRow
-    leads: list[LedRow]
+    leads: list[LedPartitionRow]
     """The partitions that the broker leads. The list is empty if ``digest`` equals the one in the request."""
     digest: bytes = b""
     """A hash of the partitions that the broker leads and their approximate sizes."""

@@ -17,7 +17,7 @@ from raftlog.record.runs import PackedRuns, Runs
 NO_WORKER: Final = ""
 """The worker id for requests that cancel tasks, since the caller does not hold those tasks."""
 NO_TASK: Final = -1
-UNBEGUN_MS: Final = 3_000
+UNSTARTED_RELEASE_MS: Final = 3_000
 RATE_MIN: Final = 1e-6
 RATE_MAX: Final = 1e6
 NOTE_CHARS_MAX: Final = 200
@@ -119,7 +119,7 @@ class TakeTasksRequest(Request[TakeTasksResponse], frozen=True):
     """The maximum number of tasks per second that are delivered for one key. 0 means no limit."""
     reports: bool = False
     """True if the worker reports each task that it starts. Tasks that it has not started within
-    :data:`UNBEGUN_MS` are silently released.
+    :data:`UNSTARTED_RELEASE_MS` are silently released.
     """
 
     api = 84
@@ -334,11 +334,11 @@ class QueueRow(Struct, frozen=True):
 
 class DeadLettersRow(Struct, frozen=True):
     """The number of dead letters from the topic ``topic_id`` in one partition of the dead-letter topic
-    ``letters_id``.
+    ``dead_letter_topic_id``.
     """
 
     topic_id: bytes
-    letters_id: bytes
+    dead_letter_topic_id: bytes
     partition: int
     count: int
 
@@ -395,7 +395,7 @@ class AlterQueueRequest(Request[AlterQueueResponse], frozen=True):
     """If True, retention keeps the queue's unfinished tasks. A queue that already does so continues to. This
     is ignored if the user may only read the topic.
     """
-    leaves_reserve: bool = False
+    spares_reserved_slots: bool = False
     """True if a broker sends this on behalf of a user. The last few queue slots of the partition are then
     reserved, and are not used for this queue.
     """

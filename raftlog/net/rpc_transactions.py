@@ -250,7 +250,7 @@ class OpenTransactionsRequest(Request[OpenTransactionsResponse], frozen=True):
 class OutcomesResponse(Struct, frozen=True):
     ended: list[MarkerRow]
     """The markers of transactions that have ended, but whose outcome the partition has not received yet."""
-    going_on: Sequence[tuple[int, int]]
+    still_open: Sequence[tuple[int, int]]
     """The (producer id, epoch) of the transactions that are still open, or were open when the request
     arrived.
     """
@@ -278,7 +278,7 @@ class OutcomesRequest(Request[OutcomesResponse], frozen=True):
     response = OutcomesResponse
 
 
-class OpenNumber(Struct, frozen=True):
+class OpenTransactionNumber(Struct, frozen=True):
     """The number of the open transaction, which is how many transactions of the producer's epoch ended before
     it.
     """
@@ -286,7 +286,7 @@ class OpenNumber(Struct, frozen=True):
     number: int
 
 
-class FindNumberRequest(Request[OpenNumber], frozen=True):
+class FindTransactionNumberRequest(Request[OpenTransactionNumber], frozen=True):
     """Asks a coordinator whether a Kafka client's transaction is open and includes the given partitions and
     groups.
 
@@ -307,4 +307,4 @@ class FindNumberRequest(Request[OpenNumber], frozen=True):
     """
 
     api = 68
-    response = OpenNumber
+    response = OpenTransactionNumber

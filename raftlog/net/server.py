@@ -39,8 +39,8 @@ from raftlog.net.handshake import (
     encode_error,
 )
 from raftlog.net.network import Listener, Runtime
-from raftlog.net.read_pauses import ANSWERS_UNREAD, OVER_BROKER_BUDGET, OVER_CONNECTION_BUDGET, ReadPauses
-from raftlog.net.read_turns import ReadTurns
+from raftlog.net.read_pauses import OVER_BROKER_BUDGET, OVER_CONNECTION_BUDGET, RESPONSES_UNREAD, ReadPauses
+from raftlog.net.read_turns import ReadPermits
 from raftlog.net.rpc import HEADER_BYTES_MAX, ProduceRequest, Request, Struct, WireError
 from raftlog.net.rpc_queues import SettleTasksRequest
 from raftlog.net.stream import FrameStream, Limits, logger
@@ -162,8 +162,8 @@ class ConnectionReply:
     def _send(self, kind: int, header: Struct, payload: Sequence[Buffer]) -> None:
         connection = self._connection
         assert connection is not None, "a request was answered twice"
-        is_lone = connection.in_flight_bytes == self._bytes
-        connection._respond(kind, self._api, self._correlation, header, payload, is_lone=is_lone)
+        skip_batching = connection.in_flight_bytes == self._bytes
+        connection._respond(kind, self._api, self._correlation, header, payload, skip_batching=skip_batching)
         # Clear this only now, so that the request can still be answered if encoding fails.
         self._connection = None
         connection._release(self._bytes)
@@ -189,9 +189,9 @@ class ServerConnection(FrameStream):
         "_is_open",
         "_logging_in",
         "_pauses",
+        "_read_permits",
         "_serial",
         "_server",
-        "_turns",
         "client",
         "host",
         "in_flight_bytes",
@@ -211,7 +211,7 @@ class ServerConnection(FrameStream):
         self._attempt: Attempt | None = None
         self._logging_in: asyncio.Task[None]
         self._pauses: ReadPauses
-        self._turns = ReadTurns()
+        self._read_permits = ReadPermits()
         self.host = self.remote = "?"
         self._on_frame = self._on_hello
         self.in_flight_bytes = 0
@@ -239,19 +239,19 @@ class ServerConnection(FrameStream):
         self._shut(error, flush=False)
 
     @property
-    def turns(self) -> ReadTurns | None:
+    def read_permits(self) -> ReadPermits | None:
         """The permits that limit this connection's concurrent record reads. This is None for a peer that
         knows the cluster's secret, which is not limited.
         """
-        return None if self.client.is_trusted else self._turns
+        return None if self.client.is_trusted else self._read_permits
 
-    def keep_probing(self) -> None:
+    def enable_keepalive(self) -> None:
         """Enable TCP keepalive, so that :attr:`is_reachable` can tell whether the peer's machine responds."""
         if self._transport is not None:
-            reachability.keep_probing(self._transport)
+            reachability.enable_keepalive(self._transport)
 
     @property
-    def is_read(self) -> bool:
+    def is_reading(self) -> bool:
         """Whether the server is currently reading from this connection, rather than having paused it."""
         return not self._pauses.reasons
 
@@ -360,10 +360,10 @@ class ServerConnection(FrameStream):
     def _on_login(self, frame: Frame) -> None:
         if frame[0] != Kind.LOGIN:
             raise ProtocolError(f"expected a login message, got a frame of kind {frame[0]}")
-        self._on_frame = self._on_early
+        self._on_frame = self._on_unexpected_frame
         self._logging_in = self._loop.create_task(self._answer_login(decode_proof(frame[4])))
 
-    def _on_early(self, frame: Frame) -> None:
+    def _on_unexpected_frame(self, frame: Frame) -> None:
         raise ProtocolError(
             f"received a frame of kind {frame[0]} before the previous login message was answered"
         )
@@ -407,7 +407,7 @@ class ServerConnection(FrameStream):
         quotas = self._server.quotas
         began = quotas.clock() if quotas.is_set else None
         if len(header) > HEADER_BYTES_MAX and not self.client.is_trusted:
-            self._refuse_long(kind, api, correlation, len(header))
+            self._reject_oversized(kind, api, correlation, len(header))
         elif kind == _REQUEST:
             self._on_request(api, correlation, header, payload)
         elif kind == _ONE_WAY:
@@ -420,7 +420,7 @@ class ServerConnection(FrameStream):
                 self._use_quota(PRODUCED, len(header) + len(payload))
             self._use_quota(LOOP_TIME, quotas.clock() - began)
 
-    def _refuse_long(self, kind: int, api: int, correlation: int, size: int) -> None:
+    def _reject_oversized(self, kind: int, api: int, correlation: int, size: int) -> None:
         """Reject a request whose header is too large to decode quickly."""
         message = f"a request may have at most {HEADER_BYTES_MAX} bytes excluding its records, got {size}"
         if kind != _REQUEST:
@@ -485,7 +485,7 @@ class ServerConnection(FrameStream):
         header: Struct,
         payload: Sequence[Buffer],
         *,
-        is_lone: bool = False,
+        skip_batching: bool = False,
     ) -> None:
         if self._closing:
             return
@@ -493,7 +493,7 @@ class ServerConnection(FrameStream):
         if size and self._server.quotas.is_set:
             self._use_quota(FETCHED, size)
         head = encode_head(kind, api, self.rpc_version, correlation, header, size)
-        self._write(head, payload, size, is_lone=is_lone)
+        self._write(head, payload, size, skip_batching=skip_batching)
 
     def _on_chunk_end(self) -> None:
         if self._is_open:
@@ -524,13 +524,13 @@ class ServerConnection(FrameStream):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._pause(ANSWERS_UNREAD)
-        self._turns.block(is_blocked=True)
+        self._pause(RESPONSES_UNREAD)
+        self._read_permits.block(is_blocked=True)
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self._pauses.resume(ANSWERS_UNREAD)
-        self._turns.block(is_blocked=False)
+        self._pauses.resume(RESPONSES_UNREAD)
+        self._read_permits.block(is_blocked=False)
 
     def _pause(self, reason: int) -> None:
         if self._is_open and self.peer.role != "broker":
@@ -549,7 +549,7 @@ class ServerConnection(FrameStream):
         if self._is_open:
             self._is_open = False
             self._handler.on_close(self, error)
-        self._turns.block(is_blocked=False)
+        self._read_permits.block(is_blocked=False)
 
 
 class RpcServer:
@@ -597,8 +597,8 @@ class RpcServer:
         """The connections that are still in the handshake, ordered so that the longest-silent one is
         first.
         """
-        self._given_way = 0
-        self._quiet_until = 0.0
+        self._evicted_handshakes = 0
+        self._next_report_s = 0.0
         self._incarnations: dict[int, int] = {}
         self._all_lost: asyncio.Future[None] | None = None
 
@@ -665,15 +665,15 @@ class RpcServer:
         if len(self._handshaking) >= self.limits.handshakes_max:
             silent = next(iter(self._handshaking))
             del self._handshaking[silent]
-            self._given_way += 1
+            self._evicted_handshakes += 1
             now = self.runtime.clock_s()
-            if now >= self._quiet_until:
+            if now >= self._next_report_s:
                 logger.warning(
                     "closed %d connections, the last one from %s: too many handshakes are in progress",
-                    self._given_way,
+                    self._evicted_handshakes,
                     silent.remote,
                 )
-                self._given_way, self._quiet_until = 0, now + _REPORT_S
+                self._evicted_handshakes, self._next_report_s = 0, now + _REPORT_S
             silent.close(
                 ProtocolError("too many handshakes are in progress, and this one had been silent the longest")
             )

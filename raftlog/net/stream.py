@@ -17,7 +17,7 @@ import msgspec
 
 from raftlog.errors import ConnectionLost, ProtocolError
 from raftlog.net.frames import FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX, Buffer, Frame, FrameParser
-from raftlog.net.tls import let_go
+from raftlog.net.tls import break_tls_reference_cycle
 
 logger = logging.getLogger("raftlog.net")
 
@@ -163,11 +163,13 @@ class FrameStream(asyncio.BufferedProtocol):
             return 0
         return self._collected_bytes + transport.get_write_buffer_size()
 
-    def _write(self, head: bytes, payload: Sequence[Buffer], size: int, *, is_lone: bool = False) -> None:
+    def _write(
+        self, head: bytes, payload: Sequence[Buffer], size: int, *, skip_batching: bool = False
+    ) -> None:
         """Write one frame. ``size`` is the size of ``payload``, whose buffers must not be modified
         afterwards.
 
-        ``is_lone`` means that the caller expects no other frame in this event loop iteration, so no write
+        ``skip_batching`` means that the caller expects no other frame in this event loop iteration, so no write
         batching is set up.
         """
         if self._corked:
@@ -187,7 +189,7 @@ class FrameStream(asyncio.BufferedProtocol):
             transport.writelines((head, *payload))
         else:
             transport.write(b"".join((head, *payload)))
-        if not is_lone:
+        if not skip_batching:
             self._corked = True
             self._loop.call_soon(self._uncork)
 
@@ -278,7 +280,7 @@ class FrameStream(asyncio.BufferedProtocol):
         # Break the reference cycle, so that the connection is freed immediately instead of by the garbage
         # collector.
         self._on_frame = _ignore
-        let_go(self._transport)
+        break_tls_reference_cycle(self._transport)
 
 
 def _ignore(_frame: Frame) -> None:

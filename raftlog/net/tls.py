@@ -41,7 +41,7 @@ RENEW_S: Final = 30 * 86_400.0
 
 _EXPIRED, _NOT_YET_VALID = 10, 9  # OpenSSL's X509_V_ERR_… codes.
 _NO_CHECK_TIME: Final = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME.
-_OTHER_HOST: Final = (62, 64)
+_HOST_MISMATCH_CODES: Final = (62, 64)
 
 
 def is_encrypted(transport: asyncio.BaseTransport) -> bool:
@@ -49,7 +49,7 @@ def is_encrypted(transport: asyncio.BaseTransport) -> bool:
     return transport.get_extra_info("ssl_object") is not None
 
 
-def let_go(transport: asyncio.BaseTransport | None) -> None:
+def break_tls_reference_cycle(transport: asyncio.BaseTransport | None) -> None:
     """Break the reference cycle between a closed TLS transport and its protocol.
 
     Otherwise 400 KB of buffers would stay allocated until the garbage collector runs.
@@ -110,7 +110,7 @@ class ServerTls:
         names: The host names and addresses at which clients reach the port.
         settings: Returns the cluster's current security settings.
         files: The certificate files from the broker's settings.
-        asks_clients: Whether the setting ``client_certificates`` applies to this port.
+        uses_client_certificates: Whether the setting ``client_certificates`` applies to this port.
     """
 
     def __init__(
@@ -120,20 +120,20 @@ class ServerTls:
         settings: Callable[[], SecurityConfig],
         files: CertificateFiles = CertificateFiles(),
         *,
-        asks_clients: bool = False,
+        uses_client_certificates: bool = False,
     ) -> None:
         self._secret = secret
         self._names = tuple(names)
         self._settings = settings
         self._files = files
-        self._asks_clients = asks_clients
-        self._made_from: tuple[object, ...] = ()
-        self._made_s = 0.0
-        self._complaint = ""
+        self._asks_clients = uses_client_certificates
+        self._context_inputs: tuple[object, ...] = ()
+        self._context_built_s = 0.0
+        self._last_error = ""
         self._own: ssl.SSLContext
         self._context: ssl.SSLContext | None = None
         self._checked_s = 0.0
-        self._checked_for = ""
+        self._checked_policy = ""
         """The value of the ``client_certificates`` setting at the time of the last check."""
         self._renewing = asyncio.Lock()
         self._expires_ms = 0
@@ -161,10 +161,12 @@ class ServerTls:
         while is_due:
             async with self._renewing:
                 if self._is_due():
-                    asks = self._asks
+                    client_policy = self._client_certificate_policy
                     await self._renew_or_keep()
-                    self._checked_s, self._checked_for = time.monotonic(), asks
-            is_due = self._checked_for != self._asks  # Repeat if the setting changed during the reload.
+                    self._checked_s, self._checked_policy = time.monotonic(), client_policy
+            is_due = (
+                self._checked_policy != self._client_certificate_policy
+            )  # Repeat if the setting changed during the reload.
         assert self._context is not None, "the context must have been created by now"
         return self._context
 
@@ -181,22 +183,22 @@ class ServerTls:
     def _is_due(self) -> bool:
         if self._context is None or time.monotonic() - self._checked_s > CHECK_S:
             return True
-        return self._checked_for != self._asks
+        return self._checked_policy != self._client_certificate_policy
 
     @property
-    def _asks(self) -> str:
+    def _client_certificate_policy(self) -> str:
         """The client certificate policy that currently applies to this port, such as "none" or "required"."""
         return self._settings().client_certificates if self._asks_clients else "none"
 
     async def _renew_or_keep(self) -> None:
         try:
             await self._renew()
-            self._complaint = ""
+            self._last_error = ""
         except (OSError, ValueError) as error:
             if self._context is None:
                 raise
-            if str(error) != self._complaint:
-                self._complaint = str(error)
+            if str(error) != self._last_error:
+                self._last_error = str(error)
                 logger.warning("%s cannot be used, keeping the previous certificate: %s", self._files, error)
 
     async def _renew(self) -> None:
@@ -205,11 +207,11 @@ class ServerTls:
         Raises:
             OSError, ValueError: A file cannot be used.
         """
-        await asyncio.to_thread(self._make, self._asks)
+        await asyncio.to_thread(self._build_context, self._client_certificate_policy)
 
-    def _make(self, asks: str) -> None:
-        made_from = (asks, *self._files.stamp())
-        if made_from == self._made_from and 0 <= time.time() - self._made_s < RENEW_S:
+    def _build_context(self, client_policy: str) -> None:
+        context_inputs = (client_policy, *self._files.stamp())
+        if context_inputs == self._context_inputs and 0 <= time.time() - self._context_built_s < RENEW_S:
             return  # The certificate is recent, and was not issued while the clock was ahead.
         from raftlog.security.authority import Authority
 
@@ -219,20 +221,20 @@ class ServerTls:
         if self._files.certificate is not None:
             context = _server_context()
             context.load_cert_chain(self._files.certificate, self._files.key, password=_refuse_password)
-            context.sni_callback = self._choose
+            context.sni_callback = self._select_certificate
             self._expires_ms = _expiry_of(self._files.certificate)
-        if asks != "none":
-            context.verify_mode = ssl.CERT_REQUIRED if asks == "required" else ssl.CERT_OPTIONAL
+        if client_policy != "none":
+            context.verify_mode = ssl.CERT_REQUIRED if client_policy == "required" else ssl.CERT_OPTIONAL
             if self._files.authority is None:
                 context.load_verify_locations(cadata=authority.certificate.decode())
             else:
                 context.load_verify_locations(self._files.authority)
-        if self._made_from and self._files != CertificateFiles():
+        if self._context_inputs and self._files != CertificateFiles():
             logger.info("%s: reloaded for new connections", self._files)
         self._own, self._context = own, context
-        self._made_from, self._made_s = made_from, time.time()
+        self._context_inputs, self._context_built_s = context_inputs, time.time()
 
-    def _choose(self, connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
+    def _select_certificate(self, connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
         """Select the broker's self-issued certificate for peers that request the cluster's internal name
         (SNI).
         """
@@ -306,10 +308,10 @@ class ClientTls:
     async def options(self, host: str) -> dict[str, Any]:
         """Return the TLS keyword arguments for ``loop.create_connection``."""
         if self._context is None:
-            await asyncio.to_thread(self._make)
+            await asyncio.to_thread(self._build_context)
         return {"ssl": self._context, "server_hostname": self._name or host}
 
-    def _make(self) -> None:
+    def _build_context(self) -> None:
         """Create and store the SSL context.
 
         The context is stored here so that it survives if the caller has timed out. On a busy machine,
@@ -349,7 +351,7 @@ def untrusted(error: ssl.SSLCertVerificationError, host: str, port: int) -> Untr
         what, hint = "has expired", "renew it, and compare the clocks of both machines"
     elif code == _NOT_YET_VALID:
         what, hint = "is not valid yet", "compare the clocks of both machines"
-    elif code in _OTHER_HOST:
+    elif code in _HOST_MISMATCH_CODES:
         what = f"is not valid for {host!r}"
         hint = (
             "connect using a name that is in the certificate, or give the broker a certificate for this name"
@@ -363,7 +365,7 @@ def untrusted(error: ssl.SSLCertVerificationError, host: str, port: int) -> Untr
     return UntrustedCertificate(f"the certificate of {host}:{port} {what}", hint=hint)
 
 
-def own_names(*hosts: str) -> list[str]:
+def certificate_names(*hosts: str) -> list[str]:
     """Return the names for a broker's certificate: the given hosts, this machine's host name, and the
     loopback names.
 

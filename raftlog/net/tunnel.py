@@ -43,7 +43,7 @@ CALLS_MAX: Final = 4
 """The maximum number of concurrent actor calls for one tunnel."""
 HELD_MAX: Final = 2
 HOLD_S: Final = 10.0
-ANSWER_S: Final = 5.0
+RESPONSE_GRACE_S: Final = 5.0
 """A call that has not returned within this time after HOLD_S is considered lost."""
 TUNNELS_MAX: Final = 128
 
@@ -189,7 +189,7 @@ class TunnelEnd(asyncio.Transport):
         if not self._ended:
             self._send_messages()
 
-    def _has_news(self) -> bool:
+    def _is_message_due(self) -> bool:
         """Return whether a message is due: there is data that fits the window, a window update, or a close to
         report.
         """

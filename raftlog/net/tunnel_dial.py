@@ -11,12 +11,12 @@ from typing import Final, TypeAlias
 from raftlog.errors import ConnectionLost, ProtocolError
 from raftlog.net.network import StreamProtocol, ignore_exception
 from raftlog.net.tunnel import (
-    ANSWER_S,
     CALLS_MAX,
     CHUNK_BYTES,
     GONE,
     HOLD_S,
     OPEN,
+    RESPONSE_GRACE_S,
     Message,
     TunnelEnd,
     as_protocol,
@@ -103,7 +103,7 @@ class DialedTunnel(TunnelEnd):
     def _send_messages(self) -> None:
         if self._is_gone:
             return
-        while not self._ended and len(self._calls) < CALLS_MAX and self._has_news():
+        while not self._ended and len(self._calls) < CALLS_MAX and self._is_message_due():
             self._send()
         while not self._ended and len(self._calls) < self._calls_wanted:
             self._send()
@@ -146,10 +146,10 @@ class DialedTunnel(TunnelEnd):
 
     def _check_oldest_call(self) -> None:
         oldest = next(iter(self._calls.values()), None)
-        if oldest is not None and self._loop.time() - oldest > HOLD_S + ANSWER_S:
+        if oldest is not None and self._loop.time() - oldest > HOLD_S + RESPONSE_GRACE_S:
             self._fail(ConnectionLost(f"{self._peer} does not answer"))
         else:
-            self._answer_timer = self._loop.call_later(ANSWER_S, self._check_oldest_call)
+            self._answer_timer = self._loop.call_later(RESPONSE_GRACE_S, self._check_oldest_call)
 
     def _fail(self, error: BaseException) -> None:
         lost = (

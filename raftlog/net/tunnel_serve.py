@@ -13,19 +13,19 @@ from raftlog.net.handshake import HANDSHAKE_VERSION, encode_error
 from raftlog.net.network import StreamProtocol
 from raftlog.net.stream import logger
 from raftlog.net.tunnel import (
-    ANSWER_S,
     END,
     GONE,
     HELD_MAX,
     HOLD_S,
     OPEN,
+    RESPONSE_GRACE_S,
     TUNNELS_MAX,
     Message,
     TunnelEnd,
     as_protocol,
 )
 
-SILENT_S: Final = HOLD_S + ANSWER_S
+SILENT_S: Final = HOLD_S + RESPONSE_GRACE_S
 """A live client always has a call pending, so a tunnel without any call for this time is closed."""
 
 
@@ -120,7 +120,7 @@ class ServedTunnel(TunnelEnd):
         super().abort()
 
     def _send_messages(self) -> None:
-        while self._held and not self._ended and (self._has_news() or len(self._held) > HELD_MAX):
+        while self._held and not self._ended and (self._is_message_due() or len(self._held) > HELD_MAX):
             self._answer()
         if self._aborted:
             self._finish(None)

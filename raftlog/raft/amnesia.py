@@ -103,7 +103,7 @@ def end_if_caught_up(node: Node) -> None:
     ):
         return
     end(node)
-    node.was_cured = True
+    node.has_caught_up_from_amnesia = True
     if node.deadline_ms == NEVER:
         node.arm_election()
 
@@ -133,13 +133,13 @@ def election_result(node: Node) -> VoteResult:
     """
     conf, votes = node.confs.current, node.votes
     result = vote_result(conf, votes)
-    unsure = {*node.consents, node.id} if node.in_doubt else node.consents
-    if result is not VoteResult.WON or not unsure:
+    in_doubt_voters = {*node.consents, node.id} if node.in_doubt else node.consents
+    if result is not VoteResult.WON or not in_doubt_voters:
         return result
     for half in (conf.voters, conf.outgoing):
-        favourable = [voter for voter in half if votes.get(voter)]
-        certain = [voter for voter in favourable if voter not in unsure]
-        if len(favourable) < len(half) and len(certain) <= len(half) - majority(len(half)):
+        supporters = [voter for voter in half if votes.get(voter)]
+        certain = [voter for voter in supporters if voter not in in_doubt_voters]
+        if len(supporters) < len(half) and len(certain) <= len(half) - majority(len(half)):
             return VoteResult.PENDING if any(voter not in votes for voter in half) else VoteResult.LOST
     return VoteResult.WON
 

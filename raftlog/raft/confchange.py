@@ -33,17 +33,17 @@ def enter(current: ConfState, voters: Iterable[int], learners: Iterable[int], ve
     """
     ensure(not current.is_joint, current)
     new_voters, new_learners = tuple(sorted(voters)), tuple(sorted(learners))
-    together = new_voters + new_learners
+    all_ids = new_voters + new_learners
     version = max(version, current.version)
     if not new_voters:
         raise ConfigError("a group needs at least one voter")
-    if len(set(together)) != len(together) or min(together) < 1:
+    if len(set(all_ids)) != len(all_ids) or min(all_ids) < 1:
         raise ConfigError(
             f"replica ids must be unique and above 0, got voters {new_voters} and learners {new_learners}"
         )
-    strangers = set(new_voters) - current.members
-    if strangers:
-        raise ConfigError(f"replicas {sorted(strangers)} must be learners before they become voters")
+    non_members = set(new_voters) - current.members
+    if non_members:
+        raise ConfigError(f"replicas {sorted(non_members)} must be learners before they become voters")
     if new_voters == tuple(sorted(current.voters)):
         if new_learners == tuple(sorted(current.learners)) and version == current.version:
             raise ConfigError("the requested configuration is already in effect")

@@ -55,17 +55,19 @@ def on_deadline(node: Node, late_ms: int, heard_ms: MemberTime, answered_ms: Mem
             answered or never will be.
     """
     since = node.alive_since_ms
-    if is_undecided(node, heard_ms, answered_ms):
+    if awaits_vote_responses(node, heard_ms, answered_ms):
         waits = True
     elif node.leader:
-        waits = heard_ms(node.leader) > since and _leader_is_slow(node, heard_ms, answered_ms)
+        waits = heard_ms(node.leader) > since and _keep_following_slow_leader(node, heard_ms, answered_ms)
     else:
-        node.broker_heard_ms = heard_ms(node.awaited) if node.awaited != node.id else 0
-        waits = node.broker_heard_ms > since and _may_be_elected(node, answered_ms(node.awaited))
+        node.broker_heard_ms = heard_ms(node.expected_winner) if node.expected_winner != node.id else 0
+        waits = node.broker_heard_ms > since and _expected_winner_has_time(
+            node, answered_ms(node.expected_winner)
+        )
     if waits:
         node.arm_election()
-    elif late_ms > node.config.heartbeat_ms and node.leader and not node.forgave_stall:
-        node.forgave_stall = True
+    elif late_ms > node.config.heartbeat_ms and node.leader and not node.timer_extended_after_stall:
+        node.timer_extended_after_stall = True
         node.deadline_ms = node.now_ms + node.config.heartbeat_ms
     elif node.is_promotable:
         start_pre_vote(node, heard_ms)
@@ -73,7 +75,7 @@ def on_deadline(node: Node, late_ms: int, heard_ms: MemberTime, answered_ms: Mem
         node.deadline_ms = NEVER
 
 
-def _leader_is_slow(node: Node, heard_ms: MemberTime, answered_ms: MemberTime) -> bool:
+def _keep_following_slow_leader(node: Node, heard_ms: MemberTime, answered_ms: MemberTime) -> bool:
     """Return whether to keep following a silent leader whose broker is alive.
 
     The node sends the leader a pre-vote request, and follows it until it responds. A leader responds with a
@@ -81,14 +83,14 @@ def _leader_is_slow(node: Node, heard_ms: MemberTime, answered_ms: MemberTime) -
     leads.
     """
     leader = node.leader
-    if node.asked_ms:
-        return answered_ms(leader) < node.asked_ms
+    if node.vote_requested_ms:
+        return answered_ms(leader) < node.vote_requested_ms
     node.broker_heard_ms = heard_ms(leader)
-    _solicit(node, (leader,), node.term + 1, pre=True)
+    _request_votes(node, (leader,), node.term + 1, pre=True)
     return True
 
 
-def is_undecided(node: Node, heard_ms: MemberTime, answered_ms: MemberTime) -> bool:
+def awaits_vote_responses(node: Node, heard_ms: MemberTime, answered_ms: MemberTime) -> bool:
     """Return whether this node is campaigning and still expects responses from voters on live brokers.
 
     In that case, the request is resent to voters that will never respond because their replicas did not exist
@@ -102,27 +104,27 @@ def is_undecided(node: Node, heard_ms: MemberTime, answered_ms: MemberTime) -> b
         for voter in sorted(voter_ids(node.confs.current) - node.votes.keys() - {node.id})
         if heard_ms(voter) > since
     ]
-    absent = [voter for voter in silent if answered_ms(voter) >= node.asked_ms]
+    absent = [voter for voter in silent if answered_ms(voter) >= node.vote_requested_ms]
     if len(absent) == len(silent):
         return False
     if absent:
-        is_real = node.role is Role.CANDIDATE
-        _solicit(node, absent, node.term if is_real else node.term + 1, pre=not is_real)
+        is_real_vote = node.role is Role.CANDIDATE
+        _request_votes(node, absent, node.term if is_real_vote else node.term + 1, pre=not is_real_vote)
     return True
 
 
-def _may_be_elected(node: Node, answered_ms: int) -> bool:
+def _expected_winner_has_time(node: Node, answered_ms: int) -> bool:
     """Return whether the member that this node expects to become leader still has time to win its election.
 
     The member gets one election timeout. That time starts when it has received this node's response, and
     passes only as its broker processes incoming messages.
     """
     if node.messages or not node.durability.is_idle:
-        node.awaited_ms = node.now_ms
-    return answered_ms < node.awaited_ms + node.config.election_timeout_ms
+        node.expected_leader_since_ms = node.now_ms
+    return answered_ms < node.expected_leader_since_ms + node.config.election_timeout_ms
 
 
-def _goes_first(node: Node, message: VoteRequest) -> bool:
+def _has_priority_over(node: Node, message: VoteRequest) -> bool:
     """Return whether this node rejects a pre-vote because its own campaign has priority over the sender's.
 
     Of two candidates with equal logs, the one with the lower id has priority, provided that it can reach a
@@ -138,9 +140,9 @@ def _goes_first(node: Node, message: VoteRequest) -> bool:
     return node.role is Role.CANDIDATE or (node.may_win and node.id < message.sender)
 
 
-def _await(node: Node, candidate: int) -> None:
-    node.awaited = candidate
-    node.awaited_ms = node.now_ms
+def _expect_winner(node: Node, candidate: int) -> None:
+    node.expected_winner = candidate
+    node.expected_leader_since_ms = node.now_ms
 
 
 def start_pre_vote(node: Node, heard_ms: MemberTime) -> None:
@@ -149,13 +151,13 @@ def start_pre_vote(node: Node, heard_ms: MemberTime) -> None:
         node.arm_election()
         return
     node.role = Role.PRE_CANDIDATE
-    node.leader = node.awaited = 0
+    node.leader = node.expected_winner = 0
     node.votes = {}
     node.consents = set()
     alive = {voter: heard_ms(voter) > node.alive_since_ms for voter in voter_ids(node.confs.current)}
     node.may_win = vote_result(node.confs.current, alive | {node.id: True}) is VoteResult.WON
-    _arm(node, patience=2)
-    _solicit(node, voter_ids(node.confs.current), node.term + 1, pre=True)
+    _arm_campaign_timer(node, wait_in_rank_delays=2)
+    _request_votes(node, voter_ids(node.confs.current), node.term + 1, pre=True)
     record_vote(node, node.id, True)
 
 
@@ -170,14 +172,16 @@ def start_election(node: Node, *, transfer: bool = False) -> None:
     node.become_follower(node.term + 1, 0)
     node.role = Role.CANDIDATE
     node.vote = node.id
-    _arm(node, patience=4)
-    _solicit(node, voter_ids(node.confs.current), node.term, pre=False, transfer=transfer)
+    _arm_campaign_timer(node, wait_in_rank_delays=4)
+    _request_votes(node, voter_ids(node.confs.current), node.term, pre=False, transfer=transfer)
     # A candidate's vote for itself counts once it is durable, like any other vote.
     node.durability.hold(VoteResponse(node.id, node.id, node.term, True))
 
 
-def _solicit(node: Node, voters: Iterable[int], term: int, *, pre: bool, transfer: bool = False) -> None:
-    node.asked_ms = node.now_ms
+def _request_votes(
+    node: Node, voters: Iterable[int], term: int, *, pre: bool, transfer: bool = False
+) -> None:
+    node.vote_requested_ms = node.now_ms
     last_index, last_term = node.log.last_index, node.log.last_term
     for voter in voters:
         if voter != node.id:
@@ -188,19 +192,19 @@ def _solicit(node: Node, voters: Iterable[int], term: int, *, pre: bool, transfe
                 node.durability.hold(request)
 
 
-def _arm(node: Node, patience: int) -> None:
+def _arm_campaign_timer(node: Node, wait_in_rank_delays: int) -> None:
     """Set the timer for the next election attempt.
 
     Normally that is after a full timeout. While the leader is known to be lost it is sooner, and staggered by
     the voter's rank.
 
     Args:
-        patience: How long to wait for responses, in multiples of ``rank_delay_ms``. A vote takes two disk
+        wait_in_rank_delays: How long to wait for responses, in multiples of ``rank_delay_ms``. A vote takes two disk
             syncs, and a pre-vote takes none.
     """
     if node.now_ms < node.fast_retry_until_ms:
         delay = node.config.rank_delay_ms
-        wait = delay * (patience + 2 * node.rank(lost=0))
+        wait = delay * (wait_in_rank_delays + 2 * node.rank(lost=0))
         node.deadline_ms = node.now_ms + wait + node.random.randrange(delay + 1)
     else:
         node.arm_election()
@@ -217,7 +221,7 @@ def leader_lost(node: Node, replica: int) -> None:
     node.leader_heard_ms = node.now_ms - node.config.election_timeout_ms
     node.broker_heard_ms = 0
     if node.is_promotable:
-        node.leader = node.awaited = 0
+        node.leader = node.expected_winner = 0
         node.fast_retry_until_ms = node.now_ms + node.config.election_timeout_ms
         delay = node.config.rank_delay_ms
         wait = node.rank(lost=replica) * delay + node.random.randrange(delay + 1)
@@ -242,9 +246,9 @@ def handle_vote_request(node: Node, message: VoteRequest) -> None:
             node.become_follower(node.term, 0)
         node.vote = candidate
         node.promised_to, node.promised_term = candidate, node.term
-        _await(node, candidate)
+        _expect_winner(node, candidate)
         node.arm_election()
-        node.durability.hold(_favour(node, candidate, node.term, pre=False))
+        node.durability.hold(_grant_response(node, candidate, node.term, pre=False))
     else:
         node.messages.append(VoteResponse(candidate, node.id, node.term, False))
 
@@ -255,23 +259,23 @@ def _answer_pre_vote(node: Node, message: VoteRequest, up_to_date: bool) -> None
     A node that holds a lease for this term's leader has already rejected the request before this call.
     """
     candidate = message.sender
-    if not up_to_date or message.term <= node.term or _goes_first(node, message):
+    if not up_to_date or message.term <= node.term or _has_priority_over(node, message):
         node.messages.append(VoteResponse(candidate, node.id, node.term, False, True))
-        _compete(node, candidate, up_to_date)
+        _hasten_campaign(node, candidate, up_to_date)
         return
     promise = candidate, message.term
-    if candidate == node.awaited and promise != (node.promised_to, node.promised_term):
+    if candidate == node.expected_winner and promise != (node.promised_to, node.promised_term):
         # The candidate's election is making progress. A repeated request would mean that it was not elected.
-        node.awaited_ms = node.now_ms
+        node.expected_leader_since_ms = node.now_ms
     node.promised_to, node.promised_term = promise
     is_behind = (message.last_term, message.last_index) > (node.log.last_term, node.log.last_index)
     if node.role is Role.PRE_CANDIDATE and (is_behind or candidate < node.id):
         # Stop campaigning. Otherwise both nodes might campaign in the same term and split the vote.
         node.become_follower(node.term, 0)
-    node.messages.append(_favour(node, candidate, message.term, pre=True))
+    node.messages.append(_grant_response(node, candidate, message.term, pre=True))
 
 
-def _compete(node: Node, rival: int, up_to_date: bool) -> None:
+def _hasten_campaign(node: Node, rival: int, up_to_date: bool) -> None:
     """Speed up this node's own campaign after it has rejected the pre-vote of ``rival``.
 
     The rival may be unable to win without this node, so the next attempt is not left to a random timeout. A
@@ -283,9 +287,9 @@ def _compete(node: Node, rival: int, up_to_date: bool) -> None:
         if rival not in node.votes and is_voter(node.confs.current, rival):
             wanted.add(rival)
         node.votes = dict.fromkeys(node.votes.keys() - wanted, True)
-        _solicit(node, sorted(wanted), node.term + 1, pre=True)
-    elif node.is_promotable and not up_to_date and not node.leader and node.awaited in (0, rival):
-        node.awaited = 0
+        _request_votes(node, sorted(wanted), node.term + 1, pre=True)
+    elif node.is_promotable and not up_to_date and not node.leader and node.expected_winner in (0, rival):
+        node.expected_winner = 0
         soon_ms = node.now_ms + node.random.randrange(node.config.rank_delay_ms + 1)
         node.deadline_ms = min(node.deadline_ms, soon_ms)
 
@@ -296,19 +300,21 @@ def peer_restored(node: Node, replica: int) -> None:
     Messages that were sent before the connection broke may have been lost.
     """
     if node.role is Role.CANDIDATE or node.role is Role.PRE_CANDIDATE:
-        is_real = node.role is Role.CANDIDATE
-        if not is_real and not node.votes.get(replica, True):
+        is_real_vote = node.role is Role.CANDIDATE
+        if not is_real_vote and not node.votes.get(replica, True):
             del node.votes[replica]
         if replica not in node.votes and is_voter(node.confs.current, replica):
-            _solicit(node, (replica,), node.term if is_real else node.term + 1, pre=not is_real)
+            _request_votes(
+                node, (replica,), node.term if is_real_vote else node.term + 1, pre=not is_real_vote
+            )
     elif replica == node.promised_to and not node.leader:
         if node.promised_term == node.term + 1:
-            node.messages.append(_favour(node, replica, node.promised_term, pre=True))
+            node.messages.append(_grant_response(node, replica, node.promised_term, pre=True))
         elif node.promised_term == node.term and node.vote == replica:
-            node.durability.hold(_favour(node, replica, node.term, pre=False))
+            node.durability.hold(_grant_response(node, replica, node.term, pre=False))
 
 
-def _favour(node: Node, candidate: int, term: int, *, pre: bool) -> VoteResponse:
+def _grant_response(node: Node, candidate: int, term: int, *, pre: bool) -> VoteResponse:
     """Build a positive response for ``term``: a vote, or a weaker *consent* if this replica is in doubt.
 
     To older releases a consent looks like a rejection, including the term that it carries.
@@ -328,7 +334,7 @@ def is_promised(node: Node, message: VoteRequest) -> bool:
     return not message.pre and (message.sender, message.term) == (node.promised_to, node.promised_term)
 
 
-def refuse_in_lease(node: Node, message: VoteRequest) -> None:
+def reject_during_lease(node: Node, message: VoteRequest) -> None:
     """Reject a pre-vote or ignore a vote request, because this node has a current leader.
 
     The pre-vote is rejected immediately, so that the sender need not wait. If this node is the leader, it
@@ -339,7 +345,7 @@ def refuse_in_lease(node: Node, message: VoteRequest) -> None:
     stepped down, and the sender may need this vote.
     """
     if node.deadline_ms == NEVER:
-        _solicit(node, (node.leader,), node.term + 1, pre=True)
+        _request_votes(node, (node.leader,), node.term + 1, pre=True)
     progress = node.progress.get(message.sender)
     if message.pre and progress is not None:
         known = min(progress.match, node.log.commit)
@@ -353,10 +359,10 @@ def handle_vote_response(node: Node, message: VoteResponse) -> None:
     if message.pre:
         # This follower asked its leader, which has since requested a pre-vote itself and is no longer
         # `node.leader`.
-        is_told = message.granted and node.role is Role.FOLLOWER
-        if node.asked_ms and (message.sender == node.leader or is_told):
+        is_granted_to_follower = message.granted and node.role is Role.FOLLOWER
+        if node.vote_requested_ms and (message.sender == node.leader or is_granted_to_follower):
             # The sender is no longer the leader, or it would have responded with a heartbeat.
-            node.leader = node.awaited = 0
+            node.leader = node.expected_winner = 0
             node.deadline_ms = node.now_ms
             return
         expected = node.term + 1 if message.granted else node.term

@@ -62,12 +62,12 @@ def handle_append(node: Node, message: AppendRequest) -> None:
     if last > node.matched_index:
         node.matched_index = last
     commit = min(message.commit, last)
-    news = commit > log.commit
-    if news:
+    commit_advanced = commit > log.commit
+    if commit_advanced:
         log.commit = commit
     # A message that only carries a new commit index needs no response, unless this follower has not yet
     # acknowledged the entries.
-    if message.entries or not news or last > node.acked_index:
+    if message.entries or not commit_advanced or last > node.acked_index:
         node.ack_due_index = last
     if node.ack_due_index >= 0 and node.ack_due_index <= node.durability.index:
         acknowledge(node)
@@ -101,7 +101,7 @@ def _merge(node: Node, entries: tuple[Entry, ...]) -> None:
             _configuration_changed(node)
     if node.append(entries):
         _configuration_changed(node)
-    node.log_time.entry_came(entries[-1].leader_time_ms, node.now_ms)
+    node.log_time.on_entry_received(entries[-1].leader_time_ms, node.now_ms)
 
 
 def _configuration_changed(node: Node) -> None:
@@ -152,7 +152,7 @@ def restore(node: Node, snapshot: Snapshot, leader_time_ms: int) -> bool:
     fresh = index > log.commit and log.term(index) != snapshot.term
     if fresh:
         log.restore(index, snapshot.term, snapshot.crc, leader_time_ms)
-        node.log_time.entry_came(log.last_leader_time_ms, node.now_ms)
+        node.log_time.on_entry_received(log.last_leader_time_ms, node.now_ms)
         node.confs.restore(index, snapshot.conf)
         node.durability.reset(index)
         _configuration_changed(node)

@@ -52,13 +52,20 @@ def send_due(node: Node, heard_ms: Callable[[int], int], answered_ms: Callable[[
     next_ms = soon_ms if node.transfer_to or not node.progress else node.now_ms + timeout
     for progress in node.progress.values():
         if heard_ms(progress.id) > node.alive_since_ms:
-            if progress.asked_ms and answered_ms(progress.id) < progress.asked_ms:
+            if (
+                progress.unanswered_heartbeat_ms
+                and answered_ms(progress.id) < progress.unanswered_heartbeat_ms
+            ):
                 next_ms = min(next_ms, soon_ms)
                 continue
-            is_level = progress.state is REPLICATE and progress.match == log.last_index and progress.connected
-            is_informed = is_level and progress.commit_sent >= log.commit and not progress.asked_ms
-            if is_informed and node.now_ms - progress.told_ms < timeout // 2:
-                next_ms = min(next_ms, progress.told_ms + timeout // 2)
+            is_caught_up = (
+                progress.state is REPLICATE and progress.match == log.last_index and progress.connected
+            )
+            knows_commit = (
+                is_caught_up and progress.commit_sent >= log.commit and not progress.unanswered_heartbeat_ms
+            )
+            if knows_commit and node.now_ms - progress.last_heartbeat_ms < timeout // 2:
+                next_ms = min(next_ms, progress.last_heartbeat_ms + timeout // 2)
                 continue
         _send(node, progress)
         next_ms = min(next_ms, soon_ms)
@@ -69,7 +76,7 @@ def _send(node: Node, progress: Progress) -> None:
     """Send a heartbeat with the commit index, limited to the entries that the follower is known to have."""
     known = min(progress.match, node.log.commit)
     node.messages.append(Heartbeat(progress.id, node.id, node.term, known, node.reads.round))
-    progress.asked_ms = progress.told_ms = node.now_ms
+    progress.unanswered_heartbeat_ms = progress.last_heartbeat_ms = node.now_ms
     if known > progress.commit_sent:
         progress.commit_sent = known
 

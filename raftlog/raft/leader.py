@@ -229,8 +229,8 @@ def handle_append_response(node: Node, message: AppendResponse) -> None:
     if message.rejected:
         # Continue at the last index where the logs can match. The hint's term is not above this leader's term
         # at the rejected index, and below the hint the logs differ wherever this leader's term is higher.
-        meet = node.log.find_conflict_by_term(message.hint_index, message.hint_term)
-        if progress.rejected(message.index, meet):
+        match_hint = node.log.find_conflict_by_term(message.hint_index, message.hint_term)
+        if progress.rejected(message.index, match_hint):
             node.replication_due = True
         return
     ensure(
@@ -239,17 +239,17 @@ def handle_append_response(node: Node, message: AppendResponse) -> None:
         message,
         node.log,
     )
-    news = progress.acknowledged(message.index)
+    match_advanced = progress.acknowledged(message.index)
     if progress.state is PROBE:
         # A lower index would be a stale response, not the one to this probe.
-        streams = message.index == progress.match
+        can_replicate = message.index == progress.match
     else:
-        streams = progress.state is SNAPSHOT and message.index >= node.log.first_index - 1
-    if streams:
+        can_replicate = progress.state is SNAPSHOT and message.index >= node.log.first_index - 1
+    if can_replicate:
         progress.become_replicate()
-    if streams or progress.next <= node.log.last_index:
+    if can_replicate or progress.next <= node.log.last_index:
         node.replication_due = True
-    if news:
+    if match_advanced:
         if node.transfer_to:
             transfer.continue_transfer(node, progress)
         if message.index > node.log.commit:
@@ -262,7 +262,7 @@ def handle_heartbeat_response(node: Node, message: HeartbeatResponse) -> None:
     if progress is None:
         return
     progress.heard_ms = node.now_ms
-    progress.asked_ms = 0
+    progress.unanswered_heartbeat_ms = 0
     if not progress.connected:
         progress.connected = True
         node.replication_due = True  # Send whatever became due while the follower was disconnected.
@@ -295,7 +295,7 @@ def peer_lost(node: Node, replica: int) -> None:
     progress = node.progress.get(replica)
     if progress is not None:
         progress.connected = False
-        progress.asked_ms = 0
+        progress.unanswered_heartbeat_ms = 0
         if progress.state is not SNAPSHOT:
             progress.become_probe()
         if node.transfer_to == replica:

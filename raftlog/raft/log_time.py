@@ -37,7 +37,7 @@ class LogTime:
         self._time_ms = time_ms
         self._since_ms = now_ms
 
-    def entry_came(self, time_ms: int, now_ms: int) -> None:
+    def on_entry_received(self, time_ms: int, now_ms: int) -> None:
         """Set the clock to ``time_ms``, the time of the newest entry received from another replica."""
         self._time_ms = time_ms
         self._since_ms = now_ms
@@ -51,5 +51,5 @@ class LogTime:
         time yet.
         """
         if not self._time_ms:
-            self.entry_came(wall_ms, now_ms)
+            self.on_entry_received(wall_ms, now_ms)
         return self.at(now_ms)

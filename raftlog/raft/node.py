@@ -64,9 +64,6 @@ class Node:
         "ack_due_index",
         "acked_index",
         "amnesiac",
-        "asked_ms",
-        "awaited",
-        "awaited_ms",
         "broker_heard_ms",
         "catch_up_index",
         "config",
@@ -74,12 +71,14 @@ class Node:
         "consents",
         "deadline_ms",
         "durability",
+        "expected_leader_since_ms",
+        "expected_winner",
         "fast_retry_until_ms",
-        "forgave_stall",
+        "has_caught_up_from_amnesia",
         "id",
-        "idle_seen",
         "idle_since_ms",
         "in_doubt",
+        "last_activity",
         "last_hard_state",
         "leader",
         "leader_heard_ms",
@@ -102,13 +101,14 @@ class Node:
         "snapshots",
         "term",
         "term_start",
+        "timeout_now_sent_ms",
+        "timer_extended_after_stall",
         "transfer_to",
-        "transfer_told_ms",
         "transfer_until_ms",
         "uncommitted_bytes",
         "vote",
+        "vote_requested_ms",
         "votes",
-        "was_cured",
     )
 
     def __init__(
@@ -137,7 +137,7 @@ class Node:
         """True if this replica has lost entries only if synced data was damaged. Such a replica may campaign,
         and gives candidates a weaker "consent" instead of a vote (see ``amnesia``).
         """
-        self.was_cured = False
+        self.has_caught_up_from_amnesia = False
         """True if this replica may have lost acknowledged entries (was amnesiac), but has since caught up
         with a leader.
         """
@@ -149,12 +149,12 @@ class Node:
         self.deadline_ms = NEVER
         self.leader_heard_ms = now_ms
         self.broker_heard_ms = 0
-        """When the host last heard from the broker of the leader or of the expected leader (``awaited``), as
+        """When the host last heard from the broker of the leader or of the expected leader (``expected_winner``), as
         far as it has reported. This time only delays votes and campaigns. Nothing else depends on it.
         """
         self.quiet = False
         """True while the node is quiesced: it has no deadline and sends nothing (see ``quiescence``)."""
-        self.forgave_stall = False
+        self.timer_extended_after_stall = False
         """True if the election timer expired while the event loop was stalled, and has already been extended
         once.
         """
@@ -162,17 +162,17 @@ class Node:
         """After the connection to the leader's broker was lost, election timeouts are short until this
         time.
         """
-        self.asked_ms = 0
+        self.vote_requested_ms = 0
         """When this node last requested a vote or pre-vote. The value is 0 if it has not, or if it has heard
         from a leader since.
         """
         voters = self.confs.current.voters
-        self.awaited = self.vote or (voters[0] if self.term == 0 and voters else 0)
+        self.expected_winner = self.vote or (voters[0] if self.term == 0 and voters else 0)
         """The replica that this node expects to become leader, or 0 if there is none. This is the replica
         that it voted for or, in a new group, the first voter, which campaigns as soon as it is created.
         """
-        self.awaited_ms = now_ms
-        """When this node started waiting for the replica ``awaited`` to win its election."""
+        self.expected_leader_since_ms = now_ms
+        """When this node started waiting for the replica ``expected_winner`` to win its election."""
         self.promised_to = 0
         """The replica whose pre-vote this node granted last. The node will also vote for it in
         ``promised_term``.
@@ -199,7 +199,7 @@ class Node:
         self.term_start = 0
         """The index of the no-op with which this leader began its term."""
         self.uncommitted_bytes = 0
-        self.idle_seen = (0, 0)
+        self.last_activity = (0, 0)
         """The (last index, read round) at the last idle check that found activity. A change means that the
         group is not idle.
         """
@@ -207,7 +207,7 @@ class Node:
         self.transfer_to = 0
         """The follower to which leadership is being transferred, or 0 if no transfer is in progress."""
         self.transfer_until_ms = 0
-        self.transfer_told_ms = 0
+        self.timeout_now_sent_ms = 0
         """When the target of the leadership transfer was sent TimeoutNow, or 0 if it has not been sent
         yet.
         """
@@ -265,7 +265,7 @@ class Node:
         """Restart the election timer with a random timeout, which avoids split votes (Raft section 5.2)."""
         timeout = self.config.election_timeout_ms
         self.deadline_ms = self.now_ms + timeout + int(timeout * self.random.random())
-        self.forgave_stall = False
+        self.timer_extended_after_stall = False
         self.quiet = False
 
     def tick_soon(self) -> None:
@@ -315,16 +315,16 @@ class Node:
         later one.
         """
         ensure(term >= self.term, term, self.term)
-        self.asked_ms = 0
+        self.vote_requested_ms = 0
         if term > self.term:
             self.term = term
             self.vote = 0
-            self.awaited = 0
+            self.expected_winner = 0
             self.catch_up_index = -1
         self.role = Role.LEARNER if self.id in self.confs.current.learners else Role.FOLLOWER
         self.leader = leader
         if leader:
-            self.awaited = 0
+            self.expected_winner = 0
         self.votes = {}
         self.consents = set()
         self.broker_heard_ms = 0
@@ -352,7 +352,7 @@ class Node:
             self.become_follower(self.term, leader)
         self.leader_heard_ms = self.now_ms
         self.fast_retry_until_ms = 0
-        self.asked_ms = 0
+        self.vote_requested_ms = 0
         self.arm_election()
 
     # -- log -------------------------------------------------------------------------------------------------

@@ -40,12 +40,12 @@ class Progress:
 
     __slots__ = (
         "_inflight",
-        "asked_ms",
         "commit_sent",
         "connected",
         "heard_ms",
         "id",
         "inflight_bytes",
+        "last_heartbeat_ms",
         "loading",
         "match",
         "next",
@@ -55,7 +55,7 @@ class Progress:
         "seen_last",
         "seen_match",
         "state",
-        "told_ms",
+        "unanswered_heartbeat_ms",
         "window_needed",
     )
 
@@ -74,9 +74,9 @@ class Progress:
         """The commit index that was last sent to the follower."""
         self.heard_ms = now_ms
         """The time of the follower's last response (for CheckQuorum)."""
-        self.asked_ms = 0
+        self.unanswered_heartbeat_ms = 0
         """When the heartbeat that the follower has not answered yet was sent, or 0 if there is none."""
-        self.told_ms = now_ms
+        self.last_heartbeat_ms = now_ms
         """When the last heartbeat was sent."""
         self.connected = True
         self.loading = False
@@ -159,10 +159,10 @@ class Progress:
             self.next = index + 1
         return True
 
-    def rejected(self, index: int, meet: int) -> bool:
+    def rejected(self, index: int, match_hint: int) -> bool:
         """Record that the follower rejected the append whose ``prev_index`` was ``index``.
 
-        ``meet`` is the highest index at which the logs can still match. Returns False, and changes nothing,
+        ``match_hint`` is the highest index at which the logs can still match. Returns False, and changes nothing,
         if the rejection is stale because the message was sent before the last state transition.
         """
         if self.state is ProgressState.REPLICATE:
@@ -174,7 +174,7 @@ class Progress:
         if stale:
             return False
         self._reset(ProgressState.PROBE)
-        self.next = max(self.match + 1, min(index, meet + 1))
+        self.next = max(self.match + 1, min(index, match_hint + 1))
         return True
 
     def check(self) -> None:

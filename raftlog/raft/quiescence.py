@@ -50,8 +50,8 @@ def quiesce_if_idle(node: Node) -> bool:
     True if it has quiesced.
     """
     seen = (node.log.last_index, node.reads.round)
-    if seen != node.idle_seen:
-        node.idle_seen = seen
+    if seen != node.last_activity:
+        node.last_activity = seen
         node.idle_since_ms = node.now_ms
     quiet_after_ms = node.config.quiet_after_ms
     if (
@@ -99,7 +99,7 @@ def _is_up_to_date(node: Node, progress: Progress) -> bool:
     return (
         progress.state is ProgressState.REPLICATE
         and progress.match == node.log.last_index
-        and not progress.asked_ms
+        and not progress.unanswered_heartbeat_ms
     )
 
 
@@ -118,7 +118,7 @@ def quiesce_with_leader(node: Node, message: Heartbeat) -> bool:
     return True
 
 
-def is_no_news(node: Node, message: Message) -> bool:
+def can_stay_quiesced(node: Node, message: Message) -> bool:
     """Return whether a quiesced node can receive ``message`` without waking up.
 
     This is true for the leader's final heartbeat. It is also true for late responses to earlier heartbeats,
@@ -141,7 +141,7 @@ def wake(node: Node, heard_ms: Mapping[int, int]) -> None:
     elif node.role is Role.LEADER:
         node.tick_soon()
         return
-    elif node.asked_ms or node.awaited:
+    elif node.vote_requested_ms or node.expected_winner:
         node.arm_election()
     else:
         return
@@ -150,7 +150,7 @@ def wake(node: Node, heard_ms: Mapping[int, int]) -> None:
         for replica, progress in node.progress.items():
             progress.heard_ms = min(node.now_ms, heard_ms.get(replica, node.now_ms))
     else:
-        node.broker_heard_ms = heard_ms.get(node.leader or node.awaited, 0)
+        node.broker_heard_ms = heard_ms.get(node.leader or node.expected_winner, 0)
         # The timeout counts from the last message of the leader's broker, as if that message had been a
         # heartbeat of this group.
         elapsed = node.now_ms - max(node.leader_heard_ms, node.broker_heard_ms)

@@ -102,12 +102,12 @@ class RawNode:
         ensure(message.to == node.id, "a message was delivered to the wrong replica", message, node.id)
         if now_ms > node.now_ms:
             node.now_ms = now_ms
-        rested = node.quiet
-        if rested and not quiescence.is_no_news(node, message):
+        was_quiesced = node.quiet
+        if was_quiesced and not quiescence.can_stay_quiesced(node, message):
             node.wake()
         if message.term == node.term or self._admit(message):
             _HANDLERS[type(message)](node, message)
-        return rested or self.has_ready() or node.quiet
+        return was_quiesced or self.has_ready() or node.quiet
 
     def _admit(self, message: Message) -> bool:
         """Apply the rules for a message of a different term (Raft section 5.1), and return whether to handle
@@ -131,7 +131,7 @@ class RawNode:
                 # ends.
                 node.leader = 0
             if node.in_lease and not message.transfer and not election.is_promised(node, message):
-                election.refuse_in_lease(node, message)
+                election.reject_during_lease(node, message)
                 return False
             if message.pre:
                 return True
@@ -275,7 +275,7 @@ class RawNode:
         node = self._node
         node.advance(now_ms)
         if node.role is not LEADER and node.is_promotable:
-            if election.is_undecided(node, heard_ms, answered_ms):
+            if election.awaits_vote_responses(node, heard_ms, answered_ms):
                 return
             node.wake()
             election.start_pre_vote(node, heard_ms)
@@ -466,14 +466,14 @@ class RawNode:
     def has_ready(self) -> bool:
         """Return whether ``ready()`` has any work for the host."""
         node = self._node
-        log, handed = node.log, node.last_hard_state
+        log, persisted_state = node.log, node.last_hard_state
         return bool(
             node.replication_due
             or node.messages
             or log.applying != log.commit
             or log.persisting != log.last_index
-            or node.term != handed.term
-            or node.vote != handed.vote
+            or node.term != persisted_state.term
+            or node.vote != persisted_state.vote
             or node.durability.unassigned
             or node.loads
             or node.snapshots
@@ -486,9 +486,13 @@ class RawNode:
         node = self._node
         if node.replication_due:
             leader.replicate(node)
-        log, handed = node.log, node.last_hard_state
+        log, persisted_state = node.log, node.last_hard_state
         append = None
-        if log.persisting != log.last_index or node.term != handed.term or node.vote != handed.vote:
+        if (
+            log.persisting != log.last_index
+            or node.term != persisted_state.term
+            or node.vote != persisted_state.vote
+        ):
             append = self._take_append()
         if node.durability.unassigned:
             for message in node.durability.assign():
@@ -557,7 +561,7 @@ class RawNode:
         """The leader or, if there is none, the replica that is expected to be elected. The value is 0 if
         neither is known.
         """
-        return self._node.leader or self._node.awaited
+        return self._node.leader or self._node.expected_winner
 
     @property
     def serving(self) -> bool:
@@ -580,11 +584,11 @@ class RawNode:
         return self._node.amnesiac
 
     @property
-    def was_cured(self) -> bool:
+    def has_caught_up_from_amnesia(self) -> bool:
         """Whether this replica was amnesiac (may have lost entries) and recovered by catching up with a
         leader, rather than by an election or by accepting the loss.
         """
-        return self._node.was_cured
+        return self._node.has_caught_up_from_amnesia
 
     @property
     def leader_heard_ms(self) -> int:

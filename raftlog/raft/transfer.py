@@ -28,7 +28,7 @@ def begin(node: Node, to: int) -> None:
         raise ConfigError(f"cannot transfer leadership to replica {to}: it is not a voter of this group")
     node.wake()
     node.transfer_to = to
-    node.transfer_told_ms = 0
+    node.timeout_now_sent_ms = 0
     node.transfer_until_ms = node.now_ms + node.config.election_timeout_ms
     node.replication_due = True
     continue_transfer(node, node.progress[to])
@@ -40,7 +40,7 @@ def continue_transfer(node: Node, progress: Progress) -> None:
     """
     if progress.id == node.transfer_to and progress.match == node.log.last_index:
         node.messages.append(TimeoutNow(progress.id, node.id, node.term))
-        node.transfer_told_ms = node.now_ms
+        node.timeout_now_sent_ms = node.now_ms
 
 
 def abort_if_late(node: Node, heard_ms: Callable[[int], int], answered_ms: Callable[[int], int]) -> None:
@@ -54,7 +54,7 @@ def abort_if_late(node: Node, heard_ms: Callable[[int], int], answered_ms: Calla
     if not node.transfer_to or late_ms < 0:
         return
     is_alive = heard_ms(node.transfer_to) > node.alive_since_ms
-    may_campaign = is_alive and answered_ms(node.transfer_to) < node.transfer_told_ms
+    may_campaign = is_alive and answered_ms(node.transfer_to) < node.timeout_now_sent_ms
     # There is a hard limit, because messages may fail to reach the target even though its broker is heard
     # from.
     if not may_campaign or late_ms >= (_TIMEOUTS_MAX - 1) * node.config.election_timeout_ms:

@@ -17,10 +17,10 @@ import pyarrow.compute as pc
 
 from raftlog.errors import InvalidRecord
 from raftlog.record.arrow import Integers, np, pa
-from raftlog.record.arrow_rows import COLUMN, is_bytes_or_text, lengths_of, varints
+from raftlog.record.arrow_rows import BINARY_TYPE, is_bytes_or_text, lengths_of, varints
 
-_NAMES: Final = {"key", "value"}
-_IN_A_MS: Final = {"ms": 1, "us": 1_000, "ns": 1_000_000}
+_HEADER_FIELDS: Final = {"key", "value"}
+_UNITS_PER_MS: Final = {"ms": 1, "us": 1_000, "ns": 1_000_000}
 
 
 def timestamps_of(column: pa.ChunkedArray, name: str, null_ms: int) -> Integers:
@@ -38,7 +38,7 @@ def timestamps_of(column: pa.ChunkedArray, name: str, null_ms: int) -> Integers:
     kinds = pa.types
     divisor = 1
     if kinds.is_timestamp(column.type):
-        divisor = _IN_A_MS.get(column.type.unit, 0)
+        divisor = _UNITS_PER_MS.get(column.type.unit, 0)
     elif not (kinds.is_integer(column.type) or kinds.is_null(column.type)):
         raise InvalidRecord(
             f"column {name!r} holds {column.type}, but a timestamp must be an integer (milliseconds) or "
@@ -47,10 +47,10 @@ def timestamps_of(column: pa.ChunkedArray, name: str, null_ms: int) -> Integers:
     try:
         if not divisor:  # The unit is seconds.
             column, divisor = column.cast(pa.timestamp("ms", column.type.tz)), 1
-        moments: Integers = column.cast(pa.int64()).fill_null(null_ms * divisor).to_numpy()
+        timestamps_ms: Integers = column.cast(pa.int64()).fill_null(null_ms * divisor).to_numpy()
     except pa.ArrowInvalid as error:  # A value overflows int64.
         raise InvalidRecord(f"column {name!r} cannot be converted to milliseconds: {error}") from error
-    return moments if divisor == 1 else moments // divisor
+    return timestamps_ms if divisor == 1 else timestamps_ms // divisor
 
 
 def headers_of(column: pa.ChunkedArray, name: str) -> pa.LargeBinaryArray | None:
@@ -77,11 +77,11 @@ def headers_of(column: pa.ChunkedArray, name: str) -> pa.LargeBinaryArray | None
     pairs = pc.list_flatten(lists)
     if pa.types.is_null(pairs.type):
         raise InvalidRecord(f"column {name!r} has a header that is null")
-    keys = pc.struct_field(pairs, "key").cast(COLUMN)
-    values = pc.struct_field(pairs, "value").cast(COLUMN)
+    keys = pc.struct_field(pairs, "key").cast(BINARY_TYPE)
+    values = pc.struct_field(pairs, "value").cast(BINARY_TYPE)
     if keys.null_count:
         raise InvalidRecord(f"column {name!r} has a header without a key")
-    nothing = pa.scalar(b"", COLUMN)
+    nothing = pa.scalar(b"", BINARY_TYPE)
     each = pc.binary_join_element_wise(
         varints(lengths_of(keys)), keys, varints(lengths_of(values)), pc.fill_null(values, b""), nothing
     )
@@ -101,7 +101,7 @@ def _check_type(kind: Any, name: str) -> None:
     elif kinds.is_list(kind) or kinds.is_large_list(kind) or kinds.is_fixed_size_list(kind):
         if kinds.is_null(kind.value_type):  # all lists are empty
             return
-        if kinds.is_struct(kind.value_type) and {field.name for field in kind.value_type} == _NAMES:
+        if kinds.is_struct(kind.value_type) and {field.name for field in kind.value_type} == _HEADER_FIELDS:
             pair = kind.value_type.field("key").type, kind.value_type.field("value").type
     if pair is None or not is_text(pair[0]) or not (is_bytes_or_text(pair[1]) or kinds.is_null(pair[1])):
         raise InvalidRecord(

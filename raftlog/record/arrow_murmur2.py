@@ -13,7 +13,7 @@ from raftlog.record.partitioner import MURMUR2_M, MURMUR2_SEED, murmur2
 
 Hashes: TypeAlias = npt.NDArray[np.uint32]
 
-_MANY: Final = 32
+_VECTORIZE_KEYS_MIN: Final = 32
 """The number of equal-length keys from which numpy is faster than a Python loop."""
 
 
@@ -23,14 +23,14 @@ def murmur2_of(data: Bytes, begins: Integers, lengths: Integers) -> Hashes:
     for length in np.unique(lengths).tolist():
         rows = np.flatnonzero(lengths == length)
         at = begins[rows]
-        if len(rows) < _MANY:
+        if len(rows) < _VECTORIZE_KEYS_MIN:
             hashes[rows] = [murmur2(data[place : place + length].tobytes()) for place in at.tolist()]
         else:
-            hashes[rows] = _of_one_length(data, at, length)
+            hashes[rows] = _hash_equal_length_keys(data, at, length)
     return hashes
 
 
-def _of_one_length(data: Bytes, at: Integers, length: int) -> Hashes:
+def _hash_equal_length_keys(data: Bytes, at: Integers, length: int) -> Hashes:
     mix = np.uint32(MURMUR2_M)
     h = np.full(len(at), MURMUR2_SEED ^ length, np.uint32)
     whole = length & ~3

@@ -19,12 +19,12 @@ from raftlog.record.arrow_murmur2 import Hashes, murmur2_of
 from raftlog.record.batch import BATCH_HEADER_BYTES, Compression, UnsealedBatch
 from raftlog.record.codec import check_timestamp, compressed
 from raftlog.record.frame import Buffer
-from raftlog.record.layout import BODY_BYTES, DELTA_WIDTHS, NULL, RECORD_BYTES_MIN, varint
+from raftlog.record.layout import FIXED_FIELD_BYTES, NULL, OFFSET_DELTA_WIDTHS, RECORD_BYTES_MIN, varint
 from raftlog.record.partitioner import DefaultPartitioner, murmur2
 from raftlog.record.rows import Rows
 
-COLUMN: Final = pa.large_binary()
-VIEWS: Final = ("binary_view", "string_view")
+BINARY_TYPE: Final = pa.large_binary()
+VIEW_TYPE_NAMES: Final = ("binary_view", "string_view")
 """The names of Arrow's view types, which polars and DuckDB use. They are matched by name because some pyarrow
 versions have no predicate for them.
 """
@@ -48,7 +48,7 @@ class ArrowRows:
             is invalid.
     """
 
-    __slots__ = ("_headers", "_keys", "_shortest", "_timestamps", "_values")
+    __slots__ = ("_headers", "_keys", "_record_bytes_min", "_timestamps", "_values")
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class ArrowRows:
                 f"expected one key per value, got {len(self._values.array)} values and "
                 f"{len(self._keys.array)} keys"
             )
-        self._shortest = RECORD_BYTES_MIN + max(int(self._values.lengths.min(initial=2**31)), 0)
+        self._record_bytes_min = RECORD_BYTES_MIN + max(int(self._values.lengths.min(initial=2**31)), 0)
 
     @property
     def longest(self) -> int:
@@ -110,9 +110,9 @@ class ArrowRows:
     def pack(self, start: int, bytes_max: int, compression: Compression) -> tuple[UnsealedBatch, int]:
         """Encode one batch of records, starting at index ``start``. See :meth:`Rows.pack`."""
         room = bytes_max - BATCH_HEADER_BYTES
-        most = min(len(self) - start, room // self._shortest + 1, DELTA_WIDTHS[-1][1])
+        most = min(len(self) - start, room // self._record_bytes_min + 1, OFFSET_DELTA_WIDTHS[-1][1])
         deltas = self._timestamp_deltas(start, most)
-        bodies = self._bodies(start, most, deltas)
+        bodies = self._body_sizes(start, most, deltas)
         ends = np.cumsum(_encoded_bytes(bodies))
         count = max(int(np.searchsorted(ends, room, "right")), 1)
         is_uniform = self._values.uniform is not None and (
@@ -122,11 +122,11 @@ class ArrowRows:
             records = self._encode_uniform(start, count, int(ends[count - 1]))
         else:
             records = self._encode_varied(start, count, bodies[:count], deltas)
-        moments = self._timestamps
-        if isinstance(moments, int):
-            first = last = moments
+        timestamps_ms = self._timestamps
+        if isinstance(timestamps_ms, int):
+            first = last = timestamps_ms
         else:
-            first, last = int(moments[start]), int(moments[start : start + count].max())
+            first, last = int(timestamps_ms[start]), int(timestamps_ms[start : start + count].max())
         return compressed(compression, (records,), count, first, last), start + count
 
     def _timestamp_deltas(self, start: int, count: int) -> Integers | None:
@@ -138,18 +138,18 @@ class ArrowRows:
         deltas: Integers = self._timestamps[start : start + count] - self._timestamps[start]
         return deltas
 
-    def _bodies(self, start: int, count: int, timestamps: Integers | None) -> Integers:
+    def _body_sizes(self, start: int, count: int, timestamps: Integers | None) -> Integers:
         """Return the encoded size, without the length prefix, of ``count`` records in a batch that begins at
         ``start``.
         """
         rows = slice(start, start + count)
         deltas = np.arange(count)
-        bodies = _encoded_bytes(self._values.lengths[rows]) + BODY_BYTES
+        bodies = _encoded_bytes(self._values.lengths[rows]) + FIXED_FIELD_BYTES
         bodies += 1 if self._keys is None else _encoded_bytes(self._keys.lengths[rows])
-        for first, _, _ in DELTA_WIDTHS:
+        for first, _, _ in OFFSET_DELTA_WIDTHS:
             bodies += deltas >= first
         if timestamps is not None:
-            bodies += widths_of(zigzag(timestamps)) - 1
+            bodies += varint_widths(zigzag(timestamps)) - 1
         if self._headers is not None:
             bodies += self._headers.lengths[rows] - 1
         return bodies
@@ -167,11 +167,13 @@ class ArrowRows:
         key_length = 0 if keys is None else keys.uniform or 0
         records = np.empty(size, np.uint8)
         at = 0
-        for first, last, width in DELTA_WIDTHS:
+        for first, last, width in OFFSET_DELTA_WIDTHS:
             rows = min(count, last) - first
             if rows <= 0:
                 break
-            body = BODY_BYTES + width + len(before_key) + key_length + len(before_value) + values.uniform
+            body = (
+                FIXED_FIELD_BYTES + width + len(before_key) + key_length + len(before_value) + values.uniform
+            )
             head = varint(body) + b"\0\0"
             template = b"".join(
                 (
@@ -193,9 +195,9 @@ class ArrowRows:
                 block[:, place + byte] = (zigzag >> 7 * byte) & 0x7F | more
             place += width + len(before_key)
             if keys is not None:
-                block[:, place : place + key_length] = keys.rectangle(start + first, rows)
+                block[:, place : place + key_length] = keys.as_matrix(start + first, rows)
             place += key_length + len(before_value)
-            block[:, place : place + values.uniform] = values.rectangle(start + first, rows)
+            block[:, place : place + values.uniform] = values.as_matrix(start + first, rows)
             at += block.size
         return records.data
 
@@ -203,20 +205,20 @@ class ArrowRows:
         """Encode records whose keys and values may have any length."""
         import pyarrow.compute as pc
 
-        pieces = [varints(bodies), pa.scalar(b"\0" if timestamps is not None else b"\0\0", COLUMN)]
+        pieces = [varints(bodies), pa.scalar(b"\0" if timestamps is not None else b"\0\0", BINARY_TYPE)]
         if timestamps is not None:
             pieces.append(varints(timestamps[:count]))
         pieces.append(_offset_deltas(count))
         if self._keys is None:
-            pieces.append(pa.scalar(varint(NULL), COLUMN))
+            pieces.append(pa.scalar(varint(NULL), BINARY_TYPE))
         else:
             pieces += self._keys.pieces(start, count)
         pieces += self._values.pieces(start, count)
         if self._headers is None:
-            pieces.append(pa.scalar(NO_HEADERS, COLUMN))
+            pieces.append(pa.scalar(NO_HEADERS, BINARY_TYPE))
         else:
             pieces.append(self._headers.array.slice(start, count))
-        pieces.append(pa.scalar(b"", COLUMN))
+        pieces.append(pa.scalar(b"", BINARY_TYPE))
         joined = pc.binary_join_element_wise(*pieces)
         return memoryview(joined.buffers()[2])[: int(_offsets(joined)[-1])]
 
@@ -235,7 +237,7 @@ class _Column:
         if not array.null_count and len(array) and (self.lengths == self.longest).all():
             self.uniform = self.longest
 
-    def rectangle(self, start: int, count: int) -> Bytes:
+    def as_matrix(self, start: int, count: int) -> Bytes:
         """Return ``count`` items as a 2-D byte array with one row per item. All items must have the same
         length.
         """
@@ -273,10 +275,10 @@ def as_column(given: Any, what: str) -> pa.LargeBinaryArray:
         InvalidRecord: ``given`` is not a column, or has an unsupported type.
     """
     if isinstance(given, np.ndarray):
-        return _of_rows(given, what)
+        return _numpy_to_column(given, what)
     if isinstance(given, (list, tuple)):
         try:
-            return pa.array(given, COLUMN)
+            return pa.array(given, BINARY_TYPE)
         except (pa.ArrowInvalid, pa.ArrowTypeError) as error:
             raise InvalidRecord(f"a record's {what} must be bytes or None: {error}") from error
     if not isinstance(given, (pa.Array, pa.ChunkedArray)):
@@ -287,12 +289,12 @@ def as_column(given: Any, what: str) -> pa.LargeBinaryArray:
         given = given.cast(given.type.value_type)
     if not (is_bytes_or_text(given.type) or pa.types.is_null(given.type)):
         raise InvalidRecord(f"a record's {what} must be bytes, but this column holds {given.type}")
-    column = given.cast(COLUMN)
+    column = given.cast(BINARY_TYPE)
     if isinstance(column, pa.ChunkedArray):
         column = (
             column.chunk(0)
             if column.num_chunks == 1
-            else pa.concat_arrays([pa.array([], COLUMN), *column.chunks])
+            else pa.concat_arrays([pa.array([], BINARY_TYPE), *column.chunks])
         )
     return column
 
@@ -306,23 +308,23 @@ def is_bytes_or_text(kind: Any) -> bool:
         or kinds.is_fixed_size_binary(kind)
         or kinds.is_string(kind)
         or kinds.is_large_string(kind)
-        or str(kind) in VIEWS
+        or str(kind) in VIEW_TYPE_NAMES
     )
 
 
-def _of_rows(given: Any, what: str) -> pa.LargeBinaryArray:
+def _numpy_to_column(given: Any, what: str) -> pa.LargeBinaryArray:
     if given.ndim == 0 or given.dtype.hasobject or given.dtype.kind == "U":
         shape = f"{given.dtype} of shape {given.shape}"
         raise InvalidRecord(
             f"an array of {what}s must have a row of numbers or bytes for each record, not {shape}"
         )
     if given.dtype.kind == "S" and given.ndim == 1:  # numpy strips the padding of each item
-        return pa.array(given.tolist(), COLUMN)
+        return pa.array(given.tolist(), BINARY_TYPE)
     rows = np.ascontiguousarray(given)
     count = len(rows)
     width = rows.nbytes // count if count else 0
     bounds = np.arange(count + 1, dtype=np.int64) * width
-    return pa.Array.from_buffers(COLUMN, count, [None, pa.py_buffer(bounds), pa.py_buffer(rows)])
+    return pa.Array.from_buffers(BINARY_TYPE, count, [None, pa.py_buffer(bounds), pa.py_buffer(rows)])
 
 
 def _offsets(array: pa.LargeBinaryArray) -> Integers:
@@ -346,7 +348,7 @@ def _encoded_bytes(lengths: Integers) -> Integers:
     prefix.
     """
     lengths = np.maximum(lengths, 0)
-    return lengths + widths_of(zigzag(lengths))
+    return lengths + varint_widths(zigzag(lengths))
 
 
 def zigzag(numbers: Integers) -> Unsigned:
@@ -354,7 +356,7 @@ def zigzag(numbers: Integers) -> Unsigned:
     return ((numbers << 1) ^ (numbers >> 63)).view(np.uint64)
 
 
-def widths_of(zigzags: Unsigned) -> Integers:
+def varint_widths(zigzags: Unsigned) -> Integers:
     """Return the number of bytes that each zigzag-encoded number takes as a varint."""
     widths = np.ones(len(zigzags), np.int64)
     bits = 7
@@ -368,7 +370,7 @@ def widths_of(zigzags: Unsigned) -> Integers:
 def varints(numbers: Integers) -> pa.LargeBinaryArray:
     """Encode each number as a zigzag varint."""
     zigzags = zigzag(numbers)
-    widths = widths_of(zigzags)
+    widths = varint_widths(zigzags)
     bounds = np.zeros(len(widths) + 1, np.int64)
     np.cumsum(widths, out=bounds[1:])
     data = np.empty(int(bounds[-1]), np.uint8)
@@ -379,7 +381,7 @@ def varints(numbers: Integers) -> pa.LargeBinaryArray:
             zigzags, widths, starts = zigzags[longer], widths[longer], starts[longer]
         more = (widths > place + 1).astype(np.uint8) << np.uint8(7)
         data[starts + place] = (zigzags >> np.uint64(7 * place)).astype(np.uint8) & np.uint8(0x7F) | more
-    return pa.Array.from_buffers(COLUMN, len(numbers), [None, pa.py_buffer(bounds), pa.py_buffer(data)])
+    return pa.Array.from_buffers(BINARY_TYPE, len(numbers), [None, pa.py_buffer(bounds), pa.py_buffer(data)])
 
 
 def _offset_deltas(count: int) -> pa.LargeBinaryArray:
@@ -388,4 +390,4 @@ def _offset_deltas(count: int) -> pa.LargeBinaryArray:
 
 @lru_cache(maxsize=4)
 def _delta_table(count: int) -> pa.LargeBinaryArray:
-    return pa.array([varint(delta) for delta in range(count)], COLUMN)
+    return pa.array([varint(delta) for delta in range(count)], BINARY_TYPE)

@@ -71,13 +71,15 @@ def compression_named(name: str | None) -> Compression:
     """Return the compression type named "none" (or None), "lz4" or "zstd". Raise ConfigError for any other
     name.
     """
-    kind = _WRITTEN.get("none" if name is None else name)
+    kind = _WRITABLE_COMPRESSIONS.get("none" if name is None else name)
     if kind is None:
-        raise ConfigError(f"compression {name!r} is not one of {', '.join(_WRITTEN)}")
+        raise ConfigError(f"compression {name!r} is not one of {', '.join(_WRITABLE_COMPRESSIONS)}")
     return kind
 
 
-_WRITTEN: Final = {kind.name.lower(): kind for kind in (Compression.NONE, Compression.LZ4, Compression.ZSTD)}
+_WRITABLE_COMPRESSIONS: Final = {
+    kind.name.lower(): kind for kind in (Compression.NONE, Compression.LZ4, Compression.ZSTD)
+}
 _ATTRIBUTES_ACCEPTED: Final = COMPRESSION_MASK | TRANSACTIONAL
 """The attribute bits that a producer may set. They exclude the control bit, because only brokers write
 transaction markers, and the LogAppendTime bit, because producers send their own timestamps.

@@ -48,7 +48,7 @@ from raftlog.record.types import Record
 from raftlog.record.uniform import is_uniform
 
 
-def _what_is_missing() -> str:
+def _missing_codec_message() -> str:
     """Return an error message that says why the compiled codec is unavailable and how to install it."""
     try:
         version = metadata.version("aiokafka")
@@ -67,10 +67,10 @@ try:
     from aiokafka.errors import CorruptRecordException
     from aiokafka.record.default_records import DefaultRecordBatch, DefaultRecordBatchBuilder
 except ImportError as error:
-    raise ImportError(_what_is_missing()) from error
+    raise ImportError(_missing_codec_message()) from error
 # Only the pure Python codec has plain functions as methods.
 if isinstance(DefaultRecordBatchBuilder.append, FunctionType):
-    raise ImportError(_what_is_missing())
+    raise ImportError(_missing_codec_message())
 
 _ATTRIBUTES_LOW_BYTE: Final = ATTRIBUTES_AT + 1
 _LENGTH_AT: Final = LENGTH_END - 4
@@ -85,7 +85,7 @@ COMPRESSED_BYTES_MIN: Final = 256
 """
 LARGE_BYTES: Final = 64 * 1024
 """A value of at least this size is not copied if it is the only one in its batch."""
-_WRONG: Final = (CorruptRecordException, ValueError, OverflowError, MemoryError)
+_DECODE_ERRORS: Final = (CorruptRecordException, ValueError, OverflowError, MemoryError)
 """The exceptions that the codec raises for malformed records. OverflowError and MemoryError come from a
 length so close to 2^63 that the codec's bounds check wraps around.
 """
@@ -115,7 +115,7 @@ class BatchBuilder:
             first record is accepted regardless of its size.
     """
 
-    __slots__ = ("_append", "_builder", "_bytes_max", "_has_no_times", "_large", "count", "direct")
+    __slots__ = ("_append", "_builder", "_bytes_max", "_lacks_timestamps", "_large", "count", "direct")
 
     count: int
     """The number of records so far, which is also the relative offset of the next record."""
@@ -136,7 +136,7 @@ class BatchBuilder:
         """The (timestamp, key, value) of the batch's only record, if it is large. Such a record is kept out
         of the codec to avoid copying it.
         """
-        self._has_no_times = False
+        self._lacks_timestamps = False
         """True if the first record has NO_TIMESTAMP. The codec uses that value to mean "no record yet", so
         such a batch accepts only further records without a timestamp.
         """
@@ -164,7 +164,7 @@ class BatchBuilder:
                 None), or the timestamp is not a 64-bit integer.
         """
         check_timestamp(timestamp_ms)
-        if not self._may_share(timestamp_ms):
+        if not self._accepts_timestamp(timestamp_ms):
             return None
         if (
             not self.count
@@ -186,15 +186,15 @@ class BatchBuilder:
             raise InvalidRecord(f"cannot encode record: {error}") from error
         offset = self.count
         self.count = offset + 1
-        self.direct = None if self._has_no_times else self._append
+        self.direct = None if self._lacks_timestamps else self._append
         return offset
 
-    def _may_share(self, timestamp_ms: int) -> bool:
+    def _accepts_timestamp(self, timestamp_ms: int) -> bool:
         """Return whether a record with this timestamp may join the records that are already in the batch."""
         if not self.count:
-            self._has_no_times = timestamp_ms == NO_TIMESTAMP
+            self._lacks_timestamps = timestamp_ms == NO_TIMESTAMP
             return True
-        return not self._has_no_times or timestamp_ms == NO_TIMESTAMP
+        return not self._lacks_timestamps or timestamp_ms == NO_TIMESTAMP
 
     def extend(
         self,
@@ -223,7 +223,7 @@ class BatchBuilder:
         index, end = start, len(values)
         try:
             check_timestamp(timestamp_ms)
-            if not self._may_share(timestamp_ms):
+            if not self._accepts_timestamp(timestamp_ms):
                 return index
             alone = self._large is not None and index < end
             if alone and not self._copy_large_record(None if keys is None else keys[index], values[index]):
@@ -269,7 +269,7 @@ class BatchBuilder:
             raise ValueError("a batch needs at least one record")
         if self._large is not None:
             timestamp_ms, key, value = self._large
-            return compressed(compression, _pieces(key, value), 1, timestamp_ms, timestamp_ms)
+            return compressed(compression, _encode_single_record(key, value), 1, timestamp_ms, timestamp_ms)
         self.direct = None
         plain = memoryview(self._builder.build())
         built = BatchHeader.parse(plain)
@@ -284,7 +284,7 @@ class BatchBuilder:
         return b"".join(self.finish(compression).seal())
 
 
-def _pieces(key: bytes | None, value: bytes) -> tuple[Buffer, ...]:
+def _encode_single_record(key: bytes | None, value: bytes) -> tuple[Buffer, ...]:
     """Encode a batch's only record as the buffers (prefix, value, suffix), so that the value is not
     copied.
     """
@@ -368,8 +368,8 @@ def decode_batch(
                 Record(topic, partition, offset, each.timestamp, each.key, each.value, tuple(each.headers))
                 for offset, each in enumerate(DefaultRecordBatch(plain), header.base_offset)
             ]
-    except _WRONG as error:
-        _pass_on_lack_of_memory(error, plain)
+    except _DECODE_ERRORS as error:
+        _reraise_if_out_of_memory(error, plain)
         raise CorruptBatch(f"records at offset {header.base_offset} do not decode: {error}") from error
     if len(records) != header.record_count or len(records) > header.last_offset_delta + 1:
         raise CorruptBatch(
@@ -401,19 +401,23 @@ def check_records_decode(batch: Buffer) -> int:
     """
     header = BatchHeader.parse(batch)
     found, greatest, last = 0, header.max_timestamp, header.base_offset
-    is_empty = greatest < header.first_timestamp  # Some clients leave max_timestamp unset.
+    lacks_max_timestamp = greatest < header.first_timestamp  # Some clients leave max_timestamp unset.
     plain = uncompressed(batch, header)
-    if type(plain) is bytes and not is_empty and is_uniform(plain, BATCH_HEADER_BYTES, header.record_count):
+    if (
+        type(plain) is bytes
+        and not lacks_max_timestamp
+        and is_uniform(plain, BATCH_HEADER_BYTES, header.record_count)
+    ):
         return greatest
     try:
         for record in DefaultRecordBatch(plain):
             found += 1
-            if is_empty and record.timestamp > greatest:
+            if lacks_max_timestamp and record.timestamp > greatest:
                 greatest = record.timestamp
         if found:
             last = record.offset
-    except _WRONG as error:
-        _pass_on_lack_of_memory(error, plain)
+    except _DECODE_ERRORS as error:
+        _reraise_if_out_of_memory(error, plain)
         raise CorruptBatch(f"record {found} does not decode: {error}") from error
     if found != header.record_count:
         raise CorruptBatch(f"the header says {header.record_count} records, but the batch has {found}")
@@ -440,15 +444,15 @@ def decode_keys(batch: Buffer, header: BatchHeader) -> list[tuple[bytes | None, 
     plain = uncompressed(batch, header)
     try:
         found = [(each.key, each.value is None) for each in DefaultRecordBatch(plain)]
-    except _WRONG as error:
-        _pass_on_lack_of_memory(error, plain)
+    except _DECODE_ERRORS as error:
+        _reraise_if_out_of_memory(error, plain)
         raise CorruptBatch(f"records at offset {header.base_offset} do not decode: {error}") from error
     if len(found) != header.record_count:
         raise CorruptBatch(f"the header says {header.record_count} records, but the batch has {len(found)}")
     return found
 
 
-def _pass_on_lack_of_memory(error: Exception, plain: Buffer) -> None:
+def _reraise_if_out_of_memory(error: Exception, plain: Buffer) -> None:
     """Re-raise a MemoryError that was not caused by a corrupt length, so that valid records are not skipped
     as damaged when memory is low.
     """

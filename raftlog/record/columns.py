@@ -48,7 +48,7 @@ order nor repeated names.
 """
 
 _TIMESTAMP: Final = SCHEMA.field("timestamp").type
-_ALIKE_MIN: Final = 16
+_UNIFORM_RUN_MIN: Final = 16
 _VARINT_BITS_MAX: Final = 63
 _NULL: Final = -1
 
@@ -200,14 +200,14 @@ def _decode(records: Buffer, count: int) -> _Fields | None:
     pieces: list[_Fields] = []
     at = 0
     while count:
-        alike = _uniform_records(view, data, at, count) if count >= _ALIKE_MIN else None
-        if alike is None:
+        uniform_run = _uniform_records(view, data, at, count) if count >= _UNIFORM_RUN_MIN else None
+        if uniform_run is None:
             rest = _varied_records(view, data, at, count)
             if rest is None:
                 return None
             pieces.append(rest)
             break
-        piece, at = alike
+        piece, at = uniform_run
         pieces.append(piece)
         count -= len(piece.deltas)
         if not count and at != len(data):
@@ -246,7 +246,7 @@ def _uniform_records(view: memoryview, data: Bytes, at: int, count: int) -> tupl
         same &= (rows[:, place - at] ^ np.uint8(view[place])) < 0x80
     if not same.all():
         count = int(same.argmin())
-        if count < _ALIKE_MIN:
+        if count < _UNIFORM_RUN_MIN:
             return None
     starts = np.arange(0, count * size, size)
     fields = _Fields(
@@ -307,15 +307,15 @@ def _varints(data: Bytes, at: Integers) -> tuple[Integers, Integers]:
     byte = data[at]
     raw = (byte & 0x7F).astype(np.uint64)
     at = at + 1
-    going = np.flatnonzero(byte > 0x7F)
+    unfinished = np.flatnonzero(byte > 0x7F)
     shift = 7
-    while going.size:
+    while unfinished.size:
         if shift > _VARINT_BITS_MAX:
             raise CorruptBatch("a varint has more than 64 bits")
-        byte = data[at[going]]
-        raw[going] |= (byte & 0x7F).astype(np.uint64) << np.uint64(shift)
-        at[going] += 1
-        going = going[byte > 0x7F]
+        byte = data[at[unfinished]]
+        raw[unfinished] |= (byte & 0x7F).astype(np.uint64) << np.uint64(shift)
+        at[unfinished] += 1
+        unfinished = unfinished[byte > 0x7F]
         shift += 7
     return (raw >> np.uint64(1)).view(np.int64) ^ -(raw & np.uint64(1)).view(np.int64), at
 
@@ -345,5 +345,5 @@ def _slices(section: pa.Buffer, nulls: Booleans, begins: Integers, ends: Integer
     bounds = np.zeros(2 * count + 1, np.int32)
     bounds[1::2] = begins
     bounds[2::2] = ends
-    woven = pa.Array.from_buffers(pa.binary(), 2 * count, [None, pa.py_buffer(bounds), section])
-    return woven.take(pa.array(np.arange(1, 2 * count, 2), mask=mask))
+    interleaved = pa.Array.from_buffers(pa.binary(), 2 * count, [None, pa.py_buffer(bounds), section])
+    return interleaved.take(pa.array(np.arange(1, 2 * count, 2), mask=mask))

@@ -44,7 +44,7 @@ _COMMIT: Final = 1
 CONTROL_BATCH_BYTES: Final = BATCH_HEADER_BYTES + _RECORD.size  # 78
 
 
-ANY_NUMBER: Final = -1
+ANY_TRANSACTION_NUMBER: Final = -1
 """The ``Marker.number`` that ends whichever transaction of the marker's epoch is open."""
 
 

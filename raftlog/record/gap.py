@@ -34,9 +34,9 @@ from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer
 
 GAP_BATCHES: Final = 64
 """The number of empty batches (log entries) that make up one offset gap."""
-BATCH_OFFSETS: Final = 1 << 31
+BATCH_OFFSETS_MAX: Final = 1 << 31
 """The maximum number of offsets that one batch can cover, because its last offset delta is an int32."""
-GAP_OFFSETS: Final = GAP_BATCHES * BATCH_OFFSETS
+GAP_OFFSETS: Final = GAP_BATCHES * BATCH_OFFSETS_MAX
 
 _NO_TIME: Final = -1
 _NO_EPOCH: Final = -1
@@ -47,7 +47,7 @@ _RECORD_COUNT_AT: Final = BATCH_HEADER_BYTES - 4
 
 def _empty_batch() -> bytes:
     after = _AFTER_CRC.pack(
-        0, BATCH_OFFSETS - 1, _NO_TIME, _NO_TIME, NO_PRODUCER, NO_PRODUCER, NO_SEQUENCE, 0
+        0, BATCH_OFFSETS_MAX - 1, _NO_TIME, _NO_TIME, NO_PRODUCER, NO_PRODUCER, NO_SEQUENCE, 0
     )
     return _UNTIL_CRC.pack(0, BATCH_HEADER_BYTES - LENGTH_END, _NO_EPOCH, MAGIC, crc32c(after)) + after
 

@@ -9,12 +9,12 @@ from raftlog.record.frame import Buffer
 
 NULL: Final = -1
 """The encoded length of a null key or value."""
-BODY_BYTES: Final = 3
+FIXED_FIELD_BYTES: Final = 3
 """The combined size of the attributes, timestamp delta and header count, for a record with no headers and a
 timestamp delta of 0.
 """
 RECORD_BYTES_MIN: Final = 7
-DELTA_WIDTHS: Final = ((0, 64, 1), (64, 8_192, 2), (8_192, 1_048_576, 3))
+OFFSET_DELTA_WIDTHS: Final = ((0, 64, 1), (64, 8_192, 2), (8_192, 1_048_576, 3))
 """The varint size of offset deltas, as (first delta, end of the range, bytes). Batches built by raftlog never
 exceed the last range.
 """
@@ -57,5 +57,5 @@ def record_bytes(key_length: int, value_length: int, delta_bytes: int) -> tuple[
     headers.
     """
     key_bytes = len(varint(key_length)) + max(key_length, 0)
-    body = BODY_BYTES + delta_bytes + key_bytes + len(varint(value_length)) + value_length
+    body = FIXED_FIELD_BYTES + delta_bytes + key_bytes + len(varint(value_length)) + value_length
     return body, len(varint(body)) + body

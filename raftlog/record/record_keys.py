@@ -18,7 +18,7 @@ from raftlog.record.compression import UNCOMPRESSED_BYTES_MAX, decompress
 from raftlog.record.frame import Buffer
 from raftlog.record.layout import read_varint
 from raftlog.record.record_count import RECORD_SIZES
-from raftlog.record.uniform import WORTHWHILE, count_uniform
+from raftlog.record.uniform import BULK_CHECK_RECORDS_MIN, count_uniform
 
 _NULL: Final = 1
 """The one-byte varint encoding of -1, which is the length of a null key."""
@@ -30,10 +30,10 @@ def check_keys(batch: Buffer, topic: str) -> None:
     """
     number = next(records_without_key(batch, BatchHeader.parse(batch)), None)
     if number is not None:
-        raise no_key(topic, f"record {number} of a batch")
+        raise missing_key_error(topic, f"record {number} of a batch")
 
 
-def no_key(topic: str, which: str = "this record", **details: Any) -> InvalidRecord:
+def missing_key_error(topic: str, which: str = "this record", **details: Any) -> InvalidRecord:
     """Return the error for a record without a key in a compacted topic."""
     return InvalidRecord(
         f"topic {topic!r} is compacted, which keeps the newest record of each key, and {which} has no key",
@@ -58,12 +58,12 @@ def records_without_key(batch: Buffer, header: BatchHeader) -> Iterator[int]:
         records, at = bytes(decompress(header.compression, section, UNCOMPRESSED_BYTES_MAX)), 0
     count, done = header.record_count, 0
     try:
-        while count - done >= WORTHWHILE:
+        while count - done >= BULK_CHECK_RECORDS_MIN:
             run, end = count_uniform(records, at, done, count)
             if run and _lacks_key(records, at):
                 yield from range(done, done + run)
             done, at = done + run, end
-            if run < WORTHWHILE:
+            if run < BULK_CHECK_RECORDS_MIN:
                 break
         sizes = RECORD_SIZES
         for number in range(done, count):

@@ -24,14 +24,14 @@ from raftlog.errors import InvalidRecord
 from raftlog.record.batch import BATCH_HEADER_BYTES, Compression, UnsealedBatch
 from raftlog.record.codec import BatchBuilder, check_timestamp, compressed
 from raftlog.record.frame import Buffer
-from raftlog.record.layout import DELTA_WIDTHS, NULL, record_bytes, varint
+from raftlog.record.layout import NULL, OFFSET_DELTA_WIDTHS, record_bytes, varint
 from raftlog.record.partitioner import DefaultPartitioner
 
 T = TypeVar("T")
 
-ROW_BYTES: Final = 64
+ROW_OVERHEAD_BYTES: Final = 64
 """The approximate memory overhead of a record, in addition to its value."""
-_HEADS_MAX: Final = 16_384
+_CACHED_PREFIXES_MAX: Final = 16_384
 """The number of record prefixes that are cached for each layout, which is enough for a 1 MiB batch of 64-byte
 records.
 """
@@ -62,28 +62,30 @@ def split_if_unsized(
         yield values, keys
         return
     left, right = iter(values), None if keys is None else iter(keys)
-    goes_on = True
-    while goes_on:
-        some: list[Any] = []
-        theirs: list[Any] | None = None if right is None else []
+    has_more = True
+    while has_more:
+        value_chunk: list[Any] = []
+        key_chunk: list[Any] | None = None if right is None else []
         size = 0
-        goes_on = False
+        has_more = False
         for value in left:
-            some.append(value)
-            size += ROW_BYTES + (len(value) if isinstance(value, (bytes, bytearray, memoryview, str)) else 0)
-            if right is not None and theirs is not None:
-                theirs += itertools.islice(right, 1)
-            if size >= bytes_max:
-                goes_on = True
-                break
-        if right is not None and theirs is not None and not goes_on:
-            theirs += itertools.islice(right, 1)  # Read one more key, to detect leftover keys.
-        if theirs is not None and len(theirs) != len(some):
-            raise InvalidRecord(
-                f"there are {'more' if len(theirs) > len(some) else 'fewer'} keys than values"
+            value_chunk.append(value)
+            size += ROW_OVERHEAD_BYTES + (
+                len(value) if isinstance(value, (bytes, bytearray, memoryview, str)) else 0
             )
-        if some or not goes_on:
-            yield some, theirs
+            if right is not None and key_chunk is not None:
+                key_chunk += itertools.islice(right, 1)
+            if size >= bytes_max:
+                has_more = True
+                break
+        if right is not None and key_chunk is not None and not has_more:
+            key_chunk += itertools.islice(right, 1)  # Read one more key, to detect leftover keys.
+        if key_chunk is not None and len(key_chunk) != len(value_chunk):
+            raise InvalidRecord(
+                f"there are {'more' if len(key_chunk) > len(value_chunk) else 'fewer'} keys than values"
+            )
+        if value_chunk or not has_more:
+            yield value_chunk, key_chunk
 
 
 class Rows(Protocol):
@@ -142,7 +144,7 @@ class ListRows:
     def __init__(
         self, values: Iterable[Buffer | None], keys: Iterable[Buffer | None] | None, timestamp_ms: int
     ) -> None:
-        values, keys = _listed(values), None if keys is None else _listed(keys)
+        values, keys = _as_sequence(values), None if keys is None else _as_sequence(keys)
         if keys is not None and len(keys) != len(values):
             raise InvalidRecord(f"expected one key per value, got {len(values)} values and {len(keys)} keys")
         check_timestamp(timestamp_ms)
@@ -193,7 +195,7 @@ class ListRows:
     def _interleave(self, start: int, count: int) -> bytes:
         assert self._shape is not None, "all records must have the same lengths"
         values, keys = self._values[start : start + count], self._keys
-        columns: list[Sequence[bytes | None]] = [_record_heads(*self._shape)[:count]]
+        columns: list[Sequence[bytes | None]] = [_record_prefixes(*self._shape)[:count]]
         if keys is not None:
             columns += (keys[start : start + count], [varint(self._shape[1])] * count)
         columns.append(values)
@@ -205,7 +207,7 @@ class ListRows:
         return b"".join(pieces)
 
 
-def _listed(given: Iterable[T]) -> Sequence[T]:
+def _as_sequence(given: Iterable[T]) -> Sequence[T]:
     """Convert an iterable to a sequence that is indexed by position and cannot change during encoding.
 
     A pandas Series, for example, would not do: ``series[0]`` is the row with the *label* 0.
@@ -225,17 +227,17 @@ def _checked(given: Sequence[Buffer | None], what: str) -> tuple[Sequence[bytes 
 def _count_fitting(key_length: int, value_length: int, room: int) -> int:
     """Return how many records with these lengths fit into ``room`` bytes, but at least one."""
     count = 0
-    for first, last, width in DELTA_WIDTHS:
+    for first, last, width in OFFSET_DELTA_WIDTHS:
         size = record_bytes(key_length, value_length, width)[1]
         count = first + room // size
         room -= (last - first) * size
         if room < 0:
             break
-    return max(min(count, _HEADS_MAX), 1)
+    return max(min(count, _CACHED_PREFIXES_MAX), 1)
 
 
 @lru_cache(maxsize=8)
-def _record_heads(key_length: int, value_length: int) -> Sequence[bytes]:
+def _record_prefixes(key_length: int, value_length: int) -> Sequence[bytes]:
     """Return, for each offset delta, the bytes between the previous record's value and this record's key (or
     value, if there are no keys).
 
@@ -245,7 +247,7 @@ def _record_heads(key_length: int, value_length: int) -> Sequence[bytes]:
     if key_length == NULL:
         after += varint(value_length)
     heads: list[bytes] = []
-    for first, last, width in DELTA_WIDTHS:
+    for first, last, width in OFFSET_DELTA_WIDTHS:
         before = b"\0" + varint(record_bytes(key_length, value_length, width)[0]) + b"\0\0"
-        heads += [before + varint(delta) + after for delta in range(first, min(last, _HEADS_MAX))]
+        heads += [before + varint(delta) + after for delta in range(first, min(last, _CACHED_PREFIXES_MAX))]
     return heads

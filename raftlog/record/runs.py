@@ -19,7 +19,7 @@ offset 0.
 """
 OFFSET_MAX: Final = 2**62
 """An upper bound that no real offset reaches."""
-_MANY: Final = 256
+_BULK_RANGES_MIN: Final = 256
 """A set with at least this many ranges is added or subtracted in one pass. Doing it range by range would
 shift the lists each time, which blocks a broker for many seconds with 100,000 ranges.
 """
@@ -237,23 +237,23 @@ class Runs:
 
     def update(self, other: Runs) -> None:
         """Add all offsets of another set."""
-        if len(other) < _MANY:
+        if len(other) < _BULK_RANGES_MIN:
             for start, end in other:
                 self.add(start, end)
         else:
-            low, high, part = self._around(other)
+            low, high, part = self._overlapping_slice(other)
             self._replace(low, high, part, Runs(sorted([*part, *other])))
 
     def subtract(self, other: Runs) -> None:
         """Remove all offsets of another set."""
-        if len(other) < _MANY:
+        if len(other) < _BULK_RANGES_MIN:
             for start, end in other:
                 self.remove(start, end)
         else:
-            low, high, part = self._around(other)
+            low, high, part = self._overlapping_slice(other)
             self._replace(low, high, part, part.without(other))
 
-    def _around(self, other: Runs) -> tuple[int, int, Runs]:
+    def _overlapping_slice(self, other: Runs) -> tuple[int, int, Runs]:
         """Find the ranges that overlap or touch the span from the first to the last offset of ``other``.
 
         Returns their start index, their end index (exclusive), and a copy of them.

@@ -54,10 +54,10 @@ class Pattern:
     any other text matches exactly. Bytes always match exactly.
     """
 
-    __slots__ = ("_folds", "_needle", "_regex")
+    __slots__ = ("_ignores_case", "_needle", "_regex")
 
     def __init__(self, pattern: str | bytes) -> None:
-        self._folds = False
+        self._ignores_case = False
         """Whether the search ignores the case of ASCII letters."""
         self._regex: re.Pattern[bytes] | None = None
         """For a case-insensitive pattern with non-ASCII letters, a regex that matches those letters in either
@@ -68,13 +68,13 @@ class Pattern:
             return
         self._needle = _encoded(pattern)
         if pattern == pattern.lower() and pattern != pattern.upper():
-            self._folds = True
+            self._ignores_case = True
             if not pattern.isascii():
                 self._regex = re.compile(b"".join(map(_either_case, pattern)))
 
     def is_in(self, data: bytes) -> bool:
         """Return whether ``data`` contains the pattern."""
-        if self._folds:
+        if self._ignores_case:
             data = data.lower()  # bytes.lower() changes only ASCII letters, so the data stays valid UTF-8.
         if self._regex is not None:
             return self._regex.search(data) is not None

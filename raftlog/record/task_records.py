@@ -14,18 +14,18 @@ PRIORITY_MAX: Final = 100
 """Priorities range from -PRIORITY_MAX to PRIORITY_MAX."""
 ID_HEADER: Final = "task.id"
 """The header that holds a task's caller-supplied id."""
-OWN_ID_EPOCH: Final = 0x7A5C
+CALLER_ID_EPOCH: Final = 0x7A5C
 """The producer epoch of tasks with a caller-supplied id. Such a task is the only batch of a producer whose id
 is derived from the task's id, so a partition deduplicates it like any other resent batch.
 """
 
-DEAD_ENDING: Final = ".dead"
+DEAD_LETTER_SUFFIX: Final = ".dead"
 """The suffix that forms the default name of a topic's dead-letter topic."""
-REVIVE_ENDING: Final = ".revive"
+DEAD_LETTER_GROUP_SUFFIX: Final = ".revive"
 """The suffix of the group whose queue on a dead-letter topic tracks which dead letters were retried or
 removed.
 """
-RESULTS_ENDING: Final = ".results"
+RESULTS_SUFFIX: Final = ".results"
 STATE_HEADER: Final = "task.state"
 TOPIC_HEADER: Final = "task.topic"
 """The header of a result that holds the id of the queue's topic. It tells apart results left by an earlier
@@ -60,6 +60,6 @@ def result_key(partition: int, offset: int) -> bytes:
     return b"%d-%d" % (partition, offset)
 
 
-def revive_group(topic: str) -> str:
+def dead_letter_admin_group(topic: str) -> str:
     """Return the name of the group that tracks which dead letters of a queue were retried or removed."""
-    return topic[:200] + REVIVE_ENDING
+    return topic[:200] + DEAD_LETTER_GROUP_SUFFIX

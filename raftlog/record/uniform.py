@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftlog.record.layout import DELTA_WIDTHS, NULL, read_varint
+from raftlog.record.layout import NULL, OFFSET_DELTA_WIDTHS, read_varint
 
 _HIGH_BIT: Final = bytes(byte & 0x80 for byte in range(256))
-WORTHWHILE: Final = 32
+BULK_CHECK_RECORDS_MIN: Final = 32
 """The minimum number of records for which the bulk check is faster than decoding them one by one."""
 _SHORT_RUNS_MAX: Final = 8
 
@@ -27,7 +27,7 @@ def is_uniform(batch: bytes, begin: int, count: int) -> bool:
     Raises:
         CorruptBatch: the records cannot be decoded.
     """
-    if count < WORTHWHILE:
+    if count < BULK_CHECK_RECORDS_MIN:
         return False
     done, at, short = 0, begin, 0
     while done < count and short <= _SHORT_RUNS_MAX:
@@ -35,7 +35,7 @@ def is_uniform(batch: bytes, begin: int, count: int) -> bool:
         if not run:
             return False
         done += run
-        short += run < WORTHWHILE
+        short += run < BULK_CHECK_RECORDS_MIN
     return done == count and at == len(batch)
 
 
@@ -55,7 +55,7 @@ def count_uniform(records: bytes, at: int, done: int, count: int) -> tuple[int, 
     Raises:
         CorruptBatch: the records cannot be decoded.
     """
-    last = next((end for _, end, _ in DELTA_WIDTHS if done < end), 0)
+    last = next((end for _, end, _ in OFFSET_DELTA_WIDTHS if done < end), 0)
     try:
         length, body = read_varint(records, at)
         _, offset_at = read_varint(records, body + 1)

@@ -32,7 +32,7 @@ def check_size(schema: Any, named: Mapping[str, Any]) -> None:
 
     def size(kind: Any) -> int:
         if not isinstance(kind, str):
-            return 1 + sum(map(size, _inner(kind)))
+            return 1 + sum(map(size, _child_types(kind)))
         if kind in named and kind not in sizes:
             sizes[kind] = 1  # A recursive reference is not expanded, so it counts as one type.
             sizes[kind] = size(named[kind])
@@ -52,9 +52,9 @@ class Limits:
 
     def __init__(self, schema: Avro) -> None:
         self._schema = schema
-        kinds = [each for each in _all(schema) if isinstance(each, Mapping)]
+        kinds = [each for each in _walk_types(schema) if isinstance(each, Mapping)]
         self._empty = {
-            id(each): sum(1 for _ in _all(each["items"]))
+            id(each): sum(1 for _ in _walk_types(each["items"]))
             for each in kinds
             if each["type"] == "array" and _is_empty(each["items"])
         }
@@ -66,17 +66,17 @@ class Limits:
         exception.
         """
         if self._empty or (self._has_decimals and len(body) > DECIMAL_BYTES_MAX):
-            _Walk(body, self._empty).skip(self._schema)
+            _ValueScanner(body, self._empty).skip(self._schema)
 
 
-class _Walk:
+class _ValueScanner:
     """Skips through one Avro value without decoding it. Every loop iteration consumes at least one byte."""
 
     def __init__(self, body: bytes, empty: Mapping[int, int]) -> None:
         self._body = body
         self._empty = empty
         self._at = 0
-        self._left = EMPTY_MAX + len(body)
+        self._empty_item_budget = EMPTY_MAX + len(body)
 
     def skip(self, schema: Avro) -> None:
         if isinstance(schema, list):
@@ -88,7 +88,7 @@ class _Walk:
         about = schema if isinstance(schema, Mapping) else {"type": schema}
         kind = about["type"]
         if kind in _RECORDS or not isinstance(kind, str):
-            for each in _inner(about):
+            for each in _child_types(about):
                 self.skip(each)
         elif kind in ("array", "map"):
             self._skip_blocks(about)
@@ -107,8 +107,8 @@ class _Walk:
             if count < 0:
                 self._long()  # A negative count is followed by the block's size in bytes.
             if id(schema) in self._empty:
-                self._left -= abs(count) * self._empty[id(schema)]
-                if self._left < 0:
+                self._empty_item_budget -= abs(count) * self._empty[id(schema)]
+                if self._empty_item_budget < 0:
                     raise ValueError(
                         f"the value's lists have more than {EMPTY_MAX:,} items that take no bytes"
                     )
@@ -131,7 +131,7 @@ class _Walk:
         self._at += size
 
 
-def _inner(schema: Any) -> list[Any]:
+def _child_types(schema: Any) -> list[Any]:
     """Return the types that are directly nested in an Avro type."""
     if not isinstance(schema, Mapping):
         return schema if isinstance(schema, list) else []
@@ -143,10 +143,10 @@ def _inner(schema: Any) -> list[Any]:
     return [] if isinstance(kind, str) else [kind]
 
 
-def _all(schema: Avro) -> Iterator[Avro]:
+def _walk_types(schema: Avro) -> Iterator[Avro]:
     yield schema
-    for each in _inner(schema):
-        yield from _all(each)
+    for each in _child_types(schema):
+        yield from _walk_types(each)
 
 
 def _is_empty(schema: Avro) -> bool:
@@ -155,5 +155,5 @@ def _is_empty(schema: Avro) -> bool:
         return bool(schema == "null")
     kind = schema["type"]
     if kind in _RECORDS or not isinstance(kind, str):
-        return all(map(_is_empty, _inner(schema)))
+        return all(map(_is_empty, _child_types(schema)))
     return kind == "null" or (kind == "fixed" and schema["size"] == 0)

@@ -1,7 +1,7 @@
 """Converts Avro values to columns, and columns to Avro values.
 
 The fast path uses polars, which reads Avro files, in which values follow each other without any end marker.
-Each value is therefore followed by a sentinel number that no writer can predict (see :class:`_Fast`). If a
+Each value is therefore followed by a sentinel number that no writer can predict (see :class:`_PolarsReader`). If a
 value is longer or shorter than its schema says, the sentinels reveal it, so row i is always value i. Values
 that polars cannot read are decoded one by one with fastavro.
 
@@ -24,12 +24,19 @@ from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.arrow import np, pa
 from raftlog.record.layout import varint
 from raftlog.schemas.avro_limits import Limits, check_size
-from raftlog.schemas.avro_types import Avro, are_alike, column_of, default_of, is_called, with_own_names
+from raftlog.schemas.avro_types import (
+    Avro,
+    column_of,
+    default_of,
+    named_types_match,
+    names_match,
+    rewrite_for_polars,
+)
 from raftlog.schemas.avro_writing import avro_of
 from raftlog.schemas.framing import HEADER, KEY_HEADER, by_schema
 from raftlog.schemas.json_rows import struct_array
 from raftlog.schemas.registry import Registered, Registry
-from raftlog.schemas.searching import mark_refused
+from raftlog.schemas.searching import mark_rejected_rows
 from raftlog.schemas.value_schema import Decoded, ValueSchema, take_rows
 
 try:
@@ -39,8 +46,8 @@ except ImportError as missing:
     raise ConfigError(f"Avro needs more packages ({missing}): pip install 'raftlog[schemas]'") from missing
 
 _SYNC: Final = bytes(16)
-_NUMBER_BYTES: Final = 8
-_WRONG: Final = (
+_SENTINEL_BYTES: Final = 8
+_MALFORMED_VALUE_ERRORS: Final = (
     polars.exceptions.PolarsError,
     polars.exceptions.PanicException,  # polars also prints the panic on stderr.
     pa.ArrowException,
@@ -68,11 +75,11 @@ class AvroSchema(ValueSchema):
         self._registry = registry
         self._subject = subject
         self._header = KEY_HEADER if of_keys else HEADER
-        self.is_bare = of_keys and not _is_record(_written_out(reader))
-        reader = _in_record(reader) if self.is_bare else reader
+        self.is_bare = of_keys and not _is_record(_expanded(reader))
+        reader = _wrap_in_record(reader) if self.is_bare else reader
         self._reader = reader
         self._parsed = _parsed(reader)
-        whole = _written_out(reader)
+        whole = _expanded(reader)
         if not _is_record(whole):
             raise ConfigError(f"{registry!r}: the latest schema must be a record, got {reader.text[:100]}")
         self._column = column_of(whole)
@@ -99,20 +106,22 @@ class AvroSchema(ValueSchema):
         done = 1
         for key, rows in framed.rows.items():
             writer = "the value does not begin with a schema id" if key is None else writers[key]
-            reading = writer if isinstance(writer, str) else _reading(writer, self._reader, self.is_bare)
+            reading = (
+                writer if isinstance(writer, str) else _plan_for_writer(writer, self._reader, self.is_bare)
+            )
             if isinstance(reading, str):
                 reasons |= dict.fromkeys(rows.tolist(), reading)
                 continue
             if len(rows) == len(values):
-                return self._decode_alike(framed.bodies, reading)
-            columns, why = self._decode_alike(take_rows(framed.bodies, rows), reading)
+                return self._decode_same_schema(framed.bodies, reading)
+            columns, why = self._decode_same_schema(take_rows(framed.bodies, rows), reading)
             parts.append(columns)
             places[rows] = done + np.arange(len(rows))
             done += len(rows)
             reasons |= {int(rows[number]): reason for number, reason in why.items()}
         return Decoded(take_rows(pa.concat_arrays(parts), places), reasons)
 
-    def _decode_alike(self, bodies: pa.BinaryArray, writer: _Reading) -> Decoded:
+    def _decode_same_schema(self, bodies: pa.BinaryArray, writer: _WriterPlan) -> Decoded:
         """Decode values that share one writer schema, using polars where possible and fastavro for the
         rest.
         """
@@ -134,7 +143,7 @@ class AvroSchema(ValueSchema):
             take_rows(pa.concat_arrays(parts), places), {int(rows[row]): why for row, why in reasons.items()}
         )
 
-    def _one_by_one(self, bodies: pa.BinaryArray, writer: _Reading) -> Decoded:
+    def _one_by_one(self, bodies: pa.BinaryArray, writer: _WriterPlan) -> Decoded:
         written, plain = writer.parsed, self._column.plain
         found: list[dict[str, Any] | None] = []
         reasons: dict[int, str] = {}
@@ -158,8 +167,8 @@ class AvroSchema(ValueSchema):
         """See :meth:`ValueSchema.encode`."""
         assert self._reader.id is not None, "the latest schema of a subject has an id"
         before = b"\0" + self._reader.id.to_bytes(4, "big")
-        if self._column.is_joined and len(columns):
-            bodies = avro_of(columns, _written_out(self._reader))
+        if self._column.has_vectorized_writer and len(columns):
+            bodies = avro_of(columns, _expanded(self._reader))
             if not bodies.null_count:
                 large = pa.large_binary()
                 return pc.binary_join_element_wise(pa.scalar(before, large), bodies, pa.scalar(b"", large))
@@ -175,7 +184,7 @@ class AvroSchema(ValueSchema):
         return pa.array(made, pa.large_binary())
 
 
-class _Fast:
+class _PolarsReader:
     """The fast path, which decodes many values of one writer schema at once with polars.
 
     Args:
@@ -183,17 +192,17 @@ class _Fast:
         wanted: The reader schema, which defines the columns.
 
     Raises:
-        Slow: Only fastavro can handle this pair of schemas.
+        UnsupportedByPolars: Only fastavro can handle this pair of schemas.
     """
 
     def __init__(self, written: Avro, wanted: Avro) -> None:
         column = column_of(written)
-        if not column.is_fast or not are_alike(written, wanted):
-            raise Slow
+        if not column.is_fast or not named_types_match(written, wanted):
+            raise UnsupportedByPolars
         self._written_kind, self._kind = column.type, column_of(wanted).type
         self._steps = [] if self._written_kind == self._kind else _steps(written, wanted)
-        number = {"type": "fixed", "name": "number", "size": _NUMBER_BYTES}
-        numbered = with_own_names(written)
+        number = {"type": "fixed", "name": "number", "size": _SENTINEL_BYTES}
+        numbered = rewrite_for_polars(written)
         self._written, self._numbered_kind = written, column_of(numbered).type
         fields = [{"name": "value", "type": numbered}, {"name": "number", "type": number}]
         schema = json.dumps({"type": "record", "name": "row", "fields": fields}).encode()
@@ -212,14 +221,14 @@ class _Fast:
             if isinstance(found, pa.Array):
                 return found, refused
             wrong = np.zeros(len(some), bool)
-            mark_refused(partial(self._attempt, some), wrong)
+            mark_rejected_rows(partial(self._attempt, some), wrong)
             refused[np.flatnonzero(~refused)[wrong]] = True
         return pa.nulls(0, self._kind), refused
 
     def _attempt(self, bodies: pa.BinaryArray, start: int, end: int) -> pa.StructArray | None:
         count, large = end - start, pa.large_binary()
         numbers = np.arange(count, dtype=np.uint64) + np.uint64(secrets.randbits(64))
-        marks = pa.Array.from_buffers(pa.binary(_NUMBER_BYTES), count, [None, pa.py_buffer(numbers)])
+        marks = pa.Array.from_buffers(pa.binary(_SENTINEL_BYTES), count, [None, pa.py_buffer(numbers)])
         some = bodies.slice(start, count).cast(large)
         joined = pc.binary_join_element_wise(some, marks.cast(large), pa.scalar(b"", large))
         _, ends, data = joined.buffers()
@@ -228,17 +237,17 @@ class _Fast:
         try:
             frame = polars.read_avro(BytesIO(file))
             table = frame.to_arrow()
-            found = _array(table.column("number")).cast(pa.binary(_NUMBER_BYTES))
+            found = _array(table.column("number")).cast(pa.binary(_SENTINEL_BYTES))
             if len(found) != count or not found.equals(marks):
                 return None
             values = _array(table.column("value")).cast(self._numbered_kind)
             if self._numbered_kind != self._written_kind:
                 values = _with_symbols(values, self._written)
-            return self._as_wanted(values)
-        except _WRONG:
+            return self._to_reader_schema(values)
+        except _MALFORMED_VALUE_ERRORS:
             return None
 
-    def _as_wanted(self, columns: pa.StructArray) -> pa.StructArray:
+    def _to_reader_schema(self, columns: pa.StructArray) -> pa.StructArray:
         """Convert columns from the writer schema to the reader schema."""
         if not self._steps:
             return columns
@@ -276,11 +285,11 @@ def _with_symbols(array: pa.Array, schema: Avro) -> pa.Array:
     return array
 
 
-class Slow(Exception):
+class UnsupportedByPolars(Exception):
     """polars cannot decode this schema, so fastavro must be used."""
 
 
-_WIDER: Final = {"int": ("long", "float", "double"), "long": ("float", "double"), "float": ("double",)}
+_PROMOTIONS: Final = {"int": ("long", "float", "double"), "long": ("float", "double"), "float": ("double",)}
 
 
 def _steps(written: Avro, wanted: Avro) -> list[int | pa.Scalar]:
@@ -288,7 +297,7 @@ def _steps(written: Avro, wanted: Avro) -> list[int | pa.Scalar]:
     missing there.
 
     Raises:
-        Slow: The conversion needs more of Avro's resolution rules than simple type promotion and defaults.
+        UnsupportedByPolars: The conversion needs more of Avro's resolution rules than simple type promotion and defaults.
     """
     there = {each["name"]: (number, each["type"]) for number, each in enumerate(written["fields"])}
     steps: list[int | pa.Scalar] = []
@@ -301,18 +310,19 @@ def _steps(written: Avro, wanted: Avro) -> list[int | pa.Scalar]:
             number, kind = found
             before = column_of(kind)
             if before.nullable > column.nullable or (
-                before.type != column.type and _alone(each["type"]) not in _WIDER.get(str(_alone(kind)), ())
+                before.type != column.type
+                and _primitive_name(each["type"]) not in _PROMOTIONS.get(str(_primitive_name(kind)), ())
             ):
-                raise Slow
+                raise UnsupportedByPolars
             steps.append(number)
         elif (default := default_of(each)) is not None:
             steps.append(default)
         else:
-            raise Slow
+            raise UnsupportedByPolars
     return steps
 
 
-def _alone(kind: Avro) -> Avro:
+def _primitive_name(kind: Avro) -> Avro:
     """Return the name of a possibly nullable primitive type, or None for any other type."""
     others = [each for each in kind if each != "null"] if isinstance(kind, list) else [kind]
     return others[0] if len(others) == 1 and isinstance(others[0], str) else None
@@ -323,35 +333,35 @@ def _array(column: pa.ChunkedArray) -> pa.Array:
     return made if isinstance(made, pa.Array) else pa.concat_arrays(made.chunks)
 
 
-class _Reading(NamedTuple):
+class _WriterPlan(NamedTuple):
     """Everything that is needed to decode the values of one writer schema."""
 
     id: int | None
     parsed: Any
     limits: Limits
-    fast: _Fast | None
+    fast: _PolarsReader | None
 
 
 @lru_cache(maxsize=256)
-def _reading(writer: Registered, reader: Registered, is_bare: bool) -> _Reading | str:
+def _plan_for_writer(writer: Registered, reader: Registered, is_bare: bool) -> _WriterPlan | str:
     """Prepare to decode values of ``writer`` as ``reader``. If that is impossible, return the reason as a
     string.
     """
     if writer.kind != "AVRO":
         return f"schema {writer.id} is {writer.kind}, not Avro"
     try:
-        writer = _in_record(writer) if is_bare else writer
-        written, wanted = _written_out(writer), _written_out(reader)
+        writer = _wrap_in_record(writer) if is_bare else writer
+        written, wanted = _expanded(writer), _expanded(reader)
         fast = None
         if _is_record(written):
-            if not is_called(written, wanted):
+            if not names_match(written, wanted):
                 return (
                     f"schema {writer.id} describes records named {written['name']:.200}, not {wanted['name']}"
                 )
-            with suppress(Slow):
-                fast = _Fast(written, wanted)
+            with suppress(UnsupportedByPolars):
+                fast = _PolarsReader(written, wanted)
         column_of(written)  # This call rejects recursive schemas.
-        return _Reading(writer.id, _parsed(writer), Limits(written), fast)
+        return _WriterPlan(writer.id, _parsed(writer), Limits(written), fast)
     except Exception as error:  # noqa: BLE001  # of any kind, according to where the schema is wrong
         return f"schema {writer.id} cannot be used: {str(error) or type(error).__name__:.300}"
 
@@ -360,7 +370,7 @@ def _is_record(schema: Avro) -> bool:
     return isinstance(schema, dict) and schema["type"] == "record"
 
 
-def _in_record(schema: Registered) -> Registered:
+def _wrap_in_record(schema: Registered) -> Registered:
     """Wrap a schema in a record with a single field. The binary encoding stays the same."""
     fields = [{"name": "key", "type": json.loads(schema.text)}]
     return schema._replace(text=json.dumps({"type": "record", "name": "_Bare", "fields": fields}))
@@ -373,7 +383,7 @@ def _parsed(schema: Registered) -> Any:
 
 
 @lru_cache(maxsize=256)
-def _written_out(schema: Registered) -> Avro:
+def _expanded(schema: Registered) -> Avro:
     """Return the schema with every reference to a named type replaced by the type's definition.
 
     Raises:

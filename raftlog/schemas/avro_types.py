@@ -52,7 +52,7 @@ class Column:
     nullable: bool = False
     is_fast: bool = True
     """True if polars can decode this type."""
-    is_joined: bool = True
+    has_vectorized_writer: bool = True
     """True if the vectorized encoder in :mod:`~raftlog.schemas.avro_writing` can write this type."""
     plain: Callable[[Any], Any] | None = None
     """Converts a value from fastavro to one that pyarrow accepts. It is None if no conversion is needed."""
@@ -79,7 +79,7 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
             _PLAIN[schema],
             nullable=schema == "null",
             is_fast=schema != "null",
-            is_joined=schema != "null",
+            has_vectorized_writer=schema != "null",
             plain=_bytes if schema == "bytes" else None,
         )
     kind, logical = schema["type"], str(schema.get("logicalType", ""))
@@ -88,7 +88,12 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
     if kind == "array":
         item = column_of(schema["items"], depth + 1)
         return Column(
-            pa.list_(item.type), False, item.is_fast, item.is_joined, _each(item.plain), _each(item.avro)
+            pa.list_(item.type),
+            False,
+            item.is_fast,
+            item.has_vectorized_writer,
+            _each(item.plain),
+            _each(item.avro),
         )
     if kind == "map":
         item = column_of(schema["values"], depth + 1)
@@ -96,7 +101,7 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
         return Column(
             pa.map_(pa.string(), item.type),
             is_fast=False,
-            is_joined=item.is_joined,
+            has_vectorized_writer=item.has_vectorized_writer,
             plain=lambda given: [(name, None if one is None else plain(one)) for name, one in given.items()],
             avro=lambda pairs: {name: None if one is None else avro(one) for name, one in pairs},
         )
@@ -105,20 +110,22 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
         digits, places = schema["precision"], schema.get("scale", 0)
         plain = partial(_decimal, places)
         if digits > _DIGITS_MAX:
-            return Column(pa.decimal256(digits, places), is_fast=False, is_joined=False, plain=plain)
+            return Column(
+                pa.decimal256(digits, places), is_fast=False, has_vectorized_writer=False, plain=plain
+            )
         return Column(pa.decimal128(digits, places), is_fast=is_usual, plain=plain)
     if logical == "uuid" and kind == "string":
         return Column(pa.string(), plain=str, avro=UUID)
     if isinstance(kind, str) and kind in _PLAIN:
         return Column(
             _LOGICAL.get((kind, logical), _PLAIN[kind]),
-            is_fast=is_usual and logical in ("", *_KNOWN),
+            is_fast=is_usual and logical in ("", *_KNOWN_LOGICAL_TYPES),
             plain=_bytes if kind in ("bytes", "fixed") else None,
         )
     return column_of(kind, depth + 1)
 
 
-_KNOWN: Final = {logical for _, logical in _LOGICAL}
+_KNOWN_LOGICAL_TYPES: Final = {logical for _, logical in _LOGICAL}
 
 
 def _union(schema: list[Avro], depth: int) -> Column:
@@ -128,9 +135,14 @@ def _union(schema: list[Avro], depth: int) -> Column:
         return replace(one, nullable="null" in schema)
     if others and all(each in ("int", "long", "float", "double") for each in others):
         widest = pa.float64() if {"float", "double"} & {*others} else pa.int64()
-        return Column(widest, "null" in schema, is_fast=False, is_joined=False)
+        return Column(widest, "null" in schema, is_fast=False, has_vectorized_writer=False)
     return Column(
-        pa.string(), "null" in schema, is_fast=False, is_joined=False, plain=_to_json, avro=json.loads
+        pa.string(),
+        "null" in schema,
+        is_fast=False,
+        has_vectorized_writer=False,
+        plain=_to_json,
+        avro=json.loads,
     )
 
 
@@ -140,7 +152,7 @@ def _record(schema: Mapping[str, Any], depth: int) -> Column:
     return Column(
         kind,
         is_fast=bool(columns) and all(each.is_fast for each in columns.values()),
-        is_joined=bool(columns) and all(each.is_joined for each in columns.values()),
+        has_vectorized_writer=bool(columns) and all(each.has_vectorized_writer for each in columns.values()),
         plain=_fields({name: each.plain for name, each in columns.items()}),
         avro=_fields({name: each.avro for name, each in columns.items()}),
     )
@@ -196,7 +208,7 @@ def default_of(field: Mapping[str, Any]) -> pa.Scalar | None:
         return None
 
 
-def is_called(written: Avro, wanted: Avro) -> bool:
+def names_match(written: Avro, wanted: Avro) -> bool:
     """Return whether the writer's named type matches the reader's name or one of its aliases, ignoring
     namespaces.
     """
@@ -204,7 +216,7 @@ def is_called(written: Avro, wanted: Avro) -> bool:
     return written["name"].rpartition(".")[2] in (each.rpartition(".")[2] for each in names)
 
 
-def are_alike(written: Avro, wanted: Avro) -> bool:
+def named_types_match(written: Avro, wanted: Avro) -> bool:
     """Return whether two schemas agree on type names, enum symbols and fixed sizes.
 
     These properties matter for schema resolution, but are not visible in the Arrow types.
@@ -216,14 +228,14 @@ def are_alike(written: Avro, wanted: Avro) -> bool:
     if kinds[0] != kinds[1]:
         return False
     if kinds[0] == "array":
-        return are_alike(written["items"], wanted["items"])
+        return named_types_match(written["items"], wanted["items"])
     there = {each["name"]: each["type"] for each in written.get("fields", ())}
     return (
-        is_called(written, wanted)
+        names_match(written, wanted)
         and written.get("size") == wanted.get("size")
         and {*written.get("symbols", ())} <= {*wanted.get("symbols", ())}
         and all(
-            are_alike(there[name], each["type"])
+            named_types_match(there[name], each["type"])
             for each in wanted.get("fields", ())
             for name in (each["name"], *each.get("aliases", ()))
             if name in there
@@ -248,7 +260,7 @@ def _text_of(value: Any) -> str:
     return value.decode("latin-1") if isinstance(value, bytes) else str(value)
 
 
-def with_own_names(schema: Avro, count: list[int] | None = None) -> Avro:
+def rewrite_for_polars(schema: Avro, count: list[int] | None = None) -> Avro:
     """Rewrite a schema so that polars can read it.
 
     Every named type gets a unique name, because a type that is expanded twice would define its name twice.
@@ -256,7 +268,7 @@ def with_own_names(schema: Avro, count: list[int] | None = None) -> Avro:
     """
     count = [0] if count is None else count
     if isinstance(schema, list):
-        return [with_own_names(each, count) for each in schema]
+        return [rewrite_for_polars(each, count) for each in schema]
     if not isinstance(schema, Mapping):
         return schema
     if schema["type"] == "enum":
@@ -271,11 +283,12 @@ def with_own_names(schema: Avro, count: list[int] | None = None) -> Avro:
         made["name"] = f"r{count[0]}"
     for inner in ("items", "values"):
         if inner in schema:
-            made[inner] = with_own_names(schema[inner], count)
+            made[inner] = rewrite_for_polars(schema[inner], count)
     if "fields" in schema:
         made["fields"] = [
-            {"name": each["name"], "type": with_own_names(each["type"], count)} for each in schema["fields"]
+            {"name": each["name"], "type": rewrite_for_polars(each["type"], count)}
+            for each in schema["fields"]
         ]
     if isinstance(schema["type"], Mapping | list):
-        made["type"] = with_own_names(schema["type"], count)
+        made["type"] = rewrite_for_polars(schema["type"], count)
     return made

@@ -46,7 +46,11 @@ def avro_of(array: pa.Array, schema: Avro) -> pa.LargeBinaryArray:
         return _numbers(pc.index_in(array, value_set=pa.array(schema["symbols"], pa.string())))
     if isinstance(schema, Mapping) and schema.get("logicalType") == "decimal":
         rows = _decimals(array)
-        return _fixed(array, rows[:, -schema["size"] :]) if kind == "fixed" else _shortest(array, rows)
+        return (
+            _fixed(array, rows[:, -schema["size"] :])
+            if kind == "fixed"
+            else _minimal_twos_complement(array, rows)
+        )
     if kind == "fixed":
         fits = pc.equal(pc.binary_length(array), schema["size"])
         return pc.if_else(fits, array.cast(BYTES), pa.scalar(None, BYTES))
@@ -125,13 +129,13 @@ def _decimals(array: pa.Decimal128Array) -> Any:
     return rows.reshape(len(array), _DECIMAL_BYTES)[:, ::-1]
 
 
-def _shortest(array: pa.Array, rows: Any) -> pa.LargeBinaryArray:
+def _minimal_twos_complement(array: pa.Array, rows: Any) -> pa.LargeBinaryArray:
     """Encode big-endian integers without their redundant leading sign bytes, each prefixed with its
     length.
     """
     sign = np.where(rows[:, 0] >= 0x80, np.uint8(0xFF), np.uint8(0))
-    idle = np.logical_and.accumulate(rows == sign[:, None], axis=1).sum(axis=1)
-    first = np.minimum(idle, _DECIMAL_BYTES - 1)
+    redundant_bytes = np.logical_and.accumulate(rows == sign[:, None], axis=1).sum(axis=1)
+    first = np.minimum(redundant_bytes, _DECIMAL_BYTES - 1)
     # Keep one more byte if the top bit would otherwise give the wrong sign.
     lost = (rows[np.arange(len(rows)), first] ^ sign) >= 0x80
     first = np.where(lost, first - 1, first)

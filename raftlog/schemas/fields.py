@@ -144,7 +144,7 @@ def parsed_type(name: str, kind: pa.DataType) -> pa.DataType | None:
     raise ConfigError(f"field {name!r} has type {kind}, which JSON cannot represent")
 
 
-def doubtful(array: pa.Array, field: Field) -> Booleans | None:
+def suspect_rows(array: pa.Array, field: Field) -> Booleans | None:
     """Return a mask of the items that may violate the schema and need an individual check, or None if there
     are none.
     """
@@ -158,11 +158,11 @@ def doubtful(array: pa.Array, field: Field) -> Booleans | None:
     if pa.types.is_struct(array.type):
         present = None if not array.null_count else ~_nulls(array)
         for number, child in enumerate(field.children):
-            inner = doubtful(array.field(number), child)
+            inner = suspect_rows(array.field(number), child)
             if inner is not None:
                 found = _either(found, inner if present is None else inner & present)
     elif is_list(array.type):
-        inner = doubtful(pc.list_flatten(array), field.children[0])
+        inner = suspect_rows(pc.list_flatten(array), field.children[0])
         if inner is not None:
             outer = np.zeros(len(array), bool)
             outer[pc.list_parent_indices(array).to_numpy()[inner]] = True

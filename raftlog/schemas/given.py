@@ -11,7 +11,7 @@ from raftlog.schemas.keys import PlainSchema
 from raftlog.schemas.models import schema_of_model
 from raftlog.schemas.registry import Registry
 from raftlog.schemas.value_schema import ValueSchema
-from raftlog.telemetry.visible import shown_address
+from raftlog.telemetry.visible import redact_address
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -64,7 +64,7 @@ def schema_of(given: Any, topic: str, of_keys: bool = False) -> ValueSchema | No
         return ProtobufSchema(given.DESCRIPTOR)
     if isinstance(given, str) and given == "json":
         return None
-    shown = shown_address(given) if isinstance(given, str) else given
+    shown = redact_address(given) if isinstance(given, str) else given
     raise ConfigError(
         f"{'key_' if of_keys else ''}schema={shown!r} must be a pydantic model, a class of Protobuf "
         f"messages, a pyarrow.Schema, {'a type such as pyarrow.string(), ' if of_keys else ''}"

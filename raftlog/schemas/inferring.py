@@ -78,7 +78,7 @@ def schema_for(
     return JsonSchema(_closed(fields), more_fields=False)
 
 
-def settled(shape: Shape, present: pa.DataType) -> pa.DataType | None:
+def disambiguating_type(shape: Shape, present: pa.DataType) -> pa.DataType | None:
     """Return the parts of the table's type ``present`` that resolve a conflict between the values seen.
 
     A part qualifies if some values have that type while others, the strays, cannot. Return None if there is
@@ -86,11 +86,13 @@ def settled(shape: Shape, present: pa.DataType) -> pa.DataType | None:
     """
     kinds = pa.types
     if kinds.is_struct(present) and shape.kinds == {dict} and shape.any_name is None:
-        parts = {each.name: settled(shape.names.get(each.name, Shape()), each.type) for each in present}
+        parts = {
+            each.name: disambiguating_type(shape.names.get(each.name, Shape()), each.type) for each in present
+        }
         known = {name: each for name, each in parts.items() if each is not None}
         return pa.struct(known) if known else None
     if is_list(present) and shape.kinds == {list}:
-        item = settled(shape.items or Shape(), present.value_type)
+        item = disambiguating_type(shape.items or Shape(), present.value_type)
         return None if item is None else pa.list_(item)
     if kinds.is_floating(present) and shape.largest > EXACT_MAX:
         return present
@@ -105,7 +107,9 @@ def settled(shape: Shape, present: pa.DataType) -> pa.DataType | None:
     return present if has_some and _narrowest(shape).takes_any else None
 
 
-def with_room(name: str, given: pa.DataType, shape: Shape, present: pa.DataType | None) -> pa.DataType:
+def widen_new_integers(
+    name: str, given: pa.DataType, shape: Shape, present: pa.DataType | None
+) -> pa.DataType:
     """Return the type with which a field is written to a table. Integer fields that are new to the table
     become doubles.
 
@@ -129,17 +133,19 @@ def with_room(name: str, given: pa.DataType, shape: Shape, present: pa.DataType 
         parts = {each.name: each.type for each in present or ()}
         return pa.struct(
             each.with_type(
-                with_room(each.name, each.type, shape.names.get(each.name, Shape()), parts.get(each.name))
+                widen_new_integers(
+                    each.name, each.type, shape.names.get(each.name, Shape()), parts.get(each.name)
+                )
             )
             for each in given
         )
     if kinds.is_map(given) and (present is None or kinds.is_map(present)):
         inner = None if present is None else present.item_type
-        item = with_room(name, given.item_type, shape.of_all_names(), inner)
+        item = widen_new_integers(name, given.item_type, shape.of_all_names(), inner)
         return given if item == given.item_type else pa.map_(given.key_type, item)
     if is_list(given) and (present is None or is_list(present)):
         inner = None if present is None else present.value_type
-        item = with_room(name, given.value_type, shape.items or Shape(), inner)
+        item = widen_new_integers(name, given.value_type, shape.items or Shape(), inner)
         return given if item == given.value_type else pa.list_(item)
     return given
 

@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 import pyarrow.json
 
 from raftlog.record.arrow import Booleans, Integers, np, pa
-from raftlog.schemas.searching import mark_refused, parts_of
+from raftlog.schemas.searching import mark_rejected_rows, parts_of
 
 BYTES_MAX: Final = 64 * 1024 * 1024
 """The maximum number of bytes that are parsed at once, unless a single value is larger."""
@@ -40,7 +40,7 @@ class JsonParser:
     def __init__(
         self, kind: pa.StructType, more_fields: bool, finish: Callable[[pa.StructArray], pa.StructArray]
     ) -> None:
-        kinds = [kind] if (fine := with_fine_times(kind)) == kind else [kind, fine]
+        kinds = [kind] if (fine := with_nanosecond_timestamps(kind)) == kind else [kind, fine]
         self._finish = finish
         self._options = [
             pyarrow.json.ParseOptions(
@@ -70,13 +70,13 @@ class JsonParser:
 
     def _parse(self, values: pa.LargeBinaryArray) -> pa.StructArray:
         # Exclude empty values up front, because pyarrow would not report their row.
-        refused = _not_text(values) | (pc.binary_length(values).to_numpy() == 0)
+        refused = _invalid_utf8_mask(values) | (pc.binary_length(values).to_numpy() == 0)
         while True:
             lines = _lines(values, refused)
             found = self._attempt(lines, 0, len(values))
             if isinstance(found, pa.Array):
                 return found
-            mark_refused(partial(self._attempt, lines), refused)
+            mark_rejected_rows(partial(self._attempt, lines), refused)
 
     def _attempt(self, lines: _Lines, start: int, end: int) -> pa.StructArray | int | None:
         """Parse rows ``start`` to ``end - 1``, and return the array.
@@ -123,7 +123,7 @@ def _lines(values: pa.LargeBinaryArray, left_out: Booleans) -> _Lines:
     return _Lines(data, np.frombuffer(ends, np.int64)[joined.offset : joined.offset + len(joined) + 1])
 
 
-def _not_text(values: pa.LargeBinaryArray) -> Booleans:
+def _invalid_utf8_mask(values: pa.LargeBinaryArray) -> Booleans:
     """Return a mask of the values that are not valid UTF-8, which pyarrow's parser does not check."""
     broken = np.zeros(len(values), bool)
     left = [(0, len(values))]
@@ -139,13 +139,13 @@ def _not_text(values: pa.LargeBinaryArray) -> Booleans:
     return broken
 
 
-def with_fine_times(kind: pa.DataType) -> pa.DataType:
+def with_nanosecond_timestamps(kind: pa.DataType) -> pa.DataType:
     """Return the type with all timestamps changed to nanosecond precision, which Go programs write."""
     if pa.types.is_timestamp(kind):
         return pa.timestamp("ns", kind.tz)
     if pa.types.is_struct(kind):
         fields = (kind.field(number) for number in range(kind.num_fields))
-        return pa.struct([pa.field(each.name, with_fine_times(each.type)) for each in fields])
+        return pa.struct([pa.field(each.name, with_nanosecond_timestamps(each.type)) for each in fields])
     if pa.types.is_list(kind):
-        return pa.list_(pa.field("item", with_fine_times(kind.value_type)))
+        return pa.list_(pa.field("item", with_nanosecond_timestamps(kind.value_type)))
     return kind

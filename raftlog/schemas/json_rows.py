@@ -55,19 +55,19 @@ def decode_with(field: Field, more_fields: bool = True) -> Decode:
     return decode
 
 
-class _Written(float):
+class _FloatWithDigits(float):
     """A float that remembers the text it was parsed from, because a double keeps only 15 digits."""
 
     __slots__ = ("digits",)
     digits: str
 
 
-def _written(text: str) -> float:
-    """Parse a JSON number. If a plain float would lose digits, return a ``_Written`` that keeps them."""
+def _parse_float_with_digits(text: str) -> float:
+    """Parse a JSON number. If a plain float would lose digits, return a ``_FloatWithDigits`` that keeps them."""
     number = _finite(text)
     if (len(text) <= _DIGITS_KEPT and abs(number) >= float_info.min) or _are_same(repr(number), text):
         return number
-    written = _Written(number)
+    written = _FloatWithDigits(number)
     written.digits = text
     return written
 
@@ -80,7 +80,7 @@ def _are_same(one: str, other: str) -> bool:
 
 
 def _digits(number: float | str) -> str:
-    return number.digits if isinstance(number, _Written) else str(number)
+    return number.digits if isinstance(number, _FloatWithDigits) else str(number)
 
 
 def load(value: bytes, keeps_digits: bool = False) -> Any:
@@ -96,7 +96,10 @@ def load(value: bytes, keeps_digits: bool = False) -> Any:
     if not value:
         raise Unfit("the value is empty")
     try:
-        return json.loads(value.removeprefix(BOM).decode(), parse_float=_written if keeps_digits else _finite)
+        return json.loads(
+            value.removeprefix(BOM).decode(),
+            parse_float=_parse_float_with_digits if keeps_digits else _finite,
+        )
     except Unfit:
         raise
     except UnicodeDecodeError as error:
@@ -163,12 +166,12 @@ def _struct(field: Field, more_fields: bool) -> _Convert:
 
     def convert(value: Any, where: str) -> Any:
         if not isinstance(value, dict):
-            raise Unfit(f"{where or 'the value'} is {_named(value)}, not an object")
+            raise Unfit(f"{where or 'the value'} is {_json_type_name(value)}, not an object")
         if not more_fields and (more := value.keys() - known):
-            raise Unfit(f"{_inside(where, min(more))} is not in the schema")
+            raise Unfit(f"{_child_path(where, min(more))} is not in the schema")
         made = {}
         for each, convert_one in inner:
-            place = _inside(where, each.key)
+            place = _child_path(where, each.key)
             if each.key not in value and not each.nullable:
                 raise Unfit(f"{place} is missing")
             made[each.name] = convert_one(value.get(each.key), place)
@@ -182,7 +185,7 @@ def _list(field: Field) -> _Convert:
 
     def convert(value: Any, where: str) -> Any:
         if not isinstance(value, list):
-            raise Unfit(f"{where} is {_named(value)}, not a list")
+            raise Unfit(f"{where} is {_json_type_name(value)}, not a list")
         if pa.types.is_fixed_size_list(kind) and len(value) != kind.list_size:
             raise Unfit(f"{where} has {len(value)} items, not {kind.list_size}")
         return [convert_one(each, f"{where}[{number}]") for number, each in enumerate(value)]
@@ -195,19 +198,19 @@ def _map(field: Field) -> _Convert:
 
     def convert(value: Any, where: str) -> Any:
         if not isinstance(value, dict):
-            raise Unfit(f"{where} is {_named(value)}, not an object")
-        return [(key, convert_one(each, _inside(where, key))) for key, each in value.items()]
+            raise Unfit(f"{where} is {_json_type_name(value)}, not an object")
+        return [(key, convert_one(each, _child_path(where, key))) for key, each in value.items()]
 
     return convert
 
 
 def _integer(value: Any, where: str, kind: pa.DataType) -> int:
-    if isinstance(value, float) and (whole := _whole(value)) is not None:
+    if isinstance(value, float) and (whole := _exact_integer(value)) is not None:
         value = whole
     elif isinstance(value, float):
         raise Unfit(f"{where} is a number with a fraction, not {kind}")
     if not isinstance(value, int) or isinstance(value, bool):
-        raise Unfit(f"{where} is {_named(value)}, not {kind}")
+        raise Unfit(f"{where} is {_json_type_name(value)}, not {kind}")
     is_signed = pa.types.is_signed_integer(kind)
     largest = 2 ** (kind.bit_width - is_signed) - 1
     if not (-largest - 1 if is_signed else 0) <= value <= largest:
@@ -215,19 +218,19 @@ def _integer(value: Any, where: str, kind: pa.DataType) -> int:
     return value
 
 
-def _whole(number: float) -> int | None:
+def _exact_integer(number: float) -> int | None:
     """Return the integer that a JSON number such as 1.0 or 1e3 denotes, or None if it has a fraction."""
     if not number.is_integer():
         return None
     if abs(number) < EXACT_MAX:
-        return None if isinstance(number, _Written) else int(number)
+        return None if isinstance(number, _FloatWithDigits) else int(number)
     written = Decimal(_digits(number))
     return int(written) if written == int(written) else None
 
 
 def _float(value: Any, where: str, kind: pa.DataType) -> float:
     if not isinstance(value, int | float) or isinstance(value, bool):
-        raise Unfit(f"{where} is {_named(value)}, not {kind}")
+        raise Unfit(f"{where} is {_json_type_name(value)}, not {kind}")
     try:
         number = float(value)
     except OverflowError:
@@ -250,16 +253,16 @@ def _exact(value: Any, where: str, kind: pa.DataType) -> float:
 
 def _json(value: Any) -> str:
     try:
-        return _with_digits(value) if _has_written(value) else _compact(value)
+        return _with_digits(value) if _has_exact_digits(value) else _compact(value)
     except RecursionError as error:
         raise Unfit("nested too deeply") from error
 
 
-def _has_written(value: Any) -> bool:
+def _has_exact_digits(value: Any) -> bool:
     left = [value]
     while left:
         each = left.pop()
-        if isinstance(each, _Written):
+        if isinstance(each, _FloatWithDigits):
             return True
         if isinstance(each, dict | list):
             left += each.values() if isinstance(each, dict) else each
@@ -271,18 +274,18 @@ def _with_digits(value: Any) -> str:
         return "{" + ",".join(f"{_compact(name)}:{_with_digits(each)}" for name, each in value.items()) + "}"
     if isinstance(value, list):
         return "[" + ",".join(map(_with_digits, value)) + "]"
-    return value.digits if isinstance(value, _Written) else _compact(value)
+    return value.digits if isinstance(value, _FloatWithDigits) else _compact(value)
 
 
 def _boolean(value: Any, where: str, kind: pa.DataType) -> bool:
     if not isinstance(value, bool):
-        raise Unfit(f"{where} is {_named(value)}, not {kind}")
+        raise Unfit(f"{where} is {_json_type_name(value)}, not {kind}")
     return value
 
 
 def _decimal(value: Any, where: str, kind: pa.DataType) -> Decimal:
     if isinstance(value, bool) or not isinstance(value, int | float | str):
-        raise Unfit(f"{where} is {_named(value)}, not {kind}")
+        raise Unfit(f"{where} is {_json_type_name(value)}, not {kind}")
     try:
         number = Decimal(_digits(value))
         pa.scalar(number, kind)
@@ -291,10 +294,10 @@ def _decimal(value: Any, where: str, kind: pa.DataType) -> Decimal:
     return number
 
 
-def _moment(parse: Callable[[str], Any]) -> Callable[[Any, str, pa.DataType], Any]:
+def _iso_converter(parse: Callable[[str], Any]) -> Callable[[Any, str, pa.DataType], Any]:
     def convert(value: Any, where: str, kind: pa.DataType) -> Any:
         if not isinstance(value, str):
-            raise Unfit(f"{where} is {_named(value)}, not {kind}")
+            raise Unfit(f"{where} is {_json_type_name(value)}, not {kind}")
         try:
             return parse(value)
         except ValueError as error:
@@ -304,7 +307,7 @@ def _moment(parse: Callable[[str], Any]) -> Callable[[Any, str, pa.DataType], An
 
 
 def _timestamp(value: Any, where: str, kind: pa.DataType) -> Any:
-    moment = _moment(datetime.fromisoformat)(value, where, kind)
+    moment = _iso_converter(datetime.fromisoformat)(value, where, kind)
     if kind.unit != "ns":
         return moment
     zone = "UTC" if moment.tzinfo else None  # Parse again with pyarrow, because datetime has no nanoseconds.
@@ -326,7 +329,7 @@ def _duration(value: Any, where: str, kind: pa.DataType) -> timedelta:
 
 def _text(value: Any, where: str, kind: pa.DataType) -> Any:
     if not isinstance(value, str):
-        raise Unfit(f"{where} is {_named(value)}, not {kind}")
+        raise Unfit(f"{where} is {_json_type_name(value)}, not {kind}")
     try:
         data = value.encode()
     except UnicodeEncodeError as error:
@@ -340,17 +343,17 @@ _LEAVES: Final[Sequence[tuple[Callable[[Any], bool], Callable[[Any, str, Any], A
     (pa.types.is_boolean, _boolean),
     (pa.types.is_decimal, _decimal),
     (pa.types.is_timestamp, _timestamp),
-    (pa.types.is_date, _moment(date.fromisoformat)),
-    (pa.types.is_time, _moment(time.fromisoformat)),
+    (pa.types.is_date, _iso_converter(date.fromisoformat)),
+    (pa.types.is_time, _iso_converter(time.fromisoformat)),
     (pa.types.is_duration, _duration),
 )
 
 
-def _inside(where: str, name: str) -> str:
+def _child_path(where: str, name: str) -> str:
     return f"{where}.{name}" if where else name
 
 
-def _named(value: Any) -> str:
+def _json_type_name(value: Any) -> str:
     names = {str: "text", bool: "a boolean", dict: "an object", list: "a list", type(None): "null"}
     return names.get(type(value), "a number")
 

@@ -12,7 +12,7 @@ import pyarrow.compute as pc
 
 from raftlog.errors import InvalidRecord
 from raftlog.record.arrow import Integers, np, pa
-from raftlog.schemas.fields import Field, doubtful, field_of, is_list, struct_of
+from raftlog.schemas.fields import Field, field_of, is_list, struct_of, suspect_rows
 from raftlog.schemas.framing import without_ids
 from raftlog.schemas.json_parsing import JsonParser
 from raftlog.schemas.json_rows import FLOAT_EXACT_MAX, Decode, Unfit, decode_with, struct_array
@@ -68,11 +68,11 @@ class JsonSchema(ValueSchema):
         if self._parser is None or not len(values):
             return self._one_by_one(values, pa.nulls(len(values), self.kind), np.arange(len(values)))
         columns = _with_defaults(self._parser.parse(values), values, self._root)
-        doubts = doubtful(columns, self._root)
+        suspects = suspect_rows(columns, self._root)
         return (
             Decoded(columns, {})
-            if doubts is None
-            else self._one_by_one(values, columns, np.flatnonzero(doubts))
+            if suspects is None
+            else self._one_by_one(values, columns, np.flatnonzero(suspects))
         )
 
     def _one_by_one(self, values: pa.BinaryArray, columns: pa.StructArray, rows: Integers) -> Decoded:
@@ -97,9 +97,9 @@ class JsonSchema(ValueSchema):
         """See :meth:`ValueSchema.encode`."""
         texts = texts_of(columns, self._root).cast(pa.large_binary())
         every = self._root.parsed is None
-        doubts = np.ones(len(columns), bool) if every else doubtful(columns, self._root)
-        if doubts is not None:
-            for row in np.flatnonzero(doubts).tolist():
+        suspects = np.ones(len(columns), bool) if every else suspect_rows(columns, self._root)
+        if suspects is not None:
+            for row in np.flatnonzero(suspects).tolist():
                 try:
                     self._decode_one(texts[row].as_py())
                 except Unfit as error:
@@ -139,13 +139,13 @@ def _converted(array: pa.Array, field: Field) -> pa.Array:
         made = array.cast(kind, safe=False)
         if pc.any(pc.and_(pc.is_inf(made), pc.is_finite(array))).as_py():
             raise pa.ArrowInvalid(f"a number does not fit into {kind}")
-        if field.is_exact and not _are_kept(array, made):
+        if field.is_exact and not _floats_are_exact(array, made):
             raise pa.ArrowInvalid(f"a number may lose digits in a {kind}")
         return made
     return array if array.type == kind else array.cast(kind)
 
 
-def _are_kept(doubles: pa.Array, floats: pa.Array) -> bool:
+def _floats_are_exact(doubles: pa.Array, floats: pa.Array) -> bool:
     """Return whether all 32-bit floats are certain to preserve the numbers that the doubles were parsed
     from.
     """

@@ -10,7 +10,7 @@ from typing import Final
 
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.arrow import np, pa
-from raftlog.schemas.value_schema import Decoded, ValueSchema, decode_present, spread
+from raftlog.schemas.value_schema import Decoded, ValueSchema, decode_nullable, spread
 
 _NUMBERS: Final = {
     pa.int16(): ">h",
@@ -100,7 +100,7 @@ class Keys:
         """Decode keys. Return the column, in which invalid keys are null, and the reason for each invalid
         row.
         """
-        columns, reasons = decode_present(self.schema, keys, headers)
+        columns, reasons = decode_nullable(self.schema, keys, headers)
         return columns.flatten()[0] if self.schema.is_bare else columns, reasons
 
     def encode(self, column: pa.Array) -> pa.LargeBinaryArray:

@@ -28,9 +28,17 @@ Node: TypeAlias = Mapping[str, Any]
 
 DECIMAL: Final = pa.decimal128(38, 18)
 """The column type for decimals whose model does not specify their number of digits."""
-_ABOUT: Final = {"type", "ref", "metadata", "serialization", "strict", "microseconds_precision", "schema"}
+_NEUTRAL_NODE_KEYS: Final = {
+    "type",
+    "ref",
+    "metadata",
+    "serialization",
+    "strict",
+    "microseconds_precision",
+    "schema",
+}
 """Keys of a core schema node that put no constraint on its values."""
-_HARMLESS: Final = {
+_NEUTRAL_MODEL_SETTINGS: Final = {
     "title",
     "extra_fields_behavior",
     "from_attributes",
@@ -70,7 +78,10 @@ def schema_of_model(model: type[BaseModel]) -> JsonSchema:
             f"{model.__name__} must have named fields to describe a record, but it is {root.type}"
         )
     return JsonSchema(
-        root, _decode_with(model, root), not reader.forbids_more, made_from=(schema_of_model, (model,))
+        root,
+        _decode_with(model, root),
+        not reader.forbids_extra_fields,
+        made_from=(schema_of_model, (model,)),
     )
 
 
@@ -105,7 +116,7 @@ class _Reader:
     """
 
     def __init__(self) -> None:
-        self.forbids_more = False
+        self.forbids_extra_fields = False
         """True if any model in the schema forbids unknown fields."""
         self._named: dict[str, Node] = {}
         self._within: list[str] = []
@@ -223,7 +234,7 @@ class _Reader:
         made = list_of(item)
         plain = None if item.plain is None else _each(item.plain)
         checks = _lengths(node, pc.list_value_length)
-        return _limited(
+        return _check_settings(
             replace(made, plain=plain, checks=tuple(checks)),
             node,
             {"items_schema", "fail_fast", "min_length", "max_length"},
@@ -256,20 +267,20 @@ class _Reader:
 
     def _model(self, node: Node, where: str) -> Field:
         name = node["cls"].__name__
-        found = self._guarded(node.get("ref") or name, node["schema"], name)
+        found = self._field_without_recursion(node.get("ref") or name, node["schema"], name)
         if node.get("root_model"):
             plain = found.plain or _same
             return replace(found, plain=lambda given: plain(given.root))
         config = {name: value for name, value in (node.get("config") or {}).items() if value is not None}
-        self.forbids_more |= config.get("extra_fields_behavior") == "forbid"
+        self.forbids_extra_fields |= config.get("extra_fields_behavior") == "forbid"
         renamed = any(each.name != each.key for each in found.children)
         by_name = {"populate_by_name", "validate_by_name", "validate_by_alias"}
-        known = config.keys() <= (_HARMLESS if renamed else _HARMLESS | by_name)
+        known = config.keys() <= (_NEUTRAL_MODEL_SETTINGS if renamed else _NEUTRAL_MODEL_SETTINGS | by_name)
         if node.get("post_init") or node.get("custom_init") or not known:
             return replace(found, parsed=None)
         return found
 
-    def _guarded(self, ref: str, node: Node, where: str) -> Field:
+    def _field_without_recursion(self, ref: str, node: Node, where: str) -> Field:
         if ref in self._within:
             raise ConfigError(
                 f"{where} contains itself, and recursive types cannot be represented as columns: read "
@@ -282,7 +293,7 @@ class _Reader:
             self._within.pop()
 
     def _model_fields(self, node: Node, where: str) -> Field:
-        self.forbids_more |= node.get("extra_behavior") == "forbid"
+        self.forbids_extra_fields |= node.get("extra_behavior") == "forbid"
         fields = []
         parsed = True
         for name, each in node["fields"].items():
@@ -345,14 +356,14 @@ def _leaf(
         "allow_inf_nan",
         *(harmless or ()),
     } - by_pydantic
-    return _limited(Field(type=kind, parsed=kind, nullable=False, checks=tuple(checks)), node, known)
+    return _check_settings(Field(type=kind, parsed=kind, nullable=False, checks=tuple(checks)), node, known)
 
 
-def _limited(found: Field, node: Node, known: set[str]) -> Field:
+def _check_settings(found: Field, node: Node, known: set[str]) -> Field:
     """Return the field as non-nullable, and leave its validation to pydantic if the node has settings outside
     ``known``.
     """
-    more = {name for name, value in node.items() if value is not None} - _ABOUT - known
+    more = {name for name, value in node.items() if value is not None} - _NEUTRAL_NODE_KEYS - known
     return replace(found, parsed=None, nullable=False) if more else replace(found, nullable=False)
 
 

@@ -14,7 +14,7 @@ from raftlog.record.arrow import Booleans, np, pa
 from raftlog.record.layout import read_varint, varint
 from raftlog.schemas.framing import begin_with_zero
 from raftlog.schemas.registry import ID_BYTES
-from raftlog.schemas.searching import mark_refused
+from raftlog.schemas.searching import mark_rejected_rows
 from raftlog.schemas.value_schema import Decoded, ValueSchema, take_rows
 
 try:
@@ -32,7 +32,7 @@ except ImportError as missing:
 _CONFIG: Final = ptars.PtarsConfig(
     timestamp_unit="us", time_unit="us", duration_unit="us", enum_repr="string", list_value_nullable=True
 )
-_FIRST: Final = b"\0"
+_FIRST_MESSAGE_PATH: Final = b"\0"
 """The one-byte short form of the message index path [0], which means the first message in a schema."""
 
 
@@ -49,7 +49,7 @@ class ProtobufSchema(ValueSchema):
         self._schema_id = schema_id
         self._message = GetMessageClass(descriptor)
         self._handler = ptars.HandlerPool([descriptor.file], _CONFIG).get_for_message(descriptor)
-        self._place = _place_of(descriptor)
+        self._place = _index_path_of(descriptor)
         schema = self._handler.schema()
         self.kind = _nullable(pa.struct(list(schema)))
         self.required = frozenset(each.name for each in schema if not each.nullable)
@@ -76,7 +76,7 @@ class ProtobufSchema(ValueSchema):
             if found is not None:
                 break
             wrong = np.zeros(len(some), bool)
-            mark_refused(attempt, wrong)
+            mark_rejected_rows(attempt, wrong)
             before = len(reasons)
             for row in rows[wrong].tolist():
                 if self._attempt(bodies.slice(row, 1)) is None:
@@ -121,7 +121,7 @@ class ProtobufSchema(ValueSchema):
             return made
         import pyarrow.compute as pc
 
-        before = b"\0" + self._schema_id.to_bytes(4, "big") + _written_place(self._place)
+        before = b"\0" + self._schema_id.to_bytes(4, "big") + _encode_index_path(self._place)
         large = pa.large_binary()
         return pc.binary_join_element_wise(pa.scalar(before, large), made, pa.scalar(b"", large))
 
@@ -142,7 +142,7 @@ def _without_ids(values: pa.BinaryArray, place: list[int]) -> tuple[pa.BinaryArr
     long_enough = has_id & (lengths > ID_BYTES)
     is_short[long_enough] = text[bounds[:-1][long_enough] + ID_BYTES] == 0
     for row in np.flatnonzero(has_id & ~is_short).tolist():
-        found, size = _read_place(values[row].as_py(), ID_BYTES)
+        found, size = _read_index_path(values[row].as_py(), ID_BYTES)
         skipped[row] = size
         if found != place:
             reasons[row] = f"expected message {place} of the schema, got message {found}"
@@ -161,7 +161,7 @@ def _without_ids(values: pa.BinaryArray, place: list[int]) -> tuple[pa.BinaryArr
     return take_rows(pieces, np.arange(1, 2 * len(values), 2)), reasons
 
 
-def _read_place(value: bytes, at: int) -> tuple[list[int], int]:
+def _read_index_path(value: bytes, at: int) -> tuple[list[int], int]:
     """Parse the message index path at byte ``at``. Return it, and the position at which the message
     begins.
     """
@@ -176,15 +176,15 @@ def _read_place(value: bytes, at: int) -> tuple[list[int], int]:
     return place, at
 
 
-def _written_place(place: list[int]) -> bytes:
-    return _FIRST if place == [0] else b"".join(map(varint, (len(place), *place)))
+def _encode_index_path(place: list[int]) -> bytes:
+    return _FIRST_MESSAGE_PATH if place == [0] else b"".join(map(varint, (len(place), *place)))
 
 
-def _place_of(descriptor: Descriptor) -> list[int]:
+def _index_path_of(descriptor: Descriptor) -> list[int]:
     """Return a message type's index path within its .proto file, outermost message first."""
     outer = descriptor.containing_type
     among = descriptor.file.message_types_by_name if outer is None else outer.nested_types_by_name
-    return [*(_place_of(outer) if outer else ()), list(among).index(descriptor.name)]
+    return [*(_index_path_of(outer) if outer else ()), list(among).index(descriptor.name)]
 
 
 def _files(

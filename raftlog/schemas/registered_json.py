@@ -30,7 +30,7 @@ except ImportError as missing:
         f"JSON Schema needs more packages ({missing}): pip install 'raftlog[schemas]'"
     ) from missing
 
-PLACES_MAX: Final = 100_000
+EXPANDED_TYPES_MAX: Final = 100_000
 """The maximum number of fields and types in a schema once its references are expanded."""
 _TYPES: Final = {"boolean": pa.bool_(), "integer": pa.int64(), "number": pa.float64(), "string": pa.string()}
 _FORMATS: Final = {"date-time": pa.timestamp("us", "UTC"), "date": pa.date32()}
@@ -105,8 +105,8 @@ class _Columns:
             within: The ``id()`` of each enclosing subschema, for detecting recursion.
         """
         self._places += 1
-        if self._places > PLACES_MAX:
-            raise ValueError(f"it has more than {PLACES_MAX} fields and types")
+        if self._places > EXPANDED_TYPES_MAX:
+            raise ValueError(f"it has more than {EXPANDED_TYPES_MAX} fields and types")
         if not isinstance(schema, dict) or id(schema) in within:
             return _ANY
         within += (id(schema),)

@@ -18,7 +18,7 @@ from urllib.parse import unquote
 from uuid import UUID
 
 from raftlog.errors import ConfigError, ConnectionLost, PermissionDenied
-from raftlog.telemetry.visible import shown_address, shown_error
+from raftlog.telemetry.visible import redact_address, redact_error
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -91,7 +91,7 @@ class Registry:
     settings: tuple[tuple[str, Any], ...] | Mapping[str, Any] = ()
 
     def __repr__(self) -> str:
-        return f"Registry({shown_address(self.url)!r})"
+        return f"Registry({redact_address(self.url)!r})"
 
     def connection(self) -> Connection:
         """Return this process's cached connection to the registry."""
@@ -120,7 +120,7 @@ class Connection:
                 f"reading from a schema registry needs more packages ({error}): pip install "
                 "'raftlog[schemas]'"
             ) from error
-        self._where = shown_address(url)
+        self._shown_url = redact_address(url)
         self._url = url
         self._secrets = [str(one) for name, one in settings.items() if one and _SECRET_SETTING.search(name)]
         self._clock = clock
@@ -128,13 +128,15 @@ class Connection:
         self._misses: dict[Key, tuple[float, str]] = {}
         """The time and the error message of each recent failed lookup, by schema id."""
         try:
-            self._client = SchemaRegistryClient.new_client(_SETTINGS | _with_login_apart(url, settings))
+            self._client = SchemaRegistryClient.new_client(
+                _SETTINGS | _with_separate_credentials(url, settings)
+            )
         except (ValueError, TypeError, OSError) as error:
-            raise ConfigError(f"registry {self._where}: {self._said(error)}") from None
+            raise ConfigError(f"registry {self._shown_url}: {self._redact(error)}") from None
 
     def latest(self, subject: str) -> Registered:
         """Fetch the newest schema of a subject. The result is never cached."""
-        found = self._ask(f"subject {subject!r}", lambda: self._client.get_latest_version(subject))
+        found = self._call(f"subject {subject!r}", lambda: self._client.get_latest_version(subject))
         return self._registered(found.schema, found.schema_id)
 
     def named(self, keys: Iterable[Key], subject: str) -> dict[Key, Registered | str]:
@@ -166,7 +168,7 @@ class Connection:
             else:
                 found[key] = (
                     f"schema {key} is not a version of subject {subject!r}, and other lookups in registry "
-                    f"{self._where} are paused, because values have referred to {MISSES_MAX} schemas that "
+                    f"{self._shown_url} are paused, because values have referred to {MISSES_MAX} schemas that "
                     "it does not have"
                 )
         return found
@@ -175,8 +177,8 @@ class Connection:
         client, what = self._client, f"schema {key}"
         try:
             if isinstance(key, int):
-                return self._registered(self._ask(what, lambda: client.get_schema(key), key > _ID_MAX), key)
-            return self._registered(self._ask(what, lambda: client.get_schema_by_guid(str(key)), True), None)
+                return self._registered(self._call(what, lambda: client.get_schema(key), key > _ID_MAX), key)
+            return self._registered(self._call(what, lambda: client.get_schema_by_guid(str(key)), True), None)
         except PermissionDenied as error:
             if error.status != _FORBIDDEN:
                 raise
@@ -191,9 +193,9 @@ class Connection:
         The client caches each version, so repeated calls are cheap.
         """
         client, what = self._client, f"subject {subject!r}"
-        for version in self._ask(what, lambda: client.get_versions(subject, deleted=True)):
+        for version in self._call(what, lambda: client.get_versions(subject, deleted=True)):
             with suppress(UnknownSchema):  # The version may have been deleted since it was listed.
-                one = self._ask(what, partial(client.get_version, subject, version, deleted=True))
+                one = self._call(what, partial(client.get_version, subject, version, deleted=True))
                 schema = self._registered(one.schema, one.schema_id)
                 if one.schema_id is not None:
                     self._known[one.schema_id] = schema
@@ -204,11 +206,11 @@ class Connection:
         references = []
         for each in schema.references or ():
             what = f"version {each.version} of subject {each.subject!r}"
-            found = self._ask(what, lambda each=each: self._client.get_version(each.subject, each.version))  # type: ignore[misc]
+            found = self._call(what, lambda each=each: self._client.get_version(each.subject, each.version))  # type: ignore[misc]
             references.append(self._registered(found.schema, found.schema_id, each.name))
         return Registered(number, schema.schema_type or "AVRO", schema.schema_str, tuple(references), name)
 
-    def _ask(self, what: str, ask: Callable[[], T], may_lack_path: bool = False) -> T:
+    def _call(self, what: str, ask: Callable[[], T], may_lack_path: bool = False) -> T:
         """Call the registry client, and translate its errors to raftlog's.
 
         A schema counts as missing only if the registry itself says so, with an error code such as 40403. A
@@ -226,30 +228,30 @@ class Connection:
             status = error.http_status_code
             if status in (_NOT_LOGGED_IN, _FORBIDDEN):
                 raise PermissionDenied(
-                    f"registry {self._where} denied access to {what} ({status}): you can put credentials "
+                    f"registry {self._shown_url} denied access to {what} ({status}): you can put credentials "
                     "in its URL, as in http://user:password@host",
                     status=status,
                 ) from None
             code = error.error_code if isinstance(error.error_code, int) else 0
             if status in _NOT_FOUND and (code // 100 == status or (may_lack_path and code == status)):
-                raise UnknownSchema(f"registry {self._where} has no {what}") from None
+                raise UnknownSchema(f"registry {self._shown_url} has no {what}") from None
             raise ConnectionLost(
-                f"registry {self._where} failed to return {what}: {status} {self._said(error.error_message)}"
+                f"registry {self._shown_url} failed to return {what}: {status} {self._redact(error.error_message)}"
             ) from None
         except Exception as error:  # noqa: BLE001  # of its HTTP library, which differs from release to release
             raise ConnectionLost(
-                f"registry {self._where} does not respond: {self._said(error) or type(error).__name__}"
+                f"registry {self._shown_url} does not respond: {self._redact(error) or type(error).__name__}"
             ) from None
 
-    def _said(self, error: object) -> str:
+    def _redact(self, error: object) -> str:
         """Return the text of an error from the client or the registry, with secrets redacted."""
-        text = shown_error(error, self._url)
+        text = redact_error(error, self._url)
         for secret in self._secrets:
             text = text.replace(secret, "…")
         return text
 
 
-def _with_login_apart(url: str, settings: dict[str, Any]) -> dict[str, Any]:
+def _with_separate_credentials(url: str, settings: dict[str, Any]) -> dict[str, Any]:
     """Return the client's settings, with the credentials moved out of the URLs, because its HTTP library logs
     URLs.
 

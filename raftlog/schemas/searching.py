@@ -7,10 +7,10 @@ from typing import Any, Final, TypeAlias
 
 from raftlog.record.arrow import Booleans, np, pa
 
-FEW: Final = 64
+SMALL_RANGE_ROWS: Final = 64
 """Ranges of up to this many rows are not subdivided, because decoding them one by one is just as fast."""
-DENSE: Final = 4
-"""If two invalid rows are closer than this, the next :data:`FEW` rows are marked without being searched."""
+DENSE_ERROR_DISTANCE: Final = 4
+"""If two invalid rows are closer than this, the next :data:`SMALL_RANGE_ROWS` rows are marked without being searched."""
 PARTS: Final = 8
 
 Attempt: TypeAlias = Callable[[int, int], Any]
@@ -20,7 +20,7 @@ On failure, it returns the index of the first invalid row relative to ``start``,
 """
 
 
-def mark_refused(attempt: Attempt, refused: Booleans) -> None:
+def mark_rejected_rows(attempt: Attempt, refused: Booleans) -> None:
     """Set ``refused`` to true for the rows that the decoder rejects, and possibly for some of their
     neighbours.
 
@@ -34,13 +34,13 @@ def mark_refused(attempt: Attempt, refused: Booleans) -> None:
         if isinstance(outcome, pa.Array):
             continue
         if outcome is None:
-            if end - start <= FEW:
+            if end - start <= SMALL_RANGE_ROWS:
                 refused[start:end] = True
             else:
                 left += parts_of(start, end)
             continue
         wrong = start + outcome
-        after = wrong + 1 if outcome >= DENSE else min(wrong + FEW, end)
+        after = wrong + 1 if outcome >= DENSE_ERROR_DISTANCE else min(wrong + SMALL_RANGE_ROWS, end)
         refused[wrong:after] = True
         if after < end:
             left.append((after, end))

@@ -28,7 +28,7 @@ FIELDS_MAX: Final = 2_000
 DEPTH_MAX: Final = 50
 INT32_MAX: Final = 2**31 - 1
 INT64_MAX: Final = 2**63 - 1
-_HALF: Final = re.compile(r"[\ud800-\udfff]")
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 _ESCAPED: Final = re.compile(r'["\\\x00-\x1f]')
 """Matches the characters that msgspec does not allow in field names."""
 
@@ -55,7 +55,7 @@ class Shape:
         self.kinds.add(type(value))
         if isinstance(value, dict):
             for name, each in value.items():
-                self._inside(name).add(each)
+                self._child_shape(name).add(each)
         elif isinstance(value, list):
             self.items = self.items or Shape()
             for each in value:
@@ -70,9 +70,9 @@ class Shape:
         self.kinds |= other.kinds
         self.largest = max(self.largest, other.largest)
         if other.any_name is not None:
-            self._forget_names().merge(other.any_name)
+            self._collapse_to_map().merge(other.any_name)
         for name, each in other.names.items():
-            self._inside(name).merge(each)
+            self._child_shape(name).merge(each)
         if other.items is not None:
             self.items = self.items or Shape()
             self.items.merge(other.items)
@@ -84,14 +84,14 @@ class Shape:
             merged.merge(each)
         return merged
 
-    def _inside(self, name: str) -> Shape:
+    def _child_shape(self, name: str) -> Shape:
         if name not in self.names:
             if self.any_name is not None or len(self.names) == NAMES_MAX:
-                return self._forget_names()
+                return self._collapse_to_map()
             self.names[name] = Shape()
         return self.names[name]
 
-    def _forget_names(self) -> Shape:
+    def _collapse_to_map(self) -> Shape:
         if self.any_name is None:
             self.any_name, self.names = self.of_all_names(), {}
         return self.any_name
@@ -158,7 +158,7 @@ def _check(value: Any) -> None:
         raise Unfit(f"the object has {len(value)} fields, too many to infer columns: specify a schema")
     level: list[Any] = [value]
     for _ in range(DEPTH_MAX):
-        if any(_HALF.search(name) for each in level if isinstance(each, dict) for name in each):
+        if any(_SURROGATE.search(name) for each in level if isinstance(each, dict) for name in each):
             raise Unfit("a field name contains an unpaired surrogate")
         inner = (one for each in level for one in (each.values() if isinstance(each, dict) else each))
         level = [each for each in inner if isinstance(each, dict | list)]
@@ -167,16 +167,16 @@ def _check(value: Any) -> None:
     raise Unfit("the value is nested too deeply")
 
 
-def _known(shape: Shape) -> Any:
+def _covering_type(shape: Shape) -> Any:
     """Return a msgspec type that accepts only the values that ``shape`` already covers."""
     kinds: list[Any] = [each for each in (bool, float, str) if each in shape.kinds]
     # Bound the integers explicitly, because float alone would accept integers of any size.
     if shape.kinds & {int, float}:
         kinds.append(Annotated[int, msgspec.Meta(ge=-shape.largest, le=shape.largest)])
     if shape.items is not None:
-        kinds.append(list[_known(shape.items)])  # type: ignore[misc]
+        kinds.append(list[_covering_type(shape.items)])  # type: ignore[misc]
     if shape.any_name is not None:
-        kinds.append(dict[str, _known(shape.any_name)])  # type: ignore[misc]
+        kinds.append(dict[str, _covering_type(shape.any_name)])  # type: ignore[misc]
     elif dict in shape.kinds:
         kinds.append(_struct(shape.names))
     return reduce(or_, kinds, type(None))
@@ -184,5 +184,5 @@ def _known(shape: Shape) -> Any:
 
 def _struct(fields: dict[str, Shape]) -> Any:
     names = {f"f{number}": name for number, name in enumerate(fields) if not _ESCAPED.search(name)}
-    described = [(short, _known(fields[name]), None) for short, name in names.items()]
+    described = [(short, _covering_type(fields[name]), None) for short, name in names.items()]
     return msgspec.defstruct("Known", described, rename=names, forbid_unknown_fields=True, gc=False)

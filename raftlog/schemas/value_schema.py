@@ -55,7 +55,7 @@ class ValueSchema(ABC):
         """
 
 
-def decode_present(schema: ValueSchema, values: pa.BinaryArray, headers: pa.ListArray | None) -> Decoded:
+def decode_nullable(schema: ValueSchema, values: pa.BinaryArray, headers: pa.ListArray | None) -> Decoded:
     """Decode values that may include nulls. The nulls remain null."""
     headers = headers if schema.reads_headers else None
     if not values.null_count:

@@ -122,10 +122,10 @@ class AclFilter(msgspec.Struct, frozen=True, array_like=True):
             and self.host in (None, acl.host)
             and self.operation in (None, acl.operation)
             and self.permission in (None, acl.permission)
-            and (self.name in (None, acl.name) or (self.match and self._is_about(acl)))
+            and (self.name in (None, acl.name) or (self.match and self._covers_name(acl)))
         )
 
-    def _is_about(self, acl: Acl) -> bool:
+    def _covers_name(self, acl: Acl) -> bool:
         assert self.name is not None
         return acl.name == ANY_NAME if acl.pattern is Pattern.LITERAL else self.name.startswith(acl.name)
 
@@ -150,12 +150,12 @@ class Authorizer:
         """The distinct lengths of the prefixes in ``_prefixed`` for each resource type, in ascending
         order.
         """
-        self.is_open: Final = not self._sort(acls)
+        self.is_open: Final = not self._index(acls)
         """True if there are no ACLs, so that every client may do everything."""
         self._decisions: dict[tuple[str, str, Operation, Resource, str], bool] = {}
-        self._somewhere: dict[tuple[str, str, Operation, Resource], bool] = {}
+        self._any_resource_decisions: dict[tuple[str, str, Operation, Resource], bool] = {}
 
-    def _sort(self, acls: Iterable[Acl]) -> bool:
+    def _index(self, acls: Iterable[Acl]) -> bool:
         """Index the ACLs by resource, and return whether there are any."""
         for acl in acls:
             named = self._prefixed if acl.pattern is Pattern.PREFIXED else self._literal
@@ -167,7 +167,7 @@ class Authorizer:
 
     def allows(self, client: Client, operation: Operation, resource: Resource, name: str) -> bool:
         """Return whether the client may perform the operation on the named resource."""
-        if self.is_free(client):
+        if self.is_unrestricted(client):
             return True
         key = client.principal, client.host, operation, resource, name
         decision = self._decisions.get(key)
@@ -177,23 +177,25 @@ class Authorizer:
             decision = self._decisions[key] = self._decide(client, operation, resource, name)
         return decision
 
-    def allows_somewhere(self, client: Client, operation: Operation, resource: Resource) -> bool:
+    def allows_on_any_resource(self, client: Client, operation: Operation, resource: Resource) -> bool:
         """Return whether the client may perform the operation on at least one resource of this type
         (KIP-679).
         """
-        if self.is_free(client):
+        if self.is_unrestricted(client):
             return True
         key = client.principal, client.host, operation, resource
-        decision = self._somewhere.get(key)
+        decision = self._any_resource_decisions.get(key)
         if decision is None:
-            if len(self._somewhere) >= _DECISIONS_MAX:
-                self._somewhere.clear()
-            names = self._names_allowed(client, operation, resource)
+            if len(self._any_resource_decisions) >= _DECISIONS_MAX:
+                self._any_resource_decisions.clear()
+            names = self._representative_names(client, operation, resource)
             decision = any(self._decide(client, operation, resource, name) for name in names)
-            self._somewhere[key] = decision
+            self._any_resource_decisions[key] = decision
         return decision
 
-    def _names_allowed(self, client: Client, operation: Operation, resource: Resource) -> Iterator[str]:
+    def _representative_names(
+        self, client: Client, operation: Operation, resource: Resource
+    ) -> Iterator[str]:
         """Yield one representative resource name for each ACL that allows the operation.
 
         Each name is chosen so that it is denied only if every name that the ACL covers is denied.
@@ -209,15 +211,15 @@ class Authorizer:
                     else:
                         yield "\0" if name == ANY_NAME else name
 
-    def is_free(self, client: Client) -> bool:
+    def is_unrestricted(self, client: Client) -> bool:
         """Return whether the client may do everything, regardless of ACLs."""
         return self.is_open or client.is_trusted or client.principal in self._super_users
 
     def _decide(self, client: Client, operation: Operation, resource: Resource, name: str) -> bool:
-        acl = self.find_decisive(client, operation, resource, name)
+        acl = self.find_deciding_acl(client, operation, resource, name)
         return acl is not None and acl.permission is Permission.ALLOW
 
-    def find_decisive(
+    def find_deciding_acl(
         self, client: Client, operation: Operation, resource: Resource, name: str
     ) -> Acl | None:
         """Return the ACL that allows or denies the operation, or None if no ACL applies and it is denied by

@@ -33,10 +33,10 @@ class _Line:
     """An audit log line that may be repeated.
 
     Attributes:
-        again: the number of occurrences that were suppressed since the line was last written.
+        suppressed: the number of occurrences that were suppressed since the line was last written.
     """
 
-    __slots__ = ("_arguments", "_event", "_fields", "_level", "_message", "again")
+    __slots__ = ("_arguments", "_event", "_fields", "_level", "_message", "suppressed")
 
     def __init__(
         self,
@@ -51,16 +51,16 @@ class _Line:
         self._message = message
         self._arguments = arguments
         self._fields = fields
-        self.again = 0
+        self.suppressed = 0
 
     def write(self) -> None:
         """Write the line to the log, and reset its count of repetitions."""
         message, fields = self._message, self._fields
-        if self.again:
-            message += f" ({self.again} more times)"
-            fields = {**fields, "times": self.again}
+        if self.suppressed:
+            message += f" ({self.suppressed} more times)"
+            fields = {**fields, "times": self.suppressed}
         log_event(logger, self._level, self._event, message, *self._arguments, **fields)
-        self.again = 0
+        self.suppressed = 0
 
 
 class Audit:
@@ -76,7 +76,7 @@ class Audit:
         self.failed_logins = 0
         self._lines: dict[object, _Line] = {}
         """The lines that were written within the last REPEAT_S, by deduplication key."""
-        self._left_out = 0
+        self._dropped_events = 0
         self._timer: asyncio.TimerHandle | None = None
 
     def refused(self, client: Client, operation: Operation, resource: Resource, name: str) -> None:
@@ -84,7 +84,7 @@ class Audit:
         done, name = describe_operation(operation), name[:_NAME_MAX]
         self.refusals[done] = self.refusals.get(done, 0) + 1
         key = client.principal, client.host, operation, resource, name
-        if self._is_repeated(key):
+        if self._should_suppress(key):
             return
         what = _printable(" ".join(describe_resource(resource, name)))
         fields = {
@@ -95,19 +95,21 @@ class Audit:
             "name": name,
         }
         arguments = _printable(client.principal), client.host, done, what
-        self._begin(key, _Line(logging.INFO, "access_refused", "%s from %s may not %s %s", arguments, fields))
+        self._write_first(
+            key, _Line(logging.INFO, "access_refused", "%s from %s may not %s %s", arguments, fields)
+        )
 
     def login_failed(self, host: str, user: str, mechanism: str, why: str) -> None:
         """Record a failed login. ``user`` and ``mechanism`` may be empty."""
         self.failed_logins += 1
         key = host, user, mechanism, why
-        if self._is_repeated(key):
+        if self._should_suppress(key):
             return
         who = f" as {user!r}" if user else ""
         how = f" by {mechanism}" if mechanism else ""
         fields = {"host": host, "user": user, "mechanism": mechanism, "reason": why}
         arguments = who, how, host, _printable(why)
-        self._begin(
+        self._write_first(
             key, _Line(logging.WARNING, "login_failed", "login%s%s from %s failed: %s", arguments, fields)
         )
 
@@ -126,44 +128,44 @@ class Audit:
             change=what,
         )
 
-    def _is_repeated(self, key: object) -> bool:
+    def _should_suppress(self, key: object) -> bool:
         """Count the event and return True if it should be suppressed, because it was logged recently or there
         are too many events.
         """
         line = self._lines.get(key)
         if line is not None:
-            line.again += 1
+            line.suppressed += 1
         elif len(self._lines) >= LINES_MAX:
-            self._left_out += 1
+            self._dropped_events += 1
         else:
             return False
         return True
 
-    def _begin(self, key: object, line: _Line) -> None:
+    def _write_first(self, key: object, line: _Line) -> None:
         line.write()
         self._lines[key] = line
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(REPEAT_S, self._repeat)
+            self._timer = asyncio.get_running_loop().call_later(REPEAT_S, self._write_repeats)
 
-    def _repeat(self) -> None:
+    def _write_repeats(self) -> None:
         self._timer = None
-        self._lines = {key: line for key, line in self._lines.items() if line.again}
+        self._lines = {key: line for key, line in self._lines.items() if line.suppressed}
         for line in self._lines.values():
             line.write()
-        if self._left_out:
+        if self._dropped_events:
             logger.warning(
                 "%d further denials and failed logins were not logged, because there were too many",
-                self._left_out,
+                self._dropped_events,
             )
-            self._left_out = 0
+            self._dropped_events = 0
         if self._lines:
-            self._timer = asyncio.get_running_loop().call_later(REPEAT_S, self._repeat)
+            self._timer = asyncio.get_running_loop().call_later(REPEAT_S, self._write_repeats)
 
     def close(self) -> None:
         """Write the counts of suppressed events, and stop the timer."""
         if self._timer is not None:
             self._timer.cancel()
-            self._repeat()
+            self._write_repeats()
         if self._timer is not None:
             self._timer.cancel()
 

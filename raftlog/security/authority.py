@@ -24,8 +24,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from raftlog.errors import ConfigError
 
 _CURVE: Final = ec.SECP256R1()
-_BEGIN: Final = datetime(2000, 1, 1, tzinfo=UTC)
-_NO_END: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+_NOT_BEFORE: Final = datetime(2000, 1, 1, tzinfo=UTC)
+_NO_EXPIRY: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 """The special date which means that a certificate never expires (RFC 5280, section 4.1.2.5)."""
 VALIDITY: Final = timedelta(days=397)
 """How long an issued certificate is valid. Some clients reject certificates with a longer validity."""
@@ -58,8 +58,8 @@ class Authority:
             .issuer_name(self._name)
             .public_key(public)
             .serial_number(1)
-            .not_valid_before(_BEGIN)
-            .not_valid_after(_NO_END)
+            .not_valid_before(_NOT_BEFORE)
+            .not_valid_after(_NO_EXPIRY)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_key_usage(is_authority=True), critical=True)
             .add_extension(self._key_id, critical=False)

@@ -32,11 +32,11 @@ DATA_PAUSE_MAX_S: Final = BURST_S
 """The longest throttling pause for a connection that only produces and fetches, as in Kafka. Long pauses are
 needed when a client with a small quota sends large batches.
 """
-_FETCH_S: Final = 1.0
+_FETCH_ALLOWANCE_MIN_S: Final = 1.0
 """A fetch may always return this many seconds' worth of the quota, even if the client has used its
 quota up.
 """
-_REMEMBERED_MIN: Final = 1000
+_CACHE_SIZE_MIN: Final = 1000
 
 
 class _Bucket:
@@ -46,21 +46,21 @@ class _Bucket:
         rate: the limit, per second.
     """
 
-    __slots__ = ("paid_at", "rate")
+    __slots__ = ("paid_off_at", "rate")
 
     def __init__(self, rate: float) -> None:
         self.rate = rate
-        self.paid_at = 0.0
+        self.paid_off_at = 0.0
         """The time at which all usage so far is paid off."""
 
     def free_s(self, now: float) -> float:
         """Return how many seconds' worth of the quota can be used without a pause."""
-        return min(now - self.paid_at, BURST_S)
+        return min(now - self.paid_off_at, BURST_S)
 
     def use(self, amount: float, now: float, pause_max_s: float) -> float:
         """Charge ``amount`` to the bucket, and return how many seconds the client must pause."""
-        self.paid_at = max(self.paid_at, now - BURST_S) + amount / self.rate
-        return min(max(self.paid_at - now, 0.0), pause_max_s)
+        self.paid_off_at = max(self.paid_off_at, now - BURST_S) + amount / self.rate
+        return min(max(self.paid_off_at - now, 0.0), pause_max_s)
 
 
 class ClientQuotas:
@@ -80,11 +80,11 @@ class ClientQuotas:
         self.throttled_s = 0.0
         self._quotas: Mapping[QuotaKey, Mapping[str, float]] = {}
         self._buckets: dict[tuple[str, QuotaKey], _Bucket] = {}
-        self._found: dict[tuple[str, str, str], _Bucket | None] = {}
+        self._bucket_by_client: dict[tuple[str, str, str], _Bucket | None] = {}
         """Caches the bucket for each (limit, principal, client id). The value is None if no such limit
         applies.
         """
-        self._remembered_max = _REMEMBERED_MIN
+        self._cache_size_max = _CACHE_SIZE_MIN
 
     def change(self, quotas: Mapping[QuotaKey, Mapping[str, float]]) -> None:
         """Replace the configured quotas. If they differ from the current ones, all usage is reset."""
@@ -92,7 +92,7 @@ class ClientQuotas:
             self._quotas = dict(quotas)
             self.is_set = bool(quotas)
             self._buckets.clear()
-            self._found.clear()
+            self._bucket_by_client.clear()
 
     def use(
         self, client: Client, client_id: str, limit: str, amount: float, pause_max_s: float = PAUSE_MAX_S
@@ -108,21 +108,23 @@ class ClientQuotas:
     def fetch_bytes_max(self, client: Client, client_id: str, wanted: int) -> int:
         """Return the maximum size of a fetch response for a client that requests ``wanted`` bytes.
 
-        The limit is the rest of the client's burst allowance, but at least ``_FETCH_S`` seconds' worth of its
+        The limit is the rest of the client's burst allowance, but at least ``_FETCH_ALLOWANCE_MIN_S`` seconds' worth of its
         quota.
         """
         bucket = self._find(client, client_id, FETCHED)
         if bucket is None:
             return wanted
-        return min(wanted, max(int(bucket.rate * max(bucket.free_s(self.clock()), _FETCH_S)), 1))
+        return min(
+            wanted, max(int(bucket.rate * max(bucket.free_s(self.clock()), _FETCH_ALLOWANCE_MIN_S)), 1)
+        )
 
     def _find(self, client: Client, client_id: str, limit: str) -> _Bucket | None:
         key = limit, client.principal, client_id
         try:
-            return self._found[key]
+            return self._bucket_by_client[key]
         except KeyError:
             pass
-        if len(self._found) >= self._remembered_max:
+        if len(self._bucket_by_client) >= self._cache_size_max:
             self._forget_idle()
         bucket = None
         user = client.principal.partition(":")[2]
@@ -134,7 +136,7 @@ class ClientQuotas:
                 shared = None if quota[0] is None else user, None if quota[1] is None else client_id
                 bucket = self._buckets.setdefault((limit, shared), _Bucket(rate))
                 break
-        self._found[key] = bucket
+        self._bucket_by_client[key] = bucket
         return bucket
 
     def _forget_idle(self) -> None:
@@ -142,9 +144,9 @@ class ClientQuotas:
         gone.
         """
         idle_since = self.clock() - BURST_S
-        self._buckets = {key: each for key, each in self._buckets.items() if each.paid_at > idle_since}
-        self._found.clear()
-        self._remembered_max = max(2 * len(self._buckets), _REMEMBERED_MIN)
+        self._buckets = {key: each for key, each in self._buckets.items() if each.paid_off_at > idle_since}
+        self._bucket_by_client.clear()
+        self._cache_size_max = max(2 * len(self._buckets), _CACHE_SIZE_MIN)
 
 
 def _precedence(user: str, client_id: str, *, is_user: bool) -> Iterator[QuotaKey]:

@@ -10,16 +10,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-USER_FREE: Final = 3
+USER_FREE_FAILURES: Final = 3
 """The number of failed logins by one user from one address that cause no delay."""
-ADDRESS_FREE: Final = 30
+ADDRESS_FREE_FAILURES: Final = 30
 """The number of failed logins by all users from one address that cause no delay. It is high because many
 clients may share an address.
 """
 FIRST_DELAY_S: Final = 0.05
 """The delay after the first failure beyond the free ones. It doubles with each further failure."""
 DELAY_MAX_S: Final = 1.0
-FORGOTTEN_S: Final = 300.0
+FORGET_AFTER_S: Final = 300.0
 """Failures are forgotten after this long without a new one."""
 REMEMBERED_MAX: Final = 10_000
 
@@ -41,7 +41,9 @@ class FailedLogins:
 
     def delay_s(self, host: str, user: str) -> float:
         """Return how long to delay the response to a login by this user from this address."""
-        over = max(self._count((host, user)) - USER_FREE, self._count((host, None)) - ADDRESS_FREE)
+        over = max(
+            self._count((host, user)) - USER_FREE_FAILURES, self._count((host, None)) - ADDRESS_FREE_FAILURES
+        )
         return min(FIRST_DELAY_S * 2 ** min(over - 1, 10), DELAY_MAX_S) if over > 0 else 0.0
 
     def failed(self, host: str, user: str) -> None:
@@ -63,4 +65,4 @@ class FailedLogins:
 
     def _count(self, key: _Key) -> int:
         count, last = self._failures.get(key, (0, 0.0))
-        return count if self._clock() - last < FORGOTTEN_S else 0
+        return count if self._clock() - last < FORGET_AFTER_S else 0

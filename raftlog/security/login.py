@@ -18,8 +18,15 @@ from typing import Any, Final, Protocol
 from raftlog.errors import AuthenticationFailed
 from raftlog.security.audit import Audit
 from raftlog.security.failed_logins import FailedLogins
-from raftlog.security.oauth import Tokens, decode_token
-from raftlog.security.scram import HASHES, ITERATIONS, SALT_BYTES, ScramServer, is_password, wrong_password
+from raftlog.security.oauth import TokenVerifier, decode_token
+from raftlog.security.scram import (
+    HASHES,
+    ITERATIONS,
+    SALT_BYTES,
+    ScramServer,
+    password_matches,
+    wrong_password,
+)
 from raftlog.security.settings import SecurityConfig
 from raftlog.security.users import User, Verifier
 
@@ -27,7 +34,7 @@ PLAIN: Final = "PLAIN"
 OAUTHBEARER: Final = "OAUTHBEARER"
 CHECK_S: Final = 5.0
 """The interval at which existing logins are revalidated."""
-_PROVED_MAX: Final = 10_000
+_VERIFIED_PASSWORDS_MAX: Final = 10_000
 
 
 class Users(Protocol):
@@ -98,15 +105,15 @@ class Authenticator:
         self.users: Final = users
         self.wall_ms: Final = wall_ms
         self.compute: Final = compute
-        self.tokens: Final = Tokens(wall_ms, compute)
+        self.tokens: Final = TokenVerifier(wall_ms, compute)
         self._secret: Final = secret
         self._watched: dict[Connection, tuple[Login, float]] = {}
         """Maps each connection to its login and the latest loop time at which that login expires."""
         self._timer: asyncio.TimerHandle | None = None
         self._checked_revision = -1
-        self._proved: set[bytes] = set()
-        self._trying = asyncio.Lock()
-        self._sampled: tuple[int, dict[str | None, list[tuple[str, int, int]]]] = (-1, {})
+        self._verified_passwords: set[bytes] = set()
+        self._password_check_lock = asyncio.Lock()
+        self._templates_cache: tuple[int, dict[str | None, list[tuple[str, int, int]]]] = (-1, {})
 
     def mechanisms(self, *, is_encrypted: bool) -> tuple[str, ...]:
         """Return the SASL mechanisms that are offered on a connection with or without TLS."""
@@ -169,48 +176,50 @@ class Authenticator:
         exist.
         """
         seed = hmac.digest(self._secret, f"raftlog unknown user {mechanism} {name}".encode(), "sha512")
-        samples = self._samples.get(mechanism) or [(mechanism or next(iter(HASHES)), ITERATIONS, SALT_BYTES)]
+        samples = self._verifier_templates.get(mechanism) or [
+            (mechanism or next(iter(HASHES)), ITERATIONS, SALT_BYTES)
+        ]
         like, iterations, salt_bytes = samples[int.from_bytes(seed[-4:]) % len(samples)]
-        made_up = like, Verifier(iterations, seed[:salt_bytes], b"", b"")
+        fake = like, Verifier(iterations, seed[:salt_bytes], b"", b"")
         user = self.users.users.get(name)
         if user is None or not user.verifiers:
-            return made_up
+            return fake
         if mechanism is None:
             return next(iter(user.verifiers.items()))
         found = user.verifiers.get(mechanism)
-        return made_up if found is None else (mechanism, found)
+        return fake if found is None else (mechanism, found)
 
-    async def is_password(self, password: str, mechanism: str, verifier: Verifier) -> bool:
+    async def password_matches(self, password: str, mechanism: str, verifier: Verifier) -> bool:
         """Return whether the password matches the verifier.
 
         Matches are cached, so that many clients can reconnect at once. Other passwords are checked one at a
         time, so that guessing cannot occupy more than one CPU.
         """
         mark = hmac.digest(self._secret, verifier.stored_key + password.encode(), "sha256")
-        if mark in self._proved:
+        if mark in self._verified_passwords:
             return True
-        async with self._trying:
-            fits: bool = await self.compute(partial(is_password, password, mechanism, verifier))
+        async with self._password_check_lock:
+            fits: bool = await self.compute(partial(password_matches, password, mechanism, verifier))
         if fits:
-            if len(self._proved) >= _PROVED_MAX:
-                self._proved.clear()
-            self._proved.add(mark)
+            if len(self._verified_passwords) >= _VERIFIED_PASSWORDS_MAX:
+                self._verified_passwords.clear()
+            self._verified_passwords.add(mark)
         return fits
 
     @property
-    def _samples(self) -> dict[str | None, list[tuple[str, int, int]]]:
+    def _verifier_templates(self) -> dict[str | None, list[tuple[str, int, int]]]:
         """The (mechanism, iterations, salt length) of the real verifiers by mechanism, as templates for fake
         ones. The key None holds each user's first verifier.
         """
-        if self._sampled[0] != self.users.revision:
+        if self._templates_cache[0] != self.users.revision:
             samples: dict[str | None, list[tuple[str, int, int]]] = {}
             for user in self.users.users.values():
                 rows = [(name, each.iterations, len(each.salt)) for name, each in user.verifiers.items()]
                 samples.setdefault(None, []).extend(rows[:1])
                 for row in rows:
                     samples.setdefault(row[0], []).append(row)
-            self._sampled = self.users.revision, samples
-        return self._sampled[1]
+            self._templates_cache = self.users.revision, samples
+        return self._templates_cache[1]
 
     # -- whether a login still counts ------------------------------------------------------------------------
 
@@ -262,15 +271,15 @@ class Authenticator:
         name may have different permissions.
         """
         if self._watched and self.users.revision != self._checked_revision:
-            self._close_refused()
+            self._close_invalid_logins()
 
     def _check(self) -> None:
         self._timer = None
-        self._close_refused()
+        self._close_invalid_logins()
         if self._watched:
             self._start_timer()
 
-    def _close_refused(self) -> None:
+    def _close_invalid_logins(self) -> None:
         revision = self.users.revision
         is_changed, self._checked_revision = revision != self._checked_revision, revision
         for connection, (login, ends) in list(self._watched.items()):
@@ -365,7 +374,7 @@ class _Plain:
         authenticator = self._authenticator
         self.name, password = decode_plain(message)
         mechanism, verifier = authenticator.find(self.name)
-        if not await authenticator.is_password(password, mechanism, verifier):
+        if not await authenticator.password_matches(password, mechanism, verifier):
             raise wrong_password()
         return b"", Login(self.name, mechanism, verifier)
 

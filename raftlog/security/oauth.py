@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from raftlog.errors import AuthenticationFailed, ConfigError
 from raftlog.security.words import parse_user
-from raftlog.telemetry.visible import shown_address, shown_error
+from raftlog.telemetry.visible import redact_address, redact_error
 
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig
@@ -31,9 +31,9 @@ ALGORITHMS: Final = {
 """The allowed signature algorithms for each key type. Symmetric keys are excluded, because a party that can
 verify a token with one could also forge tokens.
 """
-READ_AGAIN_MS: Final = 300_000
+KEYS_RELOAD_MS: Final = 300_000
 """The keys are reloaded when they are older than this."""
-UNKNOWN_KEY_MS: Final = 10_000
+UNKNOWN_KEY_RELOAD_MS: Final = 10_000
 """The minimum interval between reloads of the keys that are triggered by a token with an unknown key."""
 TIMEOUT_S: Final = 3.0
 KEYS_BYTES_MAX: Final = 1 << 20
@@ -73,7 +73,7 @@ def decode_token(message: bytes) -> tuple[str, str]:
     return token, identity[2:].replace("=2C", ",").replace("=3D", "=")
 
 
-class Tokens:
+class TokenVerifier:
     """Verifies tokens according to the cluster's security settings.
 
     Args:
@@ -105,7 +105,9 @@ class Tokens:
     async def _find(self, key_id: str | None, source: str) -> list[Key]:
         async with self._reading:
             age_ms = abs(self._wall_ms() - self._read_ms)
-            is_due = age_ms > READ_AGAIN_MS or (not find_keys(self._keys, key_id) and age_ms > UNKNOWN_KEY_MS)
+            is_due = age_ms > KEYS_RELOAD_MS or (
+                not find_keys(self._keys, key_id) and age_ms > UNKNOWN_KEY_RELOAD_MS
+            )
             if is_due or source != self._source:
                 await self._read(source)
         found = find_keys(self._keys, key_id)
@@ -120,7 +122,7 @@ class Tokens:
         try:
             self._keys = await self._compute(partial(read_keys, source))
         except (OSError, ValueError) as error:
-            where, why = shown_address(source), shown_error(error, source)
+            where, why = redact_address(source), redact_error(error, source)
             logger.warning("oauth_keys=%s cannot be read, so the previous keys stay in use: %s", where, why)
 
 

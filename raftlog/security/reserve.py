@@ -6,10 +6,10 @@ from __future__ import annotations
 
 from typing import Final
 
-FEW: Final = 10
+HEAVY_USER_THRESHOLD: Final = 10
 """A user who already holds this many items may not use the reserved last tenth of a shared limit."""
 
 
-def is_reserved(taken: int, limit: int) -> bool:
+def is_only_reserve_left(taken: int, limit: int) -> bool:
     """Return whether only the reserved last tenth of ``limit`` is left."""
     return taken >= limit - limit // 10

@@ -43,7 +43,7 @@ server cannot obtain a proof from which the password is easy to guess.
 ITERATIONS_MAX: Final = 1_000_000
 SALT_BYTES: Final = 24
 _NONCE_BYTES: Final = 24
-_UNBOUND: Final = ("n", "y")
+_NO_CHANNEL_BINDING: Final = ("n", "y")
 """The accepted GS2 flags at the start of the client's first message. Both mean that no channel binding is
 used.
 """
@@ -89,7 +89,7 @@ def verifier_of(salted_password: bytes, mechanism: str, salt: bytes, iterations:
     return Verifier(iterations, salt, hashlib.new(digest, client_key).digest(), server_key)
 
 
-def is_password(password: str, mechanism: str, verifier: Verifier) -> bool:
+def password_matches(password: str, mechanism: str, verifier: Verifier) -> bool:
     """Return whether the verifier was derived from this password. This is as slow as deriving a verifier."""
     made = make_verifier(password, mechanism, salt=verifier.salt, iterations=verifier.iterations)
     return hmac.compare_digest(made.stored_key, verifier.stored_key)
@@ -145,7 +145,7 @@ class ScramServer:
         """
         binding, _, rest = _text(message).partition(",")
         other, _, bare = rest.partition(",")
-        if binding not in _UNBOUND:
+        if binding not in _NO_CHANNEL_BINDING:
             raise AuthenticationFailed("SCRAM: channel binding is not supported")
         self._binding = f"{binding},{other},"
         name, nonce = _values(bare, "n", "r")

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from raftlog.config import Settings
-from raftlog.security.subjects import rules_of
+from raftlog.security.subjects import cached_principal_rules
 from raftlog.security.words import check_principal
 
 
@@ -38,13 +38,13 @@ def _key_source(text: str) -> str:
     return text
 
 
-def _requested(value: Any) -> Any:
+def _requested_to_optional(value: Any) -> Any:
     """Accept "requested", which is Kafka's word for "optional"."""
     return "optional" if value == "requested" else value
 
 
 def _rules(text: str) -> str:
-    rules_of(text)
+    cached_principal_rules(text)
     return text
 
 
@@ -63,9 +63,9 @@ class SecurityConfig(Settings):
 
     tls: Literal["optional", "required"] = "optional"
     """Every port accepts TLS connections. With "required", the ports reject connections without TLS."""
-    client_certificates: Annotated[Literal["none", "optional", "required"], BeforeValidator(_requested)] = (
-        "none"
-    )
+    client_certificates: Annotated[
+        Literal["none", "optional", "required"], BeforeValidator(_requested_to_optional)
+    ] = "none"
     """Whether Kafka clients that connect with TLS must present a certificate. A client that presents one is
     authenticated as the user that the certificate names, and does not need to log in.
     """
@@ -112,13 +112,13 @@ class SecurityConfig(Settings):
             found.append(
                 "principal_rules is set and client_certificates=none: no client is asked for a certificate"
             )
-        of_tokens = [
+        oauth_settings = [
             name
             for name in ("oauth_audience", "oauth_issuer", "oauth_user_claim")
             if getattr(self, name) != type(self).model_fields[name].default
         ]
-        if self.oauth_keys is None and of_tokens:
-            found.append(f"{of_tokens[0]} is set and oauth_keys is not: token logins are disabled")
+        if self.oauth_keys is None and oauth_settings:
+            found.append(f"{oauth_settings[0]} is set and oauth_keys is not: token logins are disabled")
         if self.oauth_keys is not None and self.oauth_audience is None:
             found.append("oauth_audience is not set: only tokens that name no audience are accepted")
         return "; ".join(found) or None

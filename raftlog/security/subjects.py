@@ -16,7 +16,7 @@ from raftlog.errors import AuthenticationFailed, ConfigError
 if TYPE_CHECKING:
     from cryptography import x509
 
-_WORDS: Final = {
+_ATTRIBUTE_NAMES: Final = {
     "2.5.4.3": "CN",
     "2.5.4.6": "C",
     "2.5.4.7": "L",
@@ -32,7 +32,7 @@ _SPECIAL: Final = re.compile(r'[,=+<>#;"\\]')
 _ESCAPED: Final = r"\\\g<0>"
 _SPACE: Final = "\\ "
 _RULE: Final = re.compile(r"\s*(?:(DEFAULT)|RULE:((?:\\.|[^\\/])*)/((?:\\.|[^\\/])*)/([LU]?))\s*(?:,|$)")
-_PLACE: Final = re.compile(r"\$(\d)|\\(.)")
+_REPLACEMENT_TOKEN: Final = re.compile(r"\$(\d)|\\(.)")
 
 
 class PrincipalRules:
@@ -65,7 +65,9 @@ class PrincipalRules:
                     compiled = re.compile(".*" if default else pattern)
             except (re.error, OverflowError, RecursionError) as error:
                 raise ConfigError(f"{pattern!r} is not a valid regular expression: {error}") from None
-            places = [int(each) for each, _ in _PLACE.findall("$0" if default else replacement) if each]
+            places = [
+                int(each) for each, _ in _REPLACEMENT_TOKEN.findall("$0" if default else replacement) if each
+            ]
             if max(places, default=0) > compiled.groups:
                 raise ConfigError(f"{pattern!r} has no group {max(places)}")
             self._rules.append((compiled, "$0" if default else replacement, case or ""))
@@ -80,16 +82,16 @@ class PrincipalRules:
         for pattern, replacement, case in self._rules:
             found = pattern.fullmatch(subject)
             if found is not None:
-                name = _PLACE.sub(partial(_fill, found), replacement)
+                name = _REPLACEMENT_TOKEN.sub(partial(_expand_token, found), replacement)
                 return name.lower() if case == "L" else name.upper() if case == "U" else name
         raise AuthenticationFailed(f"no rule in principal_rules matches the subject {subject!r}")
 
 
-def _fill(found: re.Match[str], place: re.Match[str]) -> str:
+def _expand_token(found: re.Match[str], place: re.Match[str]) -> str:
     return found[int(place[1])] or "" if place[1] else place[2]
 
 
-rules_of = lru_cache(PrincipalRules)
+cached_principal_rules = lru_cache(PrincipalRules)
 """Returns the PrincipalRules for a string, cached so that each string is parsed only once."""
 
 
@@ -98,12 +100,12 @@ def subject_of(certificate: bytes) -> str:
     from cryptography import x509
 
     parts = x509.load_der_x509_certificate(certificate).subject.rdns
-    return ",".join("+".join(map(_write, part)) for part in reversed(parts))
+    return ",".join("+".join(map(_format_attribute, part)) for part in reversed(parts))
 
 
-def _write(attribute: x509.NameAttribute[str | bytes]) -> str:
+def _format_attribute(attribute: x509.NameAttribute[str | bytes]) -> str:
     oid, value = attribute.oid.dotted_string, attribute.value
-    word = _WORDS.get(oid)
+    word = _ATTRIBUTE_NAMES.get(oid)
     if word is None or isinstance(value, bytes):
         return f"{word or oid}=#{_encoded_value(attribute).hex()}"
     inner = value.strip(" ")
@@ -122,10 +124,10 @@ def _encoded_value(attribute: x509.NameAttribute[str | bytes]) -> bytes:
 
     rest = x509.Name([attribute]).public_bytes()
     for _ in range(3):
-        rest = rest[_head(rest) :]
-    return rest[_head(rest) + rest[1] :]
+        rest = rest[_der_header_size(rest) :]
+    return rest[_der_header_size(rest) + rest[1] :]
 
 
-def _head(encoded: bytes) -> int:
+def _der_header_size(encoded: bytes) -> int:
     """Return the size of the header (tag and length) at the start of a DER value."""
     return 2 if encoded[1] < 0x80 else 2 + encoded[1] - 0x80

@@ -37,11 +37,11 @@ _KINDS: Final = {
     "transactional-id": Resource.TRANSACTIONAL_ID,
     "cluster": Resource.CLUSTER,
 }
-_ALL_OF_KIND: Final = {f"{word}s": kind for word, kind in _KINDS.items() if kind is not Resource.CLUSTER}
+_PLURAL_KEYWORDS: Final = {f"{word}s": kind for word, kind in _KINDS.items() if kind is not Resource.CLUSTER}
 """Maps the plural keywords, such as "topics", to their resource types. A plural means all resources of that
 type.
 """
-_WORDS: Final = {kind: word for word, kind in _KINDS.items()}
+_KEYWORD_BY_RESOURCE: Final = {kind: word for word, kind in _KINDS.items()}
 _APPLICABLE: Final = {
     Resource.TOPIC: "read write create delete alter describe describe-configs alter-configs",
     Resource.GROUP: "read delete describe describe-configs alter-configs",
@@ -116,15 +116,15 @@ def parse_resource(kind: str, name: str | None = None, *, prefix: bool = False) 
     Raises:
         ConfigError, InvalidTopic: the type or the name is invalid.
     """
-    if kind in _ALL_OF_KIND:
+    if kind in _PLURAL_KEYWORDS:
         if name is not None or prefix:
             raise ConfigError(
                 f"{kind!r} means all {kind} and takes no name: for one, write '{kind[:-1]} {name or 'NAME'}'"
             )
-        return _ALL_OF_KIND[kind], ANY_NAME
+        return _PLURAL_KEYWORDS[kind], ANY_NAME
     found = _KINDS.get(kind)
     if found is None:
-        raise ConfigError(f"unknown resource {kind!r}{_closest(kind.replace('_', '-'), RESOURCES)}")
+        raise ConfigError(f"unknown resource {kind!r}{_suggestion(kind.replace('_', '-'), RESOURCES)}")
     if found is Resource.CLUSTER:
         if name not in (None, CLUSTER_NAME) or prefix:
             raise ConfigError(f"there is only one cluster: write 'cluster' without {name or '--prefix'!r}")
@@ -159,7 +159,7 @@ def parse_operations(text: str, resource: Resource) -> list[Operation]:
         word = describe_operation(operation)
         if word not in applicable:
             raise ConfigError(
-                f"{word} does not apply to a {_WORDS[resource]}: the operations are {', '.join(applicable)}"
+                f"{word} does not apply to a {_KEYWORD_BY_RESOURCE[resource]}: the operations are {', '.join(applicable)}"
             )
     return found
 
@@ -169,7 +169,7 @@ def _split_operations(text: str) -> list[Operation]:
     for given in text.split(","):
         word = given.strip().lower().replace("_", "-")
         if word not in OPERATIONS:
-            raise ConfigError(f"unknown operation {given!r}{_closest(word, OPERATIONS)}")
+            raise ConfigError(f"unknown operation {given!r}{_suggestion(word, OPERATIONS)}")
         found.append(OPERATIONS[word])
     return found
 
@@ -234,7 +234,7 @@ def parse_selection(
     if not 1 <= len(given) <= 4:
         raise ConfigError("select ACLs with [allow|deny] USER [OPERATION [RESOURCE [NAME]]]")
     kind = name = pattern = None
-    if len(given) == 4 or (len(given) == 3 and given[2] not in _WORDS.values()):
+    if len(given) == 4 or (len(given) == 3 and given[2] not in _KEYWORD_BY_RESOURCE.values()):
         kind, name = parse_resource(*given[2:], prefix=prefix)
         pattern = Pattern.PREFIXED if prefix else Pattern.LITERAL
     elif prefix:
@@ -262,7 +262,7 @@ def describe_acl(acl: Acl) -> str:
         describe_operation(acl.operation),
     ]
     if acl.pattern is Pattern.PREFIXED:
-        words += [_WORDS.get(acl.resource, acl.resource.name.lower()), acl.name, "--prefix"]
+        words += [_KEYWORD_BY_RESOURCE.get(acl.resource, acl.resource.name.lower()), acl.name, "--prefix"]
     else:
         words += describe_resource(acl.resource, acl.name)
     if acl.host != ANY_HOST:
@@ -285,16 +285,16 @@ def describe_principal(principal: str) -> str:
 
 def describe_resource(resource: Resource, name: str) -> list[str]:
     """Format a resource in the human-readable syntax: its type, followed by its name if it needs one."""
-    word = _WORDS.get(resource, resource.name.lower())
+    word = _KEYWORD_BY_RESOURCE.get(resource, resource.name.lower())
     if resource is Resource.CLUSTER:
         return [word]
     return [f"{word}s"] if name == ANY_NAME else [word, name]
 
 
 OPERATIONS: Final = {describe_operation(operation): operation for operation in Operation}
-RESOURCES: Final = (*_KINDS, *_ALL_OF_KIND)
+RESOURCES: Final = (*_KINDS, *_PLURAL_KEYWORDS)
 
 
-def _closest(word: str, known: Collection[str]) -> str:
+def _suggestion(word: str, known: Collection[str]) -> str:
     close = difflib.get_close_matches(word, known, n=1)
     return f": did you mean {close[0]!r}?" if close else f": expected one of {', '.join(known)}"

@@ -21,7 +21,7 @@ from ray.serve.exceptions import RayServeException
 from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
 from raftlog import Log, Queue, TaskStatus
-from raftlog.client.extension import RUNNING, TELL_S
+from raftlog.client.extension import FLUSH_GRACE_S, RUNNING
 from raftlog.errors import ConfigError, RequestTimeout, TaskCancelled, TaskFailed
 from raftlog.names import validate_topic_name
 from raftlog.serve.consumer import Consumer, Handler
@@ -36,7 +36,7 @@ lower.
 """
 RETRIES_MAX: Final = 1000
 """The retry limit that is used for ``max_retries=None``, and the highest value allowed."""
-RESULT_S: Final = 2.0
+RESULT_TIMEOUT_S: Final = 2.0
 """How long a status query waits for a task's result. Results can be delayed if a replica was killed during a
 transaction.
 """
@@ -205,7 +205,7 @@ class TaskQueue(TaskProcessorAdapter):
             ConfigError, UnknownTask: there is no such task, or its result has expired.
         """
         try:
-            found = self._queue.inspect(task_id, RESULT_S)
+            found = self._queue.inspect(task_id, RESULT_TIMEOUT_S)
             if found.state not in _NOT_ENDED:
                 return self._ended(task_id, found)
             state, failed = found.state, found.failed
@@ -226,7 +226,7 @@ class TaskQueue(TaskProcessorAdapter):
         if found.state == "cancelled":
             cancelled = TaskCancelled(f"task {task_id!r} was cancelled")
             return TaskResult(id=task_id, status="REVOKED", result=cancelled)
-        value = self._queue.result(task_id, timeout=RESULT_S)  # raises if the result has expired
+        value = self._queue.result(task_id, timeout=RESULT_TIMEOUT_S)  # raises if the result has expired
         return TaskResult(id=task_id, status="SUCCESS", result=None if value is None else decode(value))
 
     def cancel_task_sync(self, task_id: str) -> None:
@@ -301,7 +301,7 @@ def _grace_s() -> float:
     # not running in a replica, or this Ray version lacks the attribute
     except (RayServeException, AttributeError):
         return math.inf
-    left_s: float = config.graceful_shutdown_timeout_s - config.graceful_shutdown_wait_loop_s - TELL_S
+    left_s: float = config.graceful_shutdown_timeout_s - config.graceful_shutdown_wait_loop_s - FLUSH_GRACE_S
     return max(left_s, 0.0)
 
 

@@ -25,7 +25,7 @@ if "policy_kwargs" not in getattr(AutoscalingPolicy, "model_fields", ()):
         "policies"
     )
 
-ASK_S: Final = 2.0
+REFRESH_INTERVAL_S: Final = 2.0
 
 
 class Backlog:
@@ -64,7 +64,9 @@ class Backlog:
     def __call__(self, ctx: AutoscalingContext) -> tuple[float, dict[str, Any]]:
         """Return the desired number of replicas. Serve then applies its own limits and delays."""
         now = time.monotonic()
-        if now - self._asked_at >= ASK_S and (self._thread is None or not self._thread.is_alive()):
+        if now - self._asked_at >= REFRESH_INTERVAL_S and (
+            self._thread is None or not self._thread.is_alive()
+        ):
             self._asked_at = now
             self._thread = threading.Thread(target=self._ask, name="raftlog-backlog", daemon=True)
             self._thread.start()

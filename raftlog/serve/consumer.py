@@ -22,9 +22,9 @@ log = logging.getLogger("raftlog.serve")
 
 BACKOFF_S_MAX: Final = 60.0
 """Maximum backoff before a failed task is retried. The first backoff is one second, as in Celery."""
-UNKNOWN_S: Final = 10.0
+UNKNOWN_HANDLER_BACKOFF_S: Final = 10.0
 """Initial backoff for a task that has no handler. A new version of the deployment may add one."""
-LEAVE_S: Final = 2.0
+REDELIVERY_DELAY_S: Final = 2.0
 """A task abandoned by a stopping replica is redelivered after this delay, by which time Serve has killed the
 process.
 """
@@ -56,7 +56,7 @@ class Consumer:
         self._handlers = handlers
         self._retries = retries
         self._unprocessable = unprocessable
-        self._threads = WorkThreads(queue, self._call, concurrency, self._failed, outlasts_errors=True)
+        self._threads = WorkThreads(queue, self._call, concurrency, self._failed, retries_on_error=True)
 
     def start(self) -> None:
         """Start processing tasks in the background."""
@@ -67,7 +67,7 @@ class Consumer:
         without counting an attempt.
         """
         try:
-            self._threads.stop(timeout, LEAVE_S)
+            self._threads.stop(timeout, REDELIVERY_DELAY_S)
         except RaftlogError as error:
             log.warning("%s: %s", self._queue, error)
         with suppress(RaftlogError):  # the brokers detect a lost worker on their own
@@ -81,19 +81,19 @@ class Consumer:
             if handler is None:
                 raise UnknownHandler(f"no handler is registered for task {call.name!r}")
         except (UnreadableTask, UnknownHandler) as error:
-            self._refuse(task, error)
+            self._reject(task, error)
             return None
         returned = handler(*call.args, **call.kwargs)
         if inspect.iscoroutine(returned):
             return _awaited(call.name, returned)
         return _result(call.name, returned)
 
-    def _refuse(self, task: Task, error: RaftlogError) -> None:
+    def _reject(self, task: Task, error: RaftlogError) -> None:
         log.warning("%r: %s", task, error)
         if isinstance(error, UnreadableTask) or task.failed >= self._retries:
             task.fail(error, self._unprocessable)
         else:
-            task.retry(min(UNKNOWN_S * 2**task.failed, DELAY_MAX_S))
+            task.retry(min(UNKNOWN_HANDLER_BACKOFF_S * 2**task.failed, DELAY_MAX_S))
 
     def _failed(self, task: Task, error: BaseException) -> None:
         log.warning("%r failed: %r", task, error, exc_info=error)

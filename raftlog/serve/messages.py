@@ -19,7 +19,7 @@ from raftlog.record.task_records import ID_HEADER
 from raftlog.record.types import Record
 
 TASK_HEADER: Final = "task"
-_DEAD: Final = "dead."
+_DEAD_HEADER_PREFIX: Final = "dead."
 
 
 class UnknownHandler(RaftlogError):
@@ -38,7 +38,7 @@ class Call(NamedTuple):
     kwargs: Mapping[str, Any]
 
 
-def _plain(value: Any) -> Any:
+def _to_json_compatible(value: Any) -> Any:
     """Convert a value that JSON does not support to one that it does."""
     for name in ("tolist", "model_dump"):  # for arrays and tensors, and for pydantic models
         convert = getattr(value, name, None)
@@ -54,7 +54,7 @@ def encode(value: Any, what: str) -> bytes:
         SerializationError: the value cannot be serialised.
     """
     try:
-        return json.dumps(value, default=_plain, separators=(",", ":")).encode()
+        return json.dumps(value, default=_to_json_compatible, separators=(",", ":")).encode()
     except (TypeError, ValueError, RecursionError) as error:
         raise SerializationError(f"{what} cannot be written as JSON: {error}") from error
 
@@ -104,14 +104,14 @@ def decode_call(task: Record) -> Call:
         value = json.loads(task.value or b"")
         call = Call(name, value["args"], value["kwargs"])
         is_call = isinstance(call.args, list) and isinstance(call.kwargs, dict)
-        place = [int(headers.get(f"{_DEAD}{each}") or 0) for each in ("partition", "offset")]
+        place = [int(headers.get(f"{_DEAD_HEADER_PREFIX}{each}") or 0) for each in ("partition", "offset")]
     except (ValueError, TypeError, LookupError, RecursionError) as error:
         raise UnreadableTask(
             f"cannot read the arguments of task {name!r} from its record: {error!r}"
         ) from error
     if not is_call:
         raise UnreadableTask(f"args and kwargs of task {name!r} must be a list and a dict")
-    why = headers.get(f"{_DEAD}error")
+    why = headers.get(f"{_DEAD_HEADER_PREFIX}error")
     if why is None:
         return call
     own_id = (headers.get(ID_HEADER) or b"").decode(errors="replace")

@@ -15,7 +15,7 @@ the group leader, which is one of the members, computes the assignment, and the 
 The group epoch serves as their generation.
 
 A group can switch protocols while it has members. As long as at least one member uses the KIP-848 protocol,
-the group is *mixed*: the coordinator also assigns the partitions of the classic members, and ``guests``
+the group is *mixed*: the coordinator also assigns the partitions of the classic members, and ``classic_members``
 stores the assignors and subscriptions that those members sent.
 
 A transaction's offsets stay in ``pending`` until its marker (:class:`EndOffsets`) commits or drops them.
@@ -77,7 +77,7 @@ def keys_of(assignment: Assignment) -> Iterator[Key]:
             yield topic_id, partition
 
 
-def assignment_of(keys: Iterable[Key]) -> Assignment:
+def assignment_from_keys(keys: Iterable[Key]) -> Assignment:
     """Build an assignment from (topic id, partition number) pairs."""
     found: dict[bytes, list[int]] = {}
     for topic_id, partition in sorted(keys):
@@ -219,7 +219,7 @@ class Offset(msgspec.Struct, frozen=True, array_like=True):
     order: int = 0
     """The client's sequence number for this commit, or 0 if it is unknown."""
 
-    def overtakes(self, order: int, member_epoch: int = -1) -> bool:
+    def is_newer_than(self, order: int, member_epoch: int = -1) -> bool:
         """Return True if the same member sent this offset after its commit with sequence number ``order``.
 
         A partition changes owner only when the group epoch changes, so two commits with the same member epoch
@@ -293,7 +293,7 @@ class ChangeMixedGroup(CommandStruct, frozen=True):
     type = 10
     needs_level = 4
     change: ChangeGroup
-    guests: dict[str, Protocols]
+    classic_members: dict[str, Protocols]
     """The protocols of the new and changed classic members, by member id."""
     static: dict[str, StaticMember]
     """The static instance ids that now belong to a different member."""
@@ -340,7 +340,7 @@ class StageOffsets(CommandStruct, frozen=True):
     member_epoch: int = -1
 
 
-class StageNumbered(StageOffsets, frozen=True):
+class StageNumberedOffsets(StageOffsets, frozen=True):
     """Store the offsets of an open transaction whose producer keeps its epoch across transactions."""
 
     version = 2
@@ -362,7 +362,7 @@ class EndOffsets(CommandStruct, frozen=True):
     commit: bool
 
 
-class EndNumbered(EndOffsets, frozen=True):
+class EndNumberedOffsets(EndOffsets, frozen=True):
     """Apply the marker of a transaction whose producer keeps its epoch across transactions."""
 
     version = 2
@@ -427,9 +427,9 @@ CODEC: Final[CommandCodec[Command]] = CommandCodec(
     ChangeGroup,
     PutOffsets,
     StageOffsets,
-    StageNumbered,
+    StageNumberedOffsets,
     EndOffsets,
-    EndNumbered,
+    EndNumberedOffsets,
     RemoveOffsets,
     DeleteGroup,
     ExpireProducers,
@@ -458,7 +458,7 @@ class _ClassicSnapshot(_Snapshot, frozen=True):
 
 
 class _MixedSnapshot(_ClassicSnapshot, frozen=True):
-    guests: tuple[tuple[str, dict[str, Protocols]], ...] = ()
+    classic_members: tuple[tuple[str, dict[str, Protocols]], ...] = ()
 
 
 class GroupsState:
@@ -466,7 +466,7 @@ class GroupsState:
 
     ``groups`` maps each group id to its Group, and ``classic`` maps it to its ClassicGroup, if any. Three
     more dicts are keyed by group id and omit groups that have nothing to store: ``offsets`` (by topic id and
-    partition), ``static`` (static members by instance id) and ``guests`` (the classic members of a mixed
+    partition), ``static`` (static members by instance id) and ``classic_members`` (the classic members of a mixed
     group, by member id). ``pending`` and ``ended`` are keyed by producer id. The values in these dicts are
     immutable.
     """
@@ -481,10 +481,10 @@ class GroupsState:
     __slots__ = (
         "applied_index",
         "classic",
+        "classic_members",
         "ended",
         "epoch_floor",
         "groups",
-        "guests",
         "offsets",
         "pending",
         "static",
@@ -501,7 +501,7 @@ class GroupsState:
         self.classic: dict[str, ClassicGroup] = {}
         """The classic groups by id. An empty group keeps its entry, which records the protocol it used."""
         self.static: dict[str, dict[str, StaticMember]] = {}
-        self.guests: dict[str, dict[str, Protocols]] = {}
+        self.classic_members: dict[str, dict[str, Protocols]] = {}
         self.offsets: dict[str, dict[Key, Offset]] = {}
         self.pending: dict[int, Pending] = {}
         self.ended: dict[int, Ended] = {}
@@ -550,13 +550,17 @@ class GroupsState:
             return self._check_delete(command.group_id)
         if isinstance(command, RemoveOffsets):
             pending = self.pending_keys(command.group_id).intersection(command.keys)
-            return _unstable(command.group_id, pending) if pending else None
+            return _unstable_offsets_error(command.group_id, pending) if pending else None
         return None
 
     def is_ended(self, command: EndOffsets) -> bool:
         """Return True if this transaction marker was already applied."""
         ended = self.ended.get(command.producer_id)
-        return ended is not None and _place_of(ended) == _place_of(command) and ended.commit == command.commit
+        return (
+            ended is not None
+            and _transaction_order(ended) == _transaction_order(command)
+            and ended.commit == command.commit
+        )
 
     def _check_stage(self, command: StageOffsets) -> RaftlogError | None:
         producer_id, epoch = command.producer_id, command.epoch
@@ -564,9 +568,9 @@ class GroupsState:
         newest = max(ended.epoch if ended else -1, pending.epoch if pending else -1)
         if epoch < newest:
             return ProducerFenced(f"producer {producer_id} is at epoch {newest}, not {epoch}")
-        if ended is not None and _place_of(command) <= _place_of(ended):
+        if ended is not None and _transaction_order(command) <= _transaction_order(ended):
             return InvalidTransaction(f"the transaction of producer {producer_id}, epoch {epoch}, has ended")
-        if pending is not None and _place_of(command) != _place_of(pending):
+        if pending is not None and _transaction_order(command) != _transaction_order(pending):
             return InvalidTransaction(
                 f"the transaction of producer {producer_id}, epoch {pending.epoch}, has not ended yet"
             )
@@ -582,15 +586,23 @@ class GroupsState:
                 "coordinator",
                 epoch=ended.coordinator_epoch,
             )
-        newest = max(_place_of(ended), _place_of(pending))
-        if _place_of(command) < newest:
+        newest = max(_transaction_order(ended), _transaction_order(pending))
+        if _transaction_order(command) < newest:
             return ProducerFenced(f"producer {producer_id} is at epoch {newest[0]}, not {epoch}")
-        if pending is not None and command.commit and _place_of(command) != _place_of(pending):
+        if (
+            pending is not None
+            and command.commit
+            and _transaction_order(command) != _transaction_order(pending)
+        ):
             return InvalidTransaction(
                 f"cannot commit epoch {epoch} of producer {producer_id}: its transaction of epoch "
                 f"{pending.epoch} has not ended yet"
             )
-        if ended is not None and _place_of(command) == _place_of(ended) and command.commit != ended.commit:
+        if (
+            ended is not None
+            and _transaction_order(command) == _transaction_order(ended)
+            and command.commit != ended.commit
+        ):
             return InvalidTransaction(
                 f"the transaction of producer {producer_id}, epoch {epoch}, "
                 f"has {'committed' if ended.commit else 'aborted'}"
@@ -605,7 +617,7 @@ class GroupsState:
         if members:
             return GroupNotEmpty(f"group {group_id!r} has {len(members)} members", members=sorted(members))
         pending = self.pending_keys(group_id)
-        return _unstable(group_id, pending) if pending else None
+        return _unstable_offsets_error(group_id, pending) if pending else None
 
     # -- apply (every replica) -------------------------------------------------------------------------------
 
@@ -635,7 +647,7 @@ class GroupsState:
         elif isinstance(command, ChangeStaticMember):
             self._change(command.change, entry.leader_time_ms, {command.instance_id: command.static})
         elif isinstance(command, ChangeMixedGroup):
-            self._change(command.change, entry.leader_time_ms, command.static, command.guests)
+            self._change(command.change, entry.leader_time_ms, command.static, command.classic_members)
         elif isinstance(command, PutClassicGroup):
             self._put_classic(command, entry.leader_time_ms)
         elif isinstance(command, StageOffsets):
@@ -655,7 +667,7 @@ class GroupsState:
         change: ChangeGroup,
         time_ms: int,
         static: Mapping[str, StaticMember] = {},
-        guests: Mapping[str, Protocols] | None = None,
+        classic_members: Mapping[str, Protocols] | None = None,
     ) -> None:
         known = self.groups.get(change.group_id) or Group(change.group_id, self.epoch_floor)
         if change.epoch < known.epoch:
@@ -671,7 +683,7 @@ class GroupsState:
                     f"member {member.member_id} of {change.group_id!r} has a later epoch than the group"
                 )
         classic = self.classic.get(change.group_id)
-        if classic is not None and classic.members and guests is None:
+        if classic is not None and classic.members and classic_members is None:
             raise ApplyMismatch(f"group {change.group_id!r} has classic members")
         self.classic.pop(change.group_id, None)
         group = self.groups[change.group_id] = known.changed(change, time_ms)
@@ -682,13 +694,16 @@ class GroupsState:
         }
         if present:
             self.static[change.group_id] = present
-        present_guests = {
+        present_classic_members = {
             member_id: protocols
-            for member_id, protocols in {**self.guests.pop(change.group_id, {}), **(guests or {})}.items()
+            for member_id, protocols in {
+                **self.classic_members.pop(change.group_id, {}),
+                **(classic_members or {}),
+            }.items()
             if member_id in group.members
         }
-        if present_guests:
-            self.guests[change.group_id] = present_guests
+        if present_classic_members:
+            self.classic_members[change.group_id] = present_classic_members
 
     def _put_classic(self, command: PutClassicGroup, time_ms: int) -> None:
         group_id, group = command.group_id, command.group
@@ -701,7 +716,7 @@ class GroupsState:
         self.groups[group_id] = Group(group_id, command.generation, empty_since_ms=empty_since_ms)
         self.classic[group_id] = group
         self.static.pop(group_id, None)
-        self.guests.pop(group_id, None)
+        self.classic_members.pop(group_id, None)
 
     def _put(self, command: PutOffsets, entry: Entry) -> None:
         self._ensure_group(command.group_id, entry.leader_time_ms)
@@ -721,7 +736,7 @@ class GroupsState:
             offsets[command.group_id, new.topic_id, new.partition] = new.at(
                 entry, command.order, command.member_epoch
             )
-        number = command.number if isinstance(command, StageNumbered) else 0
+        number = command.number if isinstance(command, StageNumberedOffsets) else 0
         self.pending[command.producer_id] = Pending(command.epoch, offsets, number)
 
     def _end(self, command: EndOffsets, time_ms: int) -> bool:
@@ -738,7 +753,7 @@ class GroupsState:
         # Remove and reinsert the entry, to move it to the end of the eviction order.
         if self.ended.pop(producer_id, None) is None and len(self.ended) >= self.PRODUCERS_MAX:
             del self.ended[next(iter(self.ended))]
-        epoch, number = _place_of(command)
+        epoch, number = _transaction_order(command)
         self.ended[producer_id] = Ended(epoch, command.coordinator_epoch, command.commit, time_ms, number)
         return is_new
 
@@ -797,15 +812,17 @@ class GroupsState:
             ids = [each.member_id for each in static.values()]
             assert ids, "groups without static members are not in the dict"
             assert set(ids) <= self.groups[group_id].members.keys(), (group_id, static)
-        for group_id, guests in self.guests.items():
-            assert guests, "groups without guests are not in the dict"
-            assert guests.keys() < self.groups[group_id].members.keys(), "without others it is classic"
-            assert all(guests.values()), guests
+        for group_id, classic_members in self.classic_members.items():
+            assert classic_members, "groups without guests are not in the dict"
+            assert classic_members.keys() < self.groups[group_id].members.keys(), (
+                "without others it is classic"
+            )
+            assert all(classic_members.values()), classic_members
         assert self.offsets.keys() <= self.groups.keys()
         assert all(self.offsets.values()), "groups without offsets are not in the dict"
         for producer_id, pending in self.pending.items():
             ended = self.ended.get(producer_id)
-            assert _place_of(ended) < _place_of(pending), (producer_id, pending, ended)
+            assert _transaction_order(ended) < _transaction_order(pending), (producer_id, pending, ended)
             assert {group_id for group_id, _, _ in pending.offsets} <= self.groups.keys(), pending
 
     # -- copies ----------------------------------------------------------------------------------------------
@@ -818,7 +835,7 @@ class GroupsState:
         copied.groups = self.groups.copy()
         copied.classic = self.classic.copy()
         copied.static = self.static.copy()
-        copied.guests = self.guests.copy()
+        copied.classic_members = self.classic_members.copy()
         copied.offsets = {group_id: offsets.copy() for group_id, offsets in self.offsets.items()}
         copied.pending = self.pending.copy()
         copied.ended = self.ended.copy()
@@ -843,12 +860,14 @@ class GroupsState:
         numbers = tuple(
             (producer_id, each.number) for producer_id, each in self.pending.items() if each.number
         )
-        if self.classic or self.static or self.guests or numbers:
+        if self.classic or self.static or self.classic_members or numbers:
             state |= {"classic": list(self.classic.items()), "static": list(self.static.items())}
             state["numbers"] = numbers
-            if self.guests:
-                guests = tuple(self.guests.items())
-                return msgspec.msgpack.encode(_MixedSnapshot(_MIXED_SNAPSHOT_VERSION, **state, guests=guests))
+            if self.classic_members:
+                classic_members = tuple(self.classic_members.items())
+                return msgspec.msgpack.encode(
+                    _MixedSnapshot(_MIXED_SNAPSHOT_VERSION, **state, classic_members=classic_members)
+                )
             return msgspec.msgpack.encode(_ClassicSnapshot(_CLASSIC_SNAPSHOT_VERSION, **state))
         return msgspec.msgpack.encode(_Snapshot(_SNAPSHOT_VERSION, **state))
 
@@ -871,7 +890,7 @@ class GroupsState:
         if isinstance(state, _ClassicSnapshot):
             restored.classic, restored.static = dict(state.classic), dict(state.static)
         if isinstance(state, _MixedSnapshot):
-            restored.guests = dict(state.guests)
+            restored.classic_members = dict(state.classic_members)
         restored.offsets = {
             group_id: {(topic_id, partition): offset for topic_id, partition, offset in offsets}
             for group_id, offsets in state.offsets
@@ -892,14 +911,14 @@ class GroupsState:
         return isinstance(other, GroupsState) and self.snapshot() == other.snapshot()
 
 
-def _place_of(transaction: Pending | Ended | StageOffsets | EndOffsets | None) -> tuple[int, int]:
+def _transaction_order(transaction: Pending | Ended | StageOffsets | EndOffsets | None) -> tuple[int, int]:
     """Return (epoch, number), which orders a producer's transactions. None sorts before all of them."""
     if transaction is None:
         return -1, 0
     return transaction.epoch, getattr(transaction, "number", 0)
 
 
-def _unstable(group_id: str, keys: Iterable[Key]) -> UnstableOffsets:
+def _unstable_offsets_error(group_id: str, keys: Iterable[Key]) -> UnstableOffsets:
     names = [f"{topic_id.hex()}:{partition}" for topic_id, partition in sorted(keys)[:3]]
     return UnstableOffsets(
         f"an open transaction has pending offsets for group {group_id!r}: {', '.join(names)}"

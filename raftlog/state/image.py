@@ -50,7 +50,7 @@ class Partition(msgspec.Struct, frozen=True, array_like=True):
     """The wanted replicas, with the preferred leader first."""
     leaving: tuple[Member, ...]
     """Replicas that are no longer wanted, but may still be in the Raft configuration."""
-    founders: tuple[int, ...]
+    initial_members: tuple[int, ...]
     """The replica ids of the initial voters of the partition's Raft group.
 
     A replica that is added later also starts from this configuration. Since it is not a member of it, it
@@ -83,7 +83,7 @@ class Partition(msgspec.Struct, frozen=True, array_like=True):
         """Return a copy with these wanted replicas, in which all other members are ``leaving``."""
         kept = {replica_id for replica_id, _ in replicas}
         leaving = tuple(member for member in self.members if member[0] not in kept)
-        return Partition(replicas, leaving, self.founders, self.version + 1)
+        return Partition(replicas, leaving, self.initial_members, self.version + 1)
 
     def replaced(self, old: int, new: int) -> Partition:
         """Return a copy in which replica ``new`` replaces replica ``old`` on the same broker."""
@@ -96,7 +96,7 @@ class Partition(msgspec.Struct, frozen=True, array_like=True):
 
     def completed(self) -> Partition:
         """Return a copy without ``leaving`` replicas, for when the reconfiguration has finished."""
-        return Partition(self.replicas, (), self.founders, self.version + 1)
+        return Partition(self.replicas, (), self.initial_members, self.version + 1)
 
 
 class Topic(msgspec.Struct, frozen=True, array_like=True):

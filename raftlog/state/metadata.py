@@ -47,6 +47,7 @@ from raftlog.state.metadata_commands import (
     AddPartitions,
     AllocateProducerIds,
     AlterPartition,
+    BootstrapCluster,
     ChangeAcls,
     ChangeGroupSettings,
     Command,
@@ -54,7 +55,6 @@ from raftlog.state.metadata_commands import (
     CreateTopic,
     DeleteTopic,
     DropUser,
-    FoundCluster,
     MoveArchive,
     PutUser,
     RegisterBroker,
@@ -102,7 +102,7 @@ GAPS_LEVEL: Final = 7
 class _Snapshot(SnapshotStruct, frozen=True):
     applied_index: int
     cluster_id: str
-    founders: tuple[tuple[int, int], ...]
+    initial_members: tuple[tuple[int, int], ...]
     next_broker_id: int
     removed: dict[int, int]
     next_replica_id: int
@@ -159,9 +159,9 @@ class MetadataState:
         "deletion_revision",
         "deletions",
         "feature_level",
-        "founders",
         "gaps",
         "group_settings",
+        "initial_members",
         "next_broker_id",
         "next_producer_id",
         "next_replica_id",
@@ -175,7 +175,7 @@ class MetadataState:
     def __init__(self) -> None:
         self.applied_index = 0
         self.cluster_id = ""
-        self.founders: tuple[tuple[int, int], ...] = ()
+        self.initial_members: tuple[tuple[int, int], ...] = ()
         """The (broker id, replica id) pairs of the metadata group's initial configuration."""
         self.next_broker_id = 0
         self.removed: dict[int, int] = {}
@@ -243,7 +243,7 @@ class MetadataState:
             )
         return topic.partitions[index]
 
-    def saved_topics(self) -> tuple[str, ...]:
+    def archive_flush_topics(self) -> tuple[str, ...]:
         """Return the names of the topics whose records are acknowledged only once they are archived."""
         return tuple(name for name, topic in self.topics.items() if topic.config.get("flush") == "archive")
 
@@ -265,7 +265,7 @@ class MetadataState:
 
         The leader calls this before it proposes a command.
         """
-        refusal = self._refusal(command)
+        refusal = self._validate(command)
         if refusal is None and isinstance(command, SetFeatureLevel) and command.level > self.level_max:
             # This check is not in _refusal, which also runs on apply. A newer release would apply the
             # command, so a replica of this release must halt at it rather than reject it.
@@ -275,7 +275,7 @@ class MetadataState:
             )
         return refusal
 
-    def _refusal(self, command: Command) -> RaftlogError | None:
+    def _validate(self, command: Command) -> RaftlogError | None:
         upgrade = needs_upgrade(command, self.feature_level)
         if upgrade is not None:
             return upgrade
@@ -307,22 +307,22 @@ class MetadataState:
         return result
 
     def _apply_command(self, command: Command) -> object:
-        refusal = self._refusal(command)
+        refusal = self._validate(command)
         if refusal is not None:
             return refusal
         _, apply_command = self._handlers[type(command)]
         return apply_command(self, command)
 
-    def _check_found(self, command: FoundCluster) -> RaftlogError | None:
+    def _check_bootstrap(self, command: BootstrapCluster) -> RaftlogError | None:
         if self.cluster_id in ("", command.cluster_id):
             return None
         return ForeignDataDir(f"this cluster is {self.cluster_id}, not {command.cluster_id}")
 
-    def _found_cluster(self, command: FoundCluster) -> str:
+    def _bootstrap_cluster(self, command: BootstrapCluster) -> str:
         self._check_supported(command.level)
         self.cluster_id = command.cluster_id
         self.feature_level = max(self.feature_level, command.level)
-        self.founders = command.members
+        self.initial_members = command.members
         self.next_broker_id = max((broker_id for broker_id, _ in command.members), default=-1) + 1
         return self.cluster_id
 
@@ -341,7 +341,9 @@ class MetadataState:
                 f"broker {command.broker_id} was removed from the cluster: move its data directory away, "
                 "and it will join as a new broker with an empty one"
             )
-        replica_id = dict(self.founders).get(command.broker_id) if known is None else known.metadata_replica
+        replica_id = (
+            dict(self.initial_members).get(command.broker_id) if known is None else known.metadata_replica
+        )
         if command.metadata_replica != replica_id:
             return ForeignDataDir(
                 f"the cluster has no broker {command.broker_id} with metadata replica "
@@ -377,7 +379,7 @@ class MetadataState:
     def _add(self, command: AddBroker) -> tuple[Broker, tuple[tuple[int, int], ...]]:
         for broker in self.brokers.values():
             if broker.disk_id == command.disk_id:
-                return broker, self.founders
+                return broker, self.initial_members
         added = Broker(
             self.next_broker_id,
             command.disk_id,
@@ -389,7 +391,7 @@ class MetadataState:
         self.next_broker_id += 1
         self.next_replica_id += 1
         self.brokers[added.broker_id] = added
-        return added, self.founders
+        return added, self.initial_members
 
     def _check_create(self, command: CreateTopic) -> RaftlogError | None:
         if command.name in self.topics:
@@ -660,7 +662,7 @@ class MetadataState:
         )
 
     def _check_move_archive(self, command: MoveArchive) -> RaftlogError | None:
-        return command.refusal(self.saved_topics())
+        return command.refusal(self.archive_flush_topics())
 
     def _set_archive(self, command: SetArchive | MoveArchive) -> None:
         self.archive = command.url
@@ -689,7 +691,7 @@ class MetadataState:
             )
 
     _handlers: ClassVar[dict[type[CommandStruct], tuple[_Check | None, _Apply]]] = {
-        FoundCluster: (_check_found, _found_cluster),
+        BootstrapCluster: (_check_bootstrap, _bootstrap_cluster),
         RegisterBroker: (_check_register, _register),
         CreateTopic: (_check_create, _create),
         DeleteTopic: (_check_delete, _delete),
@@ -730,7 +732,7 @@ class MetadataState:
         state = (
             self.applied_index,
             self.cluster_id,
-            self.founders,
+            self.initial_members,
             self.next_broker_id,
             self.removed,
             self.next_replica_id,
@@ -780,7 +782,7 @@ class MetadataState:
         restored = cls()
         restored.applied_index = state.applied_index
         restored.cluster_id = state.cluster_id
-        restored.founders = state.founders
+        restored.initial_members = state.initial_members
         restored.next_broker_id = state.next_broker_id
         restored.removed = state.removed
         restored.next_replica_id = state.next_replica_id

@@ -15,7 +15,7 @@ from raftlog.state.command import CommandCodec, CommandStruct
 from raftlog.state.image import Broker, Partition, Topic
 
 
-class FoundCluster(CommandStruct, frozen=True):
+class BootstrapCluster(CommandStruct, frozen=True):
     """Bootstrap the cluster: set its id, and the feature level of the release that starts it. Applied once.
 
     ``members`` lists the (broker id, replica id) pairs of the metadata group's initial configuration, in
@@ -283,20 +283,20 @@ class MoveArchive(CommandStruct, frozen=True):
     needs_level = 7
     url: str
 
-    def refusal(self, saved_topics: Sequence[str]) -> ConfigError | None:
-        """Return an error if this removes the archive while ``saved_topics`` need it to acknowledge
+    def refusal(self, archive_flush_topics: Sequence[str]) -> ConfigError | None:
+        """Return an error if this removes the archive while ``archive_flush_topics`` need it to acknowledge
         records.
         """
-        if self.url or not saved_topics:
+        if self.url or not archive_flush_topics:
             return None
         return ConfigError(
-            f"topic {saved_topics[0]!r} has flush='archive', so the cluster needs an archive",
+            f"topic {archive_flush_topics[0]!r} has flush='archive', so the cluster needs an archive",
             hint="set flush='commit' on such topics first",
         )
 
 
 Command: TypeAlias = (
-    FoundCluster
+    BootstrapCluster
     | RegisterBroker
     | CreateTopic
     | DeleteTopic
@@ -323,7 +323,7 @@ Command: TypeAlias = (
 )
 
 COMMANDS: Final[tuple[type[Command], ...]] = (
-    FoundCluster,
+    BootstrapCluster,
     RegisterBroker,
     CreateTopic,
     DeleteTopic,

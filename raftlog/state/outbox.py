@@ -17,7 +17,7 @@ from raftlog.state.command import CommandStruct
 Result: TypeAlias = tuple[int, bytes]
 """A task's offset and its serialised result."""
 NO_WRITER: Final = -1
-_RESULT_BYTES: Final = 100
+_RESULT_OVERHEAD_BYTES: Final = 100
 """The estimated overhead of one result in bytes, in addition to its value."""
 
 
@@ -63,11 +63,11 @@ class Outbox:
         """Append the results of tasks that have just finished."""
         for result in results:
             self.results.append(result)
-            self.size += len(result[1]) + _RESULT_BYTES
+            self.size += len(result[1]) + _RESULT_OVERHEAD_BYTES
 
     def apply(self, command: ResultsWritten) -> None:
         """Drop the results that have been written to the results topic."""
-        self.size -= sum(len(value) + _RESULT_BYTES for _, value in self.results[: command.count])
+        self.size -= sum(len(value) + _RESULT_OVERHEAD_BYTES for _, value in self.results[: command.count])
         del self.results[: command.count]
         self.sequence = self.sequence + command.count if command.writer == self.writer else 0
         self.writer = command.writer

@@ -28,7 +28,7 @@ from raftlog.errors import (
 )
 from raftlog.raft.types import Entry
 from raftlog.record.batch import CONTROL, TRANSACTIONAL, BatchHeader
-from raftlog.record.control import ANY_NUMBER, Marker, decode_marker
+from raftlog.record.control import ANY_TRANSACTION_NUMBER, Marker, decode_marker
 from raftlog.record.frame import BATCH, COMMAND, CONF, FRAME_HEADER_BYTES, NOOP, SEGMENT_END, Buffer
 from raftlog.record.volume import Volume
 from raftlog.state.aborted import AbortedRange, AbortedRanges
@@ -55,13 +55,13 @@ from raftlog.state.producers import (
 )
 from raftlog.state.queues import (
     DeleteQueue,
-    Finishing,
     OpenQueue,
     PartitionQueues,
     QueueRow,
     SettleTasks,
     SettleWithResults,
     StageTasks,
+    TransactionTasks,
 )
 from raftlog.state.schedules import (
     AnnounceOccurrence,
@@ -257,7 +257,7 @@ class _CompactedSnapshot(_Snapshot, frozen=True):
 
 class _QueuesSnapshot(_CompactedSnapshot, frozen=True):
     queues: tuple[tuple[str, QueueRow], ...]
-    finishing: tuple[tuple[int, Finishing], ...]
+    finishing: tuple[tuple[int, TransactionTasks], ...]
 
 
 class _ResultsSnapshot(_QueuesSnapshot, frozen=True):
@@ -478,7 +478,7 @@ class PartitionState:
         if opened is None:
             if marker.number > 0:
                 return False
-        elif marker.epoch == opened.epoch and ANY_NUMBER < marker.number < opened.number:
+        elif marker.epoch == opened.epoch and ANY_TRANSACTION_NUMBER < marker.number < opened.number:
             return False
         if not check_marker(self.producers.get(marker.producer_id), marker):
             return False
@@ -547,17 +547,17 @@ class PartitionState:
         last stable offset.
         """
         ends = [volume.end_offset for volume in volumes]
-        least = self.volumes[-1].end_offset if self.volumes else 0
+        min_end = self.volumes[-1].end_offset if self.volumes else 0
         if (
             volumes
             and volumes[0].base_offset <= self.log_start
             and all(volume.base_offset == end for volume, end in zip(volumes[1:], ends, strict=False))
-            and least <= ends[-1] <= self.last_stable_offset
+            and min_end <= ends[-1] <= self.last_stable_offset
         ):
             return None
         return OffsetOutOfRange(
             f"volumes that end at {ends} must cover the records from {self.log_start} on, and end between "
-            f"{least} and {self.last_stable_offset}",
+            f"{min_end} and {self.last_stable_offset}",
             start=self.log_start,
             end=self.next_offset,
         )
@@ -597,7 +597,7 @@ class PartitionState:
         self.open.clear()
         self.queues.forget_transactions()
 
-    def apply_behind_loss(self, entry: Entry) -> None:
+    def apply_after_lost_entries(self, entry: Entry) -> None:
         """Apply an entry that follows lost entries, tolerating the inconsistencies that the loss causes.
 
         An unknown producer's sequence number is assumed to be correct. The marker of a forgotten transaction
@@ -636,13 +636,13 @@ class PartitionState:
                 raise ApplyMismatch(
                     f"batch at index {entry.index} duplicates the batch at offset {duplicate.base_offset}"
                 )
-            self._remember(header, base_offset, entry.leader_time_ms)
+            self._record_producer_batch(header, base_offset, entry.leader_time_ms)
         if self.schedules.announced is not None:
             self.schedules.batch_applied(header)
         self.next_offset = base_offset + header.last_offset_delta + 1
         return base_offset
 
-    def _remember(self, header: BatchHeader, base_offset: int, time_ms: int) -> None:
+    def _record_producer_batch(self, header: BatchHeader, base_offset: int, time_ms: int) -> None:
         producer_id = header.producer_id
         # Remove and reinsert the producer, to move it to the end of the eviction order.
         known = self.producers.pop(producer_id, None)
@@ -692,7 +692,7 @@ class PartitionState:
             self.log_start = max(self.log_start, command.offset)
             self.aborted.drop_below(self.log_start)
             self._set_volumes(self.volumes)
-            self.queues.follow(self.log_start)
+            self.queues.drop_below(self.log_start)
             return self.log_start
         if isinstance(command, SetVolumes):
             self._set_volumes(command.volumes)

@@ -53,10 +53,10 @@ WINDOW_BATCHES: Final = 5
 _BATCH = struct.Struct(">iiqq")
 _BATCH_BYTES: Final = _BATCH.size
 _WINDOW_BYTES: Final = WINDOW_BATCHES * _BATCH_BYTES
-_HALF_CIRCLE: Final = SEQUENCE_MODULUS // 2
+_HALF_SEQUENCE_RANGE: Final = SEQUENCE_MODULUS // 2
 
 
-class BatchTrace(NamedTuple):
+class RecentBatch(NamedTuple):
     """The sequence numbers, offset and time of one of a producer's recent batches."""
 
     first_sequence: int
@@ -99,9 +99,9 @@ class ProducerState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How the transaction of ``epoch`` ended. Unless this is NONE, new batches of the epoch are rejected."""
 
     @property
-    def batches(self) -> tuple[BatchTrace, ...]:
+    def batches(self) -> tuple[RecentBatch, ...]:
         """The remembered batches, oldest first."""
-        return tuple(BatchTrace(*fields) for fields in _BATCH.iter_unpack(self.window))
+        return tuple(RecentBatch(*fields) for fields in _BATCH.iter_unpack(self.window))
 
     @property
     def expected_sequence(self) -> int:
@@ -181,7 +181,7 @@ def _check_ended(known: ProducerState, header: BatchHeader) -> Duplicate:
 def _sequence_error(known: ProducerState, header: BatchHeader) -> NoReturn:
     first, last, expected = header.base_sequence, header.last_sequence, known.expected_sequence
     behind = (expected - first) % SEQUENCE_MODULUS
-    if behind > _HALF_CIRCLE:
+    if behind > _HALF_SEQUENCE_RANGE:
         problem = f"sequence {first} leaves a gap; the expected sequence is"
     elif behind < header.record_count:
         problem = f"sequences {first} to {last} were appended only in part; the expected sequence is"

@@ -31,7 +31,7 @@ QUEUES_MAX: Final = 1_000
 The limit is part of the state machine, so changing it needs a new feature level.
 """
 
-Returned: TypeAlias = tuple[int, int]
+FailedAttempts: TypeAlias = tuple[int, int]
 """A failed task's number of attempts, and the log time before which it is not redelivered."""
 
 
@@ -106,7 +106,7 @@ class QueueRow(msgspec.Struct, frozen=True, array_like=True):
     keeps: bool
 
 
-class Finishing(msgspec.Struct, frozen=True, array_like=True):
+class TransactionTasks(msgspec.Struct, frozen=True, array_like=True):
     """The tasks that an open transaction will finish if it commits."""
 
     epoch: int
@@ -126,7 +126,7 @@ class QueueState:
         """The offset below which all tasks are finished."""
         self.done = Runs()
         """The offsets of the finished tasks above ``start``."""
-        self.returned: dict[int, Returned] = {}
+        self.returned: dict[int, FailedAttempts] = {}
         """The unfinished tasks that have failed at least once, by offset."""
         self.staged = Runs()
         """The tasks that open transactions have reserved, and will finish if they commit."""
@@ -153,12 +153,12 @@ class QueueState:
                     del returned[offset]
         self._advance()
 
-    def give_back(self, offset: int, attempts: int, due_ms: int) -> None:
+    def record_failure(self, offset: int, attempts: int, due_ms: int) -> None:
         """Record that a task has failed, and may be redelivered from log time ``due_ms``."""
         if not self.is_done(offset) and attempts >= self.attempts(offset):
             self.returned[offset] = attempts, due_ms
 
-    def follow(self, log_start: int) -> None:
+    def drop_below(self, log_start: int) -> None:
         """Forget the tasks below the new log start offset, whose records have been removed."""
         if log_start > self.start:
             self.start = log_start
@@ -206,7 +206,7 @@ class PartitionQueues:
 
     def __init__(self) -> None:
         self.by_group: dict[str, QueueState] = {}
-        self.finishing: dict[int, Finishing] = {}
+        self.finishing: dict[int, TransactionTasks] = {}
         self.outbox = Outbox()
 
     def __bool__(self) -> bool:
@@ -243,14 +243,14 @@ class PartitionQueues:
             if queue is None and len(self.by_group) >= QUEUES_MAX:
                 return ConfigError(f"a partition can have at most {QUEUES_MAX} queues: delete some first")
             if queue is not None and command.moves and queue.staged:
-                return _in_transaction(command.group)
+                return _in_transaction_error(command.group)
             return None
         if queue is None:
             return UnknownQueue(
                 f"this partition has no queue for group {command.group!r}", group=command.group
             )
         if isinstance(command, DeleteQueue):
-            return _in_transaction(command.group) if queue.staged else None
+            return _in_transaction_error(command.group) if queue.staged else None
         try:
             done = Runs.unpack(command.done)
         except ValueError as error:
@@ -297,7 +297,7 @@ class PartitionQueues:
             queue = self.by_group[command.group]
             queue.finish(Runs.unpack(command.done))
             for offset, attempts, due_ms in command.returned:
-                queue.give_back(offset, attempts, due_ms)
+                queue.record_failure(offset, attempts, due_ms)
             if isinstance(command, SettleWithResults):
                 self.outbox.add(command.results)
         elif isinstance(command, StageTasks):
@@ -322,7 +322,7 @@ class PartitionQueues:
         self.by_group[command.group].staged.update(added)
         tasks[command.group] = all_tasks.packed()
         start_ms = known.start_ms if known is not None else time_ms
-        self.finishing[command.producer_id] = Finishing(command.epoch, start_ms, tasks)
+        self.finishing[command.producer_id] = TransactionTasks(command.epoch, start_ms, tasks)
 
     def end(self, producer_id: int, *, commit: bool) -> None:
         """End a producer's transaction: finish its tasks on commit, or release them on abort."""
@@ -341,10 +341,10 @@ class PartitionQueues:
         for queue in self.by_group.values():
             queue.staged = Runs()
 
-    def follow(self, log_start: int) -> None:
+    def drop_below(self, log_start: int) -> None:
         """Forget the tasks below the new log start offset in every queue."""
         for queue in self.by_group.values():
-            queue.follow(log_start)
+            queue.drop_below(log_start)
 
     # -- copies ----------------------------------------------------------------------------------------------
 
@@ -356,7 +356,7 @@ class PartitionQueues:
         copied.outbox = Outbox(self.outbox.row())
         return copied
 
-    def rows(self) -> tuple[tuple[tuple[str, QueueRow], ...], tuple[tuple[int, Finishing], ...]]:
+    def rows(self) -> tuple[tuple[tuple[str, QueueRow], ...], tuple[tuple[int, TransactionTasks], ...]]:
         """Return ``by_group`` and ``finishing`` in their snapshot form."""
         queues = tuple((group, queue.row()) for group, queue in self.by_group.items())
         return queues, tuple(self.finishing.items())
@@ -365,7 +365,7 @@ class PartitionQueues:
     def restore(
         cls,
         queues: Iterable[tuple[str, QueueRow]],
-        finishing: Iterable[tuple[int, Finishing]],
+        finishing: Iterable[tuple[int, TransactionTasks]],
         outbox: OutboxRow | None = None,
     ) -> PartitionQueues:
         """Restore the queues from what :meth:`rows` returned, and from the stored outbox."""
@@ -378,7 +378,7 @@ class PartitionQueues:
         return restored
 
 
-def _in_transaction(group: str) -> GroupNotEmpty:
+def _in_transaction_error(group: str) -> GroupNotEmpty:
     return GroupNotEmpty(
         f"a transaction is finishing tasks of queue {group!r}",
         members=[],

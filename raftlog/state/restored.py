@@ -50,7 +50,7 @@ def restored_metadata(
     """
     state = before.copy()
     brokers = [broker_id for broker_id, _ in members]
-    state.cluster_id, state.founders = cluster_id, tuple(members)
+    state.cluster_id, state.initial_members = cluster_id, tuple(members)
     state.next_broker_id = max(brokers) + 1
     state.brokers, state.removed = {}, {}
     state.controller_epoch += 1

@@ -188,7 +188,7 @@ class PutTransaction(CommandStruct, frozen=True):
     transaction: Transaction
 
 
-class PutNumbered(PutTransaction, frozen=True):
+class PutNumberedTransaction(PutTransaction, frozen=True):
     """Store the new state of a transactional id whose producer keeps its epoch across transactions."""
 
     version = 2
@@ -205,7 +205,7 @@ class RemoveTransaction(CommandStruct, frozen=True):
 Command: TypeAlias = PutTransaction | RemoveTransaction
 
 _codec: Final[CommandCodec[Command]] = CommandCodec(
-    "transactions", PutTransaction, PutNumbered, RemoveTransaction
+    "transactions", PutTransaction, PutNumberedTransaction, RemoveTransaction
 )
 
 

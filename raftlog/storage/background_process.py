@@ -32,7 +32,7 @@ _AUTOGROUP: Final = Path("/proc/self/autogroup")
 _AUTOGROUP_PAUSE_S: Final = 0.1
 
 
-class _Answer(msgspec.Struct, array_like=True):
+class _Response(msgspec.Struct, array_like=True):
     result: bytes = b""
     error: tuple[str, str, dict[str, object]] | None = None
 
@@ -41,7 +41,7 @@ Work: TypeAlias = Callable[[Disk, bytes], Awaitable[bytes]]
 
 
 async def run_in_process(open_disk: Callable[[Path], Disk], root: Path, work: Work, request: bytes) -> bytes:
-    """Implement ``Disk.run_apart`` with a child process. The child imports both callables by name, so they
+    """Implement ``Disk.run_in_subprocess`` with a child process. The child imports both callables by name, so they
     must be defined at module level.
 
     Args:
@@ -49,12 +49,12 @@ async def run_in_process(open_disk: Callable[[Path], Disk], root: Path, work: Wo
     """
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[bytes] = loop.create_future()
-    call = _Call([str(root), _name(open_disk), _name(work)], request)
+    call = _ChildProcess([str(root), _name(open_disk), _name(work)], request)
 
     def serve() -> None:
-        answer = call.run()
+        response = call.run()
         with contextlib.suppress(RuntimeError):  # The event loop has been closed in the meantime.
-            loop.call_soon_threadsafe(_settle, ended, answer)
+            loop.call_soon_threadsafe(_settle, ended, response)
 
     # Use a daemon thread and not a pool, because Python waits for pool threads when it exits.
     threading.Thread(target=serve, name="raftlog-background-process", daemon=True).start()
@@ -68,17 +68,17 @@ async def run_in_process(open_disk: Callable[[Path], Disk], root: Path, work: Wo
         raise RaftlogError(
             f"{work.__qualname__}: the child process exited without a response: {call.problem}"
         )
-    answer = msgspec.msgpack.decode(data, type=_Answer)
-    if answer.error is not None:
-        raise from_wire(*answer.error)
-    return answer.result
+    response = msgspec.msgpack.decode(data, type=_Response)
+    if response.error is not None:
+        raise from_wire(*response.error)
+    return response.result
 
 
 def _name(function: Callable[..., object]) -> str:
     return f"{function.__module__}:{function.__qualname__}"
 
 
-def _named(name: str) -> Any:
+def _import_by_name(name: str) -> Any:
     module, function = name.split(":")
     return getattr(import_module(module), function)
 
@@ -88,7 +88,7 @@ def _settle(future: asyncio.Future[bytes], data: bytes) -> None:
         future.set_result(data)
 
 
-class _Call:
+class _ChildProcess:
     """One child process, which a single thread starts and communicates with.
 
     Attributes:
@@ -147,17 +147,17 @@ class _Call:
 
 def main() -> None:
     """Serve one request in the child process."""
-    _yield_to_others()
+    _lower_priority()
     root, open_disk, work = sys.argv[1:]
     size = int.from_bytes(sys.stdin.buffer.read(_LENGTH_BYTES), "big")
     request = sys.stdin.buffer.read(size)
-    threading.Thread(target=_end_with_broker, daemon=True).start()
-    answer = asyncio.run(_serve(_named(open_disk)(Path(root)), _named(work), request))
-    sys.stdout.buffer.write(msgspec.msgpack.encode(answer))
+    threading.Thread(target=_exit_when_stdin_closes, daemon=True).start()
+    response = asyncio.run(_serve(_import_by_name(open_disk)(Path(root)), _import_by_name(work), request))
+    sys.stdout.buffer.write(msgspec.msgpack.encode(response))
     sys.stdout.buffer.flush()
 
 
-def _yield_to_others() -> None:
+def _lower_priority() -> None:
     """Lower this process's priority, so that the broker gets the CPU when it needs it.
 
     Linux may first divide the CPU between sessions, regardless of the priorities of their processes
@@ -177,17 +177,17 @@ def _yield_to_others() -> None:
             return
 
 
-def _end_with_broker() -> None:
+def _exit_when_stdin_closes() -> None:
     while os.read(sys.stdin.fileno(), 1):  # Bypass sys.stdin, which Python locks when it exits.
         pass
     os._exit(1)
 
 
-async def _serve(disk: Disk, work: Work, request: bytes) -> _Answer:
+async def _serve(disk: Disk, work: Work, request: bytes) -> _Response:
     try:
-        return _Answer(await work(disk, request))
+        return _Response(await work(disk, request))
     except RaftlogError as error:
-        return _Answer(error=to_wire(error))
+        return _Response(error=to_wire(error))
     finally:
         await disk.close()
 

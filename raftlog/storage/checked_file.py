@@ -32,7 +32,7 @@ def encode_checked(magic: bytes, version: int, body: Buffer) -> bytes:
     return b"".join((head, _CRC.pack(crc32c(body, crc32c(head))), body))
 
 
-def checked_bytes(magic: bytes, data: Buffer, path: str) -> int:
+def checked_section_length(magic: bytes, data: Buffer, path: str) -> int:
     """Return the total length of the checksummed section at the start of ``data``, according to its header.
 
     Raises:
@@ -62,7 +62,7 @@ def decode_checked(magic: bytes, version: int, data: Buffer, path: str, *, exact
         DamagedData: The file is truncated, is of another kind, or has a wrong checksum.
         IncompatibleVersion: The file was written by a later release.
     """
-    size = checked_bytes(magic, data, path)
+    size = checked_section_length(magic, data, path)
     if len(data) < size or (exact and len(data) != size):
         raise DamagedData(
             f"{path}: {len(data)} bytes long, but its header says {size}", path=path, position=len(data)

@@ -137,7 +137,9 @@ class Disk(Protocol):
     async def device_bytes(self) -> int:
         """Return the total size of the device."""
 
-    async def run_apart(self, work: Callable[[Disk, bytes], Awaitable[bytes]], request: bytes) -> bytes:
+    async def run_in_subprocess(
+        self, work: Callable[[Disk, bytes], Awaitable[bytes]], request: bytes
+    ) -> bytes:
         """Run ``work(disk, request)`` in a separate, lowest-priority process, with a Disk for the same
         directory. That process ends when this call is cancelled, or when the calling process ends.
 

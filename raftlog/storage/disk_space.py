@@ -28,7 +28,7 @@ class DiskSpace:
     """Monitors the free space on one broker's device, and manages the reserve file.
 
     Args:
-        coming: Returns how many accepted bytes may not have reached the device yet.
+        unwritten_bytes: Returns how many accepted bytes may not have reached the device yet.
         on_fault: Called with StorageFull when space runs out, and with None once there is enough again.
 
     Attributes:
@@ -40,21 +40,21 @@ class DiskSpace:
         self,
         disk: Disk,
         config: StorageConfig,
-        coming: Callable[[], int],
+        unwritten_bytes: Callable[[], int],
         on_fault: Callable[[RaftlogError | None], None],
     ) -> None:
         self.is_nearly_full = False
         self._disk = disk
         self._reserve_bytes = config.reserve_bytes
         self._margin_bytes = config.reserve_bytes // 8
-        self._unwritten_bytes = coming
+        self._unwritten_bytes = unwritten_bytes
         self._on_fault = on_fault
         self._retry_s = config.retry_seconds
         self._retry_s_max = config.retry_seconds_max
         self._has_reserve = False
         self._appended_bytes = 0
         """The number of bytes accepted since the last check."""
-        self._write_was_refused = False
+        self._write_ran_out_of_space = False
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -88,7 +88,7 @@ class DiskSpace:
         """Schedule a check of the free space, because files were removed or (with ``is_full``) a write ran
         out of space. A quota can reject writes even though the system reports free space.
         """
-        self._write_was_refused |= is_full
+        self._write_ran_out_of_space |= is_full
         self._wake.set()
 
     async def _run(self) -> None:
@@ -110,7 +110,7 @@ class DiskSpace:
                 continue  # The free space is unknown. Writes will show whether there is any.
 
     async def _check(self) -> None:
-        self._appended_bytes, is_needed, self._write_was_refused = 0, self._write_was_refused, False
+        self._appended_bytes, is_needed, self._write_ran_out_of_space = 0, self._write_ran_out_of_space, False
         free = await self._disk.free_bytes()
         left = free - self._unwritten_bytes()
         if self._has_reserve:

@@ -30,9 +30,9 @@ _PAUSE_S: Final = 0.001
 """The pause between two chunks of a write, during which the device can serve the journal (WAL). It limits the
 flush to about 100 MB/s.
 """
-_BEHIND: Final = 2
+_NO_PAUSE_BACKLOG_FACTOR: Final = 2
 """The flush stops pausing between writes once the unflushed data exceeds this multiple of ``flush_bytes``."""
-_CACHED_BYTES: Final = 112
+_CACHE_ITEM_BYTES: Final = 112
 """The memory that one item of the ``Flusher._cached`` queue uses."""
 
 
@@ -65,14 +65,14 @@ class Flusher:
         self.unflushed_bytes = 0
         """The size of the entries in memory that have not been written to a segment yet."""
         self._unflushed_entries = 0
-        self._unflushable_weight = 0
+        self._unflushable_backlog = 0
         self._unflushable_memory = 0
         """The memory used, after the last flush pass, by entries that could still be truncated."""
-        self._snapshots_wait = False
+        self._has_waiting_snapshots = False
         """True if the last flush pass could not write some snapshots, because the log was not yet synced up
         to their index.
         """
-        self._wanted = False
+        self._flush_requested = False
         self._wake: asyncio.Future[None] | None = None
         self._closing = False
         self._task: asyncio.Task[None] | None = None
@@ -102,7 +102,7 @@ class Flusher:
         return self.unflushed_bytes + ENTRY_BYTES * self._unflushed_entries
 
     @property
-    def _weight(self) -> int:
+    def _backlog(self) -> int:
         """The amount of unflushed data, in the measure that is compared with ``flush_bytes``."""
         return max(self.unflushed_bytes, self._unflushed_memory // 2)
 
@@ -118,15 +118,15 @@ class Flusher:
 
     def on_write_durable(self) -> None:
         """Start a flush if one is needed. Called after each sync of the journal (WAL)."""
-        enough = self._weight - self._unflushable_weight >= self._config.flush_bytes
-        if enough or self.is_behind or self._snapshots_wait or self._journal.files.can_release():
+        enough = self._backlog - self._unflushable_backlog >= self._config.flush_bytes
+        if enough or self.is_behind or self._has_waiting_snapshots or self._journal.files.can_release():
             self.request_flush()
 
     def request_flush(self, log: ReplicaLog | None = None) -> None:
         """Schedule a flush pass, and include ``log`` in it if given."""
         if log is not None:
             self._dirty[log.spec.replica_id] = log
-        self._wanted = True
+        self._flush_requested = True
         if self._wake is not None and not self._wake.done():
             self._wake.set_result(None)
 
@@ -161,13 +161,13 @@ class Flusher:
     async def _run(self) -> None:
         delay = self._config.retry_seconds
         while not self._closing:
-            if not self._wanted:
+            if not self._flush_requested:
                 self._wake = asyncio.get_running_loop().create_future()
                 await self._wake
                 self._wake = None
-                if not self._wanted:
+                if not self._flush_requested:
                     continue  # Woken by close(), so the loop ends.
-            self._wanted = False
+            self._flush_requested = False
             try:
                 await self.flush_all()
                 await self._journal.files.release_unneeded()
@@ -177,7 +177,7 @@ class Flusher:
                     self._on_fault(error)
                 await asyncio.sleep(delay)
                 delay = min(2 * delay, self._config.retry_seconds_max)
-                self._wanted = True
+                self._flush_requested = True
             except Exception as error:  # noqa: BLE001 - otherwise flushing would stop silently
                 self._on_fault(error if isinstance(error, RaftlogError) else StorageFailed(repr(error)))
                 return
@@ -194,10 +194,12 @@ class Flusher:
             await self.flush(log)
             if log.flushed_index == log.last_index and not log.pending_snapshots:
                 self._dirty.pop(log.spec.replica_id, None)
-        self._unflushable_weight, self._unflushable_memory = self._weight, self._measure_unflushable()
-        self._snapshots_wait = any(log.pending_snapshots for log in self._dirty.values())
+        self._unflushable_backlog, self._unflushable_memory = self._backlog, self._measure_unflushable()
+        self._has_waiting_snapshots = any(log.pending_snapshots for log in self._dirty.values())
         if self.is_behind:
-            self._wanted = True  # Run again now: under backpressure, no append may come to trigger a pass.
+            self._flush_requested = (
+                True  # Run again now: under backpressure, no append may come to trigger a pass.
+            )
 
     def _measure_unflushable(self) -> int:
         """Return the memory used by the entries that may still be truncated."""
@@ -260,7 +262,7 @@ class Flusher:
         """Flush one size-limited batch of entries, all of which belong to the same segment."""
         first = log.flushed_index + 1
         segment = log.segment_of(first)
-        entries = self._choose(log, segment, first, target)
+        entries = self._next_batch(log, segment, first, target)
         await segment.open(self._disk)
         await self._write(_writes(log, segment, entries))
         segment.header_written = True
@@ -284,7 +286,10 @@ class Flusher:
         for write in writes:
             if part and size + _size(write) > PART_BYTES:
                 await self._disk.write(part, sync=False)
-                if not self._closing and self.unflushed_bytes < _BEHIND * self._config.flush_bytes:
+                if (
+                    not self._closing
+                    and self.unflushed_bytes < _NO_PAUSE_BACKLOG_FACTOR * self._config.flush_bytes
+                ):
                     await asyncio.sleep(_PAUSE_S)
                 part, size = [], 0
             part.append(write)
@@ -292,7 +297,7 @@ class Flusher:
         if part:
             await self._disk.write(part)  # This sync covers all chunks, because they go to the same file.
 
-    def _choose(self, log: ReplicaLog, segment: Segment, first: int, target: int) -> list[Entry]:
+    def _next_batch(self, log: ReplicaLog, segment: Segment, first: int, target: int) -> list[Entry]:
         memory = log.tail
         chosen: list[Entry] = []
         size = 0
@@ -345,7 +350,7 @@ class Flusher:
     @property
     def cached_bytes(self) -> int:
         """The memory used by entries that have been flushed but are still cached."""
-        return self._memory.bytes - self._unflushed_memory + _CACHED_BYTES * len(self._cached)
+        return self._memory.bytes - self._unflushed_memory + _CACHE_ITEM_BYTES * len(self._cached)
 
 
 def _writes(log: ReplicaLog, segment: Segment, entries: list[Entry]) -> list[Write]:

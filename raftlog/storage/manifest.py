@@ -42,11 +42,11 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     """The metadata log index at which a replica was last removed from this directory. Older metadata may
     still list that replica, but it must not be recreated under the same id.
     """
-    has_sound: bool = False
+    has_sound_marker: bool = False
     """True if an earlier build wrote the marker file ``SOUND``. If that file is gone, a sync has failed
     since.
     """
-    is_noted: bool = False
+    records_confirmed_position: bool = False
     """True if the broker records its confirmed journal positions in shared memory
     (:mod:`raftlog.storage.journal.confirmed`). False if an earlier build was the last to run here.
     """
@@ -69,7 +69,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
         return not self.clean and self.boot_id != boot_id
 
     @property
-    def loose(self) -> set[int]:
+    def deferred_sync_replicas(self) -> set[int]:
         """The ids of the replicas that confirm entries before syncing them."""
         return {spec.replica_id for spec in self.replicas if spec.flush_interval_ms}
 

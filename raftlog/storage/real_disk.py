@@ -27,7 +27,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Final, ParamSpec, TypeVar
 
-from raftlog.buffers import unwritten_buffer
+from raftlog.buffers import uninitialized_buffer
 from raftlog.ensure import ensure
 from raftlog.errors import DataDirError, StorageFailed
 from raftlog.record.frame import Buffer
@@ -45,19 +45,19 @@ _SYNC_THREADS: Final = 16
 """The number of additional files that one journal (WAL) write can sync concurrently with the first."""
 _NOWAIT: Final[int] = getattr(os, "RWF_NOWAIT", 0)
 _BOOT_ID_PATH: Final = Path("/proc/sys/kernel/random/boot_id")
-_SMALL_BYTES: Final = 32 << 10
+_SHORT_SYNCED_BYTES_MAX: Final = 32 << 10
 """A synced journal (WAL) write to a single file counts as short, and may run on the event loop, up to this
 size.
 """
-_COPIED_BYTES: Final = 2 << 20
+_SHORT_UNSYNCED_BYTES_MAX: Final = 2 << 20
 """An unsynced journal (WAL) write counts as short, and may run on the event loop, up to this size."""
 _WRITE_BACK_BYTES: Final = 4 << 20
 """Write-back to the device is started once this much has been written without a sync."""
-_QUICK_S: Final = 0.005, 0.001
+_INLINE_LATENCY_MAX_S: Final = 0.005, 0.001
 """Short journal (WAL) writes run on the event loop only while their average duration is below these limits.
 The first is for unsynced writes, and the second for synced ones.
 """
-_AVERAGE_SHARE: Final = 0.125
+_EWMA_WEIGHT: Final = 0.125
 """The weight of the newest measurement in the moving average of write durations."""
 
 
@@ -98,19 +98,19 @@ class RealFile:
     def path(self) -> str:
         return self._path
 
-    def writer(self, lane: _WritePath) -> int:
+    def writer(self, write_path: _WritePath) -> int:
         """Return the descriptor for this kind of write, opening it if necessary. Call this on the event
         loop's thread.
         """
-        fd = self._writers[lane]
+        fd = self._writers[write_path]
         if fd < 0:
             self._check_open()
             fd = (
                 self.fd
                 if self.fd not in self._writers
-                else system_calls.open_again(self._full_path, self._path)
+                else system_calls.open_second_descriptor(self._full_path, self._path)
             )
-            self._writers[lane] = fd
+            self._writers[write_path] = fd
         return fd
 
     def _check_open(self) -> None:
@@ -141,7 +141,7 @@ class RealFile:
     def try_read(self, position: int, size: int) -> Buffer | None:
         if not _NOWAIT or self._closed:
             return None
-        buffer = unwritten_buffer(size)
+        buffer = uninitialized_buffer(size)
         try:
             count = os.preadv(self.fd, [buffer], position, _NOWAIT)
         except BlockingIOError:
@@ -179,13 +179,13 @@ class RealDisk:
             raise DataDirError(f"the data directory {root} is not writable by this user")
         self._queue: SimpleQueue[_Commit | None] = SimpleQueue()
         self._writer: threading.Thread | None = None
-        self._handed_over = 0
+        self._commits_in_thread = 0
         """The number of journal (WAL) writes that the writer thread has not finished yet."""
         self._average_s = [0.0, 0.0]
         """The moving average duration of short journal (WAL) writes: first unsynced ones, then synced
         ones.
         """
-        self._copied: list[_Commit] = []
+        self._awaiting_write_back: list[_Commit] = []
         """The unsynced journal (WAL) writes whose write-back has not been started. Their files are held
         open.
         """
@@ -228,24 +228,28 @@ class RealDisk:
             loop.call_soon(done, error)
             return
         commit = _Commit(writes, fds, sync, files, done)
-        if commit.is_short and not self._handed_over and self._average_s[sync] < _QUICK_S[sync]:
-            commit.carry_out()
+        if (
+            commit.is_short
+            and not self._commits_in_thread
+            and self._average_s[sync] < _INLINE_LATENCY_MAX_S[sync]
+        ):
+            commit.execute()
             self._finish(commit)
             return
         if self._writer is None:
             self._writer = threading.Thread(
                 target=_serve_commits,
-                args=(self, self._queue, loop, self._returned, self._helpers),
+                args=(self, self._queue, loop, self._on_thread_done, self._helpers),
                 name="raftlog-journal",
                 daemon=True,
             )
             self._writer.start()
-        self._handed_over += 1
+        self._commits_in_thread += 1
         self._queue.put(commit)
 
-    def _returned(self, commit: _Commit) -> None:
+    def _on_thread_done(self, commit: _Commit) -> None:
         """Handle a journal write that the writer thread has finished."""
-        self._handed_over -= 1
+        self._commits_in_thread -= 1
         self._finish(commit)
 
     def _finish(self, commit: _Commit) -> None:
@@ -257,23 +261,23 @@ class RealDisk:
                     syncs.add(commit.took_s)
             if commit.is_short:
                 average_s = self._average_s[commit.sync]
-                self._average_s[commit.sync] += (commit.took_s - average_s) * _AVERAGE_SHARE
-        if commit.error is None and not commit.sync and commit.size > _SMALL_BYTES:
-            self._copied.append(commit)
+                self._average_s[commit.sync] += (commit.took_s - average_s) * _EWMA_WEIGHT
+        if commit.error is None and not commit.sync and commit.size > _SHORT_SYNCED_BYTES_MAX:
+            self._awaiting_write_back.append(commit)
         else:
             _release(commit.files)
         commit.done(commit.error)
-        if self._copied:
+        if self._awaiting_write_back:
             self._write_back(is_synced=commit.sync)
 
     def _write_back(self, *, is_synced: bool) -> None:
         """Start write-back of unsynced data once enough has accumulated, so that the next sync has little to
         do. If ``is_synced`` is set, a sync has just covered the data, so only release its files.
         """
-        copied = self._copied
+        copied = self._awaiting_write_back
         if not is_synced and sum([commit.size for commit in copied]) < _WRITE_BACK_BYTES:
             return
-        self._copied = []
+        self._awaiting_write_back = []
         files = [file for commit in copied for file in commit.files]
         if is_synced or self._closed:
             _release(files)
@@ -328,7 +332,9 @@ class RealDisk:
         found = await self._run(os.statvfs, self.root)
         return found.f_blocks * found.f_frsize
 
-    async def run_apart(self, work: Callable[[Disk, bytes], Awaitable[bytes]], request: bytes) -> bytes:
+    async def run_in_subprocess(
+        self, work: Callable[[Disk, bytes], Awaitable[bytes]], request: bytes
+    ) -> bytes:
         return await run_in_process(RealDisk, self.root, work, request)
 
     async def recall(self, key: bytes) -> bytes:
@@ -351,7 +357,7 @@ class RealDisk:
         if self._closed:
             return
         self._closed = True
-        if self._copied:
+        if self._awaiting_write_back:
             self._write_back(is_synced=True)
         if self._note is not None:
             self._note.close()
@@ -386,12 +392,14 @@ class _Commit:
         self.done = done
         self.size = sum([len(buffer) for write in writes for buffer in write.buffers])
         self.is_short = (
-            (len(writes) == 1 and self.size <= _SMALL_BYTES) if sync else self.size <= _COPIED_BYTES
+            (len(writes) == 1 and self.size <= _SHORT_SYNCED_BYTES_MAX)
+            if sync
+            else self.size <= _SHORT_UNSYNCED_BYTES_MAX
         )
         self.took_s = 0.0
         self.error: BaseException | None = None
 
-    def carry_out(self, helpers: ThreadPoolExecutor | None = None) -> None:
+    def execute(self, helpers: ThreadPoolExecutor | None = None) -> None:
         """Perform the write and the sync on the calling thread."""
         began = time.perf_counter()
         try:
@@ -420,7 +428,7 @@ def _serve_commits(
 ) -> None:
     while (commit := queue.get()) is not None:
         disk.busy_since = time.monotonic()  # This is the same clock that event loops use.
-        commit.carry_out(helpers)
+        commit.execute(helpers)
         disk.busy_since = None
         with contextlib.suppress(RuntimeError):  # the loop was closed during the write
             loop.call_soon_threadsafe(returned, commit)

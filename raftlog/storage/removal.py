@@ -14,10 +14,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from raftlog.portable_calls import is_open_once
+from raftlog.portable_calls import is_only_open_descriptor
 
 STEP_BYTES: Final = 1 << 20
-_PAUSES: Final = 2
+_PAUSE_FACTOR: Final = 2
 """The pause after each truncation step is this multiple of the step's duration, so removal is fast on a fast
 device.
 """
@@ -49,7 +49,7 @@ def _is_unused(fd: int) -> bool:
     """Return whether the file is safe to truncate: it has no other name (as in a hard-link backup), and no
     earlier reader still has it open.
     """
-    return not os.fstat(fd).st_nlink and is_open_once(fd)
+    return not os.fstat(fd).st_nlink and is_only_open_descriptor(fd)
 
 
 def _free_in_steps(fd: int, is_urgent: Callable[[], bool]) -> None:
@@ -59,4 +59,4 @@ def _free_in_steps(fd: int, is_urgent: Callable[[], bool]) -> None:
         size -= STEP_BYTES
         os.ftruncate(fd, size)
         os.fsync(fd)  # Without this, the file system would merge the steps into one large discard.
-        time.sleep(_PAUSES * (time.perf_counter() - began))
+        time.sleep(_PAUSE_FACTOR * (time.perf_counter() - began))

@@ -244,7 +244,7 @@ class ReplicaLog:
         return min(self.committed, self.durable_index)
 
     @property
-    def bytes_to_read_again(self) -> int:
+    def recovery_read_bytes(self) -> int:
         """The number of bytes of this log that a restart would have to read: the entries that are only in the
         journal (WAL), plus the part of the active segment that its index file does not cover.
         """
@@ -365,7 +365,7 @@ class ReplicaLog:
             self._reader.close_segment(segment)
         self.volumes.close()
 
-    def let_go_of_entries(self) -> None:
+    def release_entries(self) -> None:
         """Release the entries of a removed replica by turning this into an empty log.
 
         A replica's objects form reference cycles, so they stay alive until the cyclic garbage collector runs,
@@ -454,7 +454,7 @@ class ReplicaLog:
             Consecutive buffers, an empty list if there is no batch to return, or None if reading would block.
         """
         if self._is_in_volumes(offset):
-            self.volumes.check_kept(offset)
+            self.volumes.check_not_lost(offset)
             return self.volumes.try_read(offset, bytes_max)
         if offset >= self.tail.base_offset or not self._in_segments():
             return self.tail.frames(offset, limit_index, bytes_max)
@@ -484,7 +484,7 @@ class ReplicaLog:
             if segment.base_index >= self.first_index:
                 raise
             if self._is_in_volumes(offset):
-                self.volumes.check_kept(offset)
+                self.volumes.check_not_lost(offset)
                 return await self.volumes.read(offset, bytes_max)
             raise OffsetOutOfRange(
                 f"offset {offset} of {self.spec.topic}/{self.spec.partition} was dropped while it was "
@@ -605,7 +605,7 @@ class ReplicaLog:
             return True
         return self.segments[-1].last_index == index and self.segments[-1].is_full
 
-    def last_in_memory(self, index: int) -> Entry | Checkpoint | None:
+    def entry_or_checkpoint_at(self, index: int) -> Entry | Checkpoint | None:
         """Return the entry at ``index`` if it is in memory, or the flush checkpoint if that is at ``index``.
         Otherwise return None.
         """

@@ -25,7 +25,7 @@ from raftlog.storage.journal.replay import UnrecoveredReplica
 from raftlog.storage.journal.scan import JournalScan
 from raftlog.storage.log_tail import TailMemory
 from raftlog.storage.manifest import SOUND_PATH, Manifest, load_manifest, store_manifest
-from raftlog.storage.recovery.lost_writes import Losses, find_losses
+from raftlog.storage.recovery.lost_writes import SuspectReplicas, find_losses
 from raftlog.storage.recovery.replicas import (
     Progress,
     RecoveredDirectory,
@@ -45,9 +45,9 @@ _DISK_SPACE: Final = "disk space"
 OnFault: TypeAlias = Callable[[RaftlogError | None], None]
 
 
-_AT_ONCE: Final = 128
+_LOGS_PER_YIELD: Final = 128
 """Yield to the event loop after preparing this many new logs, which takes a few milliseconds."""
-_READ_AGAIN_BYTES: Final = 16 << 20
+_RECOVERY_READ_BYTES_MAX: Final = 16 << 20
 """A clean stop flushes logs until the next start has at most this much to re-read, which takes less than 0.1
 s.
 """
@@ -84,7 +84,7 @@ class BrokerStore:
         self._config = config
         self._disk_id = disk_id
         self._specs: dict[int, ReplicaSpec] = {}
-        self._losses = self._stored_losses = Losses()
+        self._losses = self._stored_losses = SuspectReplicas()
         self.damage = DamageRegistry(disk, config, self.logs, self._reopen_replica)
         self._reader = SegmentReader(disk, config, self.damage.add_damaged_segment)
         self._volume_reader = VolumeReader(disk, config, self.damage.add_damaged_volume)
@@ -145,7 +145,7 @@ class BrokerStore:
         for spec in specs:
             ensure(spec.replica_id not in self._specs, "this replica id was used before", spec.replica_id)
             made.append(self._new_log(spec))
-            if len(made) % _AT_ONCE == 0:
+            if len(made) % _LOGS_PER_YIELD == 0:
                 await asyncio.sleep(0)
         for log in made:
             self.logs[log.spec.replica_id] = log
@@ -186,7 +186,7 @@ class BrokerStore:
                 # mistake the deleted large entries for a torn end of the journal.
                 await self._journal.checkpoint(())
             log.close()
-            log.let_go_of_entries()
+            log.release_entries()
         # Remove the data before writing the manifest, because a full device has no room for the manifest
         # until then. After a crash in between, the replica counts as lost. It never votes, and is removed
         # again once the broker applies the metadata.
@@ -277,7 +277,7 @@ class BrokerStore:
         """The loop time of the oldest append that is not durable yet, or None if there is none."""
         return self._journal.oldest_pending_since
 
-    def read_archive(
+    def attach_archive(
         self,
         open_archived: Callable[[ReplicaSpec, Volume], ReadableFile],
         on_damage: Callable[[int, Volume], None],
@@ -299,7 +299,7 @@ class BrokerStore:
         """Flush the log's committed entries to its segments, which also seals the segments that are full."""
         await self._flusher.flush(log)
 
-    async def used_part(self) -> float:
+    async def disk_used_fraction(self) -> float:
         """Return the fraction of the device that is in use, from 0 to 1."""
         return 1 - await self._disk.free_bytes() / max(await self._disk.device_bytes(), 1)
 
@@ -328,7 +328,7 @@ class BrokerStore:
             if self._faults.keys() <= {_DISK_SPACE}:
                 await self._flusher.close()
                 await self._journal.checkpoint(())
-                await self.flush_most()
+                await self.flush_largest_logs()
                 await self._journal.checkpoint(self.logs.values())
                 await self._journal.files.release_unneeded()
                 await self._journal.close()
@@ -343,16 +343,16 @@ class BrokerStore:
         finally:
             await self._release()
 
-    async def flush_most(self) -> None:
+    async def flush_largest_logs(self) -> None:
         """Flush the logs with the most unflushed data, until the next start has little to re-read.
 
         Each flush costs several syncs, and thousands of logs may hold only a few entries each. Those entries
         stay in the journal.
         """
-        left = {log: log.bytes_to_read_again for log in self.logs.values()}
+        left = {log: log.recovery_read_bytes for log in self.logs.values()}
         total = sum(left.values())
         for log in sorted(left, key=left.__getitem__, reverse=True):
-            if total <= _READ_AGAIN_BYTES and not log.pending_snapshots:
+            if total <= _RECOVERY_READ_BYTES_MAX and not log.pending_snapshots:
                 continue
             total -= left[log]
             await self._flusher.flush(log, save_index=True)
@@ -451,7 +451,7 @@ class BrokerStore:
         self._journal.note_confirmed()
         if dropped_end:
             await self._store_manifest()
-        if manifest.has_sound:
+        if manifest.has_sound_marker:
             await self._disk.remove(SOUND_PATH)
         self._journal.start()
         self._flusher.start()
@@ -491,7 +491,9 @@ class BrokerStore:
         log = self._make_log(
             replica.spec, replica.recovered, replica.segments, replica.flushed, replica.volumes or ()
         )
-        log.volumes.is_incomplete = replica.volumes is None or log.spec.replica_id in self.damage.begun_anew
+        log.volumes.is_incomplete = (
+            replica.volumes is None or log.spec.replica_id in self.damage.restarted_from_snapshot
+        )
         log.volumes.damaged = replica.missing_volumes
         log.snapshot = replica.snapshot
         log.snapshots = replica.snapshots
@@ -638,7 +640,7 @@ class BrokerStore:
             self._disk.boot_id,
             tuple(sorted(losses.amnesiac & self._specs.keys())),
             self.metadata_index,
-            is_noted=True,
+            records_confirmed_position=True,
             doubtful=tuple(sorted(losses.doubtful & self._specs.keys())),
             journal_end=self._journal.position if clean else 0,
             dropped_end=dropped_end,

@@ -45,8 +45,8 @@ def _sync_error(error: OSError, path: str) -> StorageFailed:
 
 
 @contextlib.contextmanager
-def _storage_errors(path: str, *, may_miss: bool = True) -> Iterator[None]:
-    """Translate OSError into StorageFull or StorageFailed. If ``may_miss`` is set, FileNotFoundError passes
+def _storage_errors(path: str, *, allow_missing: bool = True) -> Iterator[None]:
+    """Translate OSError into StorageFull or StorageFailed. If ``allow_missing`` is set, FileNotFoundError passes
     through unchanged.
     """
     try:
@@ -54,7 +54,7 @@ def _storage_errors(path: str, *, may_miss: bool = True) -> Iterator[None]:
     except RaftlogError:
         raise
     except OSError as error:
-        if may_miss and isinstance(error, FileNotFoundError):
+        if allow_missing and isinstance(error, FileNotFoundError):
             raise
         raise storage_error(error, path) from error
 
@@ -181,7 +181,7 @@ def _make_folder(root: Path, folder: Path) -> None:
     _sync_folder(folder.parent)
 
 
-def open_again(full: Path, path: str) -> int:
+def open_second_descriptor(full: Path, path: str) -> int:
     try:
         return os.open(full, os.O_RDWR | os.O_CLOEXEC)
     except OSError as error:
@@ -232,21 +232,21 @@ def truncate(fd: int, path: str, size: int) -> None:
 
 def replace_file(root: Path, path: str, data: bytes) -> None:
     full = root / path
-    aside = full.with_name(full.name + ".new")
-    with _storage_errors(path, may_miss=False):
+    temp_path = full.with_name(full.name + ".new")
+    with _storage_errors(path, allow_missing=False):
         _make_folder(root, full.parent)
         try:
-            aside.unlink(missing_ok=True)  # Do not reuse a file that an earlier failed sync left behind.
-            fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, _FILE_MODE)
+            temp_path.unlink(missing_ok=True)  # Do not reuse a file that an earlier failed sync left behind.
+            fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, _FILE_MODE)
             try:
                 _pwritev(fd, [data], 0)
                 portable_calls.sync(fd)
             finally:
                 os.close(fd)
-            os.replace(aside, full)
+            os.replace(temp_path, full)
         except OSError:
             with contextlib.suppress(OSError):
-                aside.unlink()
+                temp_path.unlink()
             raise
         _sync_folder(full.parent)
 
@@ -290,7 +290,7 @@ def rename(root: Path, old: str, new: str) -> None:
 
 def lock(root: Path) -> int:
     path = root / "LOCK"
-    with _storage_errors(str(path), may_miss=False):
+    with _storage_errors(str(path), allow_missing=False):
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _FILE_MODE)
         try:
             _take_lock(fd, root)

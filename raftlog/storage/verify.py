@@ -248,7 +248,7 @@ class _Verifier:
 
     async def _check_segment(self, segment: Segment, digest: _Digest) -> int:
         """Verify all entries in a segment, and return their total size in bytes."""
-        fresh = segment.unread()
+        fresh = segment.empty_copy()
         file = await self._disk.open(segment.path)
         try:
             position = SEGMENT_HEADER_BYTES

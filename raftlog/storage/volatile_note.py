@@ -35,7 +35,7 @@ class VolatileNote:
         digest = sha256(b"\0".join([boot_id.encode(), key, self._owner])).hexdigest()
         self._path = _FOLDER / f"{_PREFIX}{digest[:32]}"
         self._fd = -1
-        self._is_given_up = False
+        self._is_disabled = False
 
     def read(self) -> bytes:
         """Return the note, or b"" if there is none."""
@@ -53,14 +53,14 @@ class VolatileNote:
         shared memory is unavailable.
         """
         if self._fd < 0:
-            if self._is_given_up or not self._create():
-                self._is_given_up = True
+            if self._is_disabled or not self._create():
+                self._is_disabled = True
                 return
             note += self._owner
         try:
             os.pwrite(self._fd, note, 0)
         except OSError:  # Memory is exhausted. Remove the note, because a stale one would be wrong.
-            self._is_given_up = True
+            self._is_disabled = True
             self.remove()
 
     def _create(self) -> bool:

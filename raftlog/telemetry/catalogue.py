@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from enum import Enum
 from typing import Final, NamedTuple
 
-ALL_TOGETHER: Final = "*"
+AGGREGATED_TAG: Final = "*"
 """The tag value that replaces the name of a topic, group or partition when a metric has too many series. The
 metric's value is then the sum over all of them.
 """
@@ -288,7 +288,7 @@ CLUSTER_METRICS: Final = (OFFLINE, PARTITIONS, BROKERS, MOVES, OBSERVATION_AGE)
 def limit_series(samples: Iterable[Sample], series_max: int) -> list[Sample]:
     """Limit each tagged metric to ``series_max`` series.
 
-    While a metric has more, the values of its tags are replaced by ``ALL_TOGETHER``, one tag at a time
+    While a metric has more, the values of its tags are replaced by ``AGGREGATED_TAG``, one tag at a time
     starting with the last. Series that become identical are summed.
     """
     by_metric: dict[Metric, dict[tuple[str, ...], Sequence[float]]] = {}
@@ -301,7 +301,7 @@ def limit_series(samples: Iterable[Sample], series_max: int) -> list[Sample]:
                 break
             sums: dict[tuple[str, ...], float] = {}
             for tags, values in series.items():
-                short = (*tags[:last], ALL_TOGETHER, *tags[last + 1 :])
+                short = (*tags[:last], AGGREGATED_TAG, *tags[last + 1 :])
                 sums[short] = sums.get(short, 0) + sum(values)
             series = {tags: (value,) for tags, value in sums.items()}
         found += [Sample(metric, values, tags) for tags, values in series.items()]

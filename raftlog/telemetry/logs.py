@@ -32,7 +32,7 @@ FILES_KEPT: Final = 3
 
 _PLAIN: Final = re.compile(r"[^\s=\"\\]+")
 """Matches logfmt values that need no quotes."""
-_OURS: Final = "raftlog-handler"
+_HANDLER_NAME: Final = "raftlog-handler"
 
 
 def log_event(
@@ -136,7 +136,7 @@ def configure(log_format: str, level: str, file: Path | None) -> None:
     ours = logging.getLogger("raftlog")
     ours.setLevel(level)
     ours.propagate = False
-    for before in [each for each in ours.handlers if each.name == _OURS]:
+    for before in [each for each in ours.handlers if each.name == _HANDLER_NAME]:
         ours.removeHandler(before)
         before.close()
     stderr: logging.Handler = logging.StreamHandler()
@@ -149,6 +149,6 @@ def configure(log_format: str, level: str, file: Path | None) -> None:
             )
         )
     for handler in handlers:
-        handler.name = _OURS
+        handler.name = _HANDLER_NAME
         handler.setFormatter(formatter(log_format))
         ours.addHandler(handler)

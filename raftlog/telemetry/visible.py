@@ -15,10 +15,12 @@ import shlex
 from typing import Final
 from urllib.parse import unquote
 
-_HIDDEN: Final = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_UNSAFE_CHARACTERS: Final = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """Matches control characters, line separators, text direction overrides and lone surrogates."""
-_IN_TEXT: Final = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
-"""Matches the same unsafe characters as ``_HIDDEN``, except for line breaks and tabs."""
+_UNSAFE_IN_MULTILINE: Final = re.compile(
+    "[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]"
+)
+"""Matches the same unsafe characters as ``_UNSAFE_CHARACTERS``, except for line breaks and tabs."""
 _SCHEME: Final = r"[a-zA-Z][a-zA-Z0-9+.-]{0,30}://"
 _ADDRESS: Final = re.compile(rf"(?P<scheme>\s*{_SCHEME})?(?P<rest>.*)", re.DOTALL)
 _NEXT_ADDRESS: Final = re.compile(r",(?=\s*https?://)")
@@ -34,7 +36,7 @@ def visible(text: str, *, lines: bool = False) -> str:
         text: Any string.
         lines: If True, line breaks and tabs are kept.
     """
-    return (_IN_TEXT if lines else _HIDDEN).sub(_escaped, text)
+    return (_UNSAFE_IN_MULTILINE if lines else _UNSAFE_CHARACTERS).sub(_escaped, text)
 
 
 def shell_word(text: str) -> str:
@@ -67,7 +69,7 @@ def shell_command(command: str, /, *arguments: object, **options: object) -> str
     return f"`{' '.join([command, *map(shell_word, words)])}`"
 
 
-def shown_address(address: str) -> str:
+def redact_address(address: str) -> str:
     """Redact the credentials and query parameters in a URL, an address, or a comma-separated list of URLs.
 
     The input need not be valid, because passwords may contain slashes and other unencoded characters.
@@ -76,9 +78,9 @@ def shown_address(address: str) -> str:
     return ",".join(_split_secrets(each)[0] for each in _NEXT_ADDRESS.split(address))
 
 
-def shown_error(error: object, address: str = "") -> str:
+def redact_error(error: object, address: str = "") -> str:
     """Return the message of an error from a library or server, with its URLs redacted as by
-    :func:`shown_address`.
+    :func:`redact_address`.
 
     Args:
         address: An address whose credentials are also redacted where they appear on their own in the message.
@@ -87,7 +89,7 @@ def shown_error(error: object, address: str = "") -> str:
     for each in _NEXT_ADDRESS.split(address):
         for secret in _split_secrets(each)[1]:
             text = text.replace(secret, "…").replace(unquote(secret), "…")
-    return _ADDRESS_IN_TEXT.sub(lambda found: shown_address(found[0]), text)
+    return _ADDRESS_IN_TEXT.sub(lambda found: redact_address(found[0]), text)
 
 
 def has_password(url: str) -> bool:

@@ -21,7 +21,7 @@ from typing import Any, Self, TypeVar
 import uvloop
 
 from raftlog.broker.bootstrap import open_files
-from raftlog.broker.bootstrap.founding import FoundingPlan, decide, found, may_run
+from raftlog.broker.bootstrap.founding import FoundingPlan, choose_plan, found, startable_brokers
 from raftlog.broker.bootstrap.joining import JoiningPlan, join
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, newest, read_metadata_log
 from raftlog.broker.broker import Broker, BrokerPlace
@@ -113,7 +113,7 @@ class LocalCluster:
         self._plan: FoundingPlan | None = None
         self._log: Log | None = None
         self._logs: weakref.WeakSet[Log] = weakref.WeakSet()
-        self._governing: asyncio.Task[None] | None = None
+        self._controller_task: asyncio.Task[None] | None = None
         self._controller_client: ClusterClient | None = None
 
     # -- lifecycle -------------------------------------------------------------------------------------------
@@ -123,7 +123,7 @@ class LocalCluster:
 
         Like a real broker, this raises the process's limit on open files to its hard limit.
         """
-        open_files.raise_limit()
+        open_files.raise_open_file_limit()
         started = threading.Event()
         self._thread = threading.Thread(target=self._run, args=(started,), name="raftlog-local", daemon=True)
         self._thread.start()
@@ -163,27 +163,29 @@ class LocalCluster:
         # When recovering, skip brokers without an identity file: they have lost their data or never existed.
         if any(identities.values()):
             identities = {broker_id: each for broker_id, each in identities.items() if each is not None}
-        self._plan = decide("local", identities)
+        self._plan = choose_plan("local", identities)
         logs = [await self._metadata_log(each) for each, identity in identities.items() if identity]
         recent = newest(logs)
         left = () if recent is None else recent.left
-        members = [each for each in may_run(self._plan, identities) if each not in left]
+        members = [each for each in startable_brokers(self._plan, identities) if each not in left]
         for broker_id in members:
             disk = RealDisk(self._folder(broker_id))
             await found(disk, self._plan, broker_id)
             await disk.close()
         for broker_id in members:
             await self._start_one(broker_id)
-        self._introduce()
+        self._share_addresses()
         for broker in self._brokers.values():
             await broker.ready()
         for number in range(self._count - len(members)):
             await self._join_one(number)
-        self._introduce()
+        self._share_addresses()
         await self._secure()
         client = ClusterClient(real_runtime(), self.bootstrap, "controller", role="controller")
-        controller = Controller(client, _Hands(self.data_dir, self._brokers), Policy(brokers=self._count))
-        self._governing = asyncio.get_running_loop().create_task(controller.run())
+        controller = Controller(
+            client, _LocalProcesses(self.data_dir, self._brokers), Policy(brokers=self._count)
+        )
+        self._controller_task = asyncio.get_running_loop().create_task(controller.run())
         self._controller_client = client
 
     async def _secure(self) -> None:
@@ -235,7 +237,7 @@ class LocalCluster:
             assert broker.kafka is not None
             self._kafka_ports[broker_id] = broker.kafka.address[1]
 
-    def _introduce(self) -> None:
+    def _share_addresses(self) -> None:
         addresses = {broker_id: broker.address for broker_id, broker in self._brokers.items()}
         for broker in self._brokers.values():
             broker.learn(addresses)
@@ -262,11 +264,11 @@ class LocalCluster:
                 shutil.rmtree(self.data_dir, ignore_errors=True)
 
     async def _stop_all(self) -> None:
-        if self._governing is not None and self._controller_client is not None:
-            self._governing.cancel()
-            await asyncio.gather(self._governing, return_exceptions=True)
+        if self._controller_task is not None and self._controller_client is not None:
+            self._controller_task.cancel()
+            await asyncio.gather(self._controller_task, return_exceptions=True)
             await self._controller_client.close()
-            self._governing = self._controller_client = None
+            self._controller_task = self._controller_client = None
         brokers = list(self._brokers.values())
         self._brokers.clear()
         for broker in brokers:
@@ -344,10 +346,10 @@ class LocalCluster:
 
     async def _restart(self, broker_id: int) -> None:
         await self._start_one(broker_id)
-        self._introduce()
+        self._share_addresses()
 
 
-class _Hands:
+class _LocalProcesses:
     """The controller's view of the local brokers. Each broker counts as its own node, and killed brokers are
     not restarted.
     """

@@ -16,7 +16,7 @@ from raftlog.actors.broker import NodeProbe
 from raftlog.actors.broker_processes import ClusterSpec, RayNode
 from raftlog.actors.cluster_plan import ClusterPlan, plan_cluster
 from raftlog.archive.cuts import TAKEOVER, Cut
-from raftlog.archive.ownership import find_cut, leave, take
+from raftlog.archive.ownership import find_cut, record_archive_move, take
 from raftlog.broker.bootstrap.archive_claim import ArchiveClaim, Claim
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, read_metadata_log
 from raftlog.broker.bootstrap.takeover import Takeover
@@ -346,7 +346,7 @@ class Site:
             )
             await client.close()
             if left is not None:
-                await leave(left, cluster.plan.cluster_id, command.url, cluster.loop.wall_ms())
+                await record_archive_move(left, cluster.plan.cluster_id, command.url, cluster.loop.wall_ms())
 
         if command is not None:
             cluster.run(finish(command), node=OPERATOR, seconds=2 * PATIENCE_S)

@@ -8,7 +8,7 @@ from raftlog.actors import broker_processes, metadata_host
 
 
 class NoAutoscaler:
-    async def of(self, hosts):
+    async def groups_by_node(self, hosts):
         return dict.fromkeys(hosts)
 
 

@@ -39,7 +39,7 @@ def folders(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_directory_that_was_put_aside_is_nobodys(folders: Path) -> None:
+def test_a_renamed_broker_folder_is_ignored(folders: Path) -> None:
     (folders / "broker-1").rename(folders / "broker-1.old")
     identities, damaged = asyncio.run(broker._identities(sorted(folders.glob("broker-*"))))
     assert (identities.keys(), damaged) == ({0}, ())
@@ -69,13 +69,13 @@ def test_brokers_join_in_one_directory_one_after_another(
                 await asyncio.to_thread(join._function, str(tmp_path), plan, "")
         return JoinResponse(broker_id, 9, [(0, 1)], {})
 
-    monkeypatch.setattr(joining, "_ask_brokers", ask)
+    monkeypatch.setattr(joining, "_request_join", ask)
     monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "n"))
     assert join._function(str(tmp_path), plan, "") == 5
     assert join._function(str(tmp_path), plan, "") == 6
 
 
-def test_who_begins_before_the_nodes_are_there_begins_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_metadata_actor_retries_while_there_are_no_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = []
     monkeypatch.setattr(broker_processes, "alive_nodes", lambda: looks.append(True) or {})
     monkeypatch.setattr(metadata_host, "running_brokers", lambda _: [])

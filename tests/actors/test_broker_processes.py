@@ -153,7 +153,7 @@ def test_an_actor_that_is_not_placed_is_named_and_does_not_stay(
     assert not actors
 
 
-def test_who_cannot_be_placed_yet_is_being_started_and_who_fails_then_is_not(
+def test_a_broker_counts_as_starting_until_its_start_fails(
     actors: dict[int, FakeBroker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ray lists a dead node as alive for a while, which delays the new actor of a broker that has returned
@@ -176,7 +176,7 @@ def test_who_cannot_be_placed_yet_is_being_started_and_who_fails_then_is_not(
     async def look_on() -> dict[float, bool]:
         """Poll repeatedly, and return whether the broker counted as starting, by elapsed seconds."""
         mine = RayBrokerProcesses(ClusterSpec("c", 1, "data"), wake=lambda: None)
-        mine.add_data(0, NODE.node_id)
+        mine.record_broker_data(0, NODE.node_id)
         seen = {}
         while (after := loop.time() - begin) < 2 * fails_after:
             await mine.start(StartBroker(0, NODE.node_id))
@@ -268,11 +268,11 @@ def test_a_start_on_a_thousand_nodes_chooses_thirty_although_one_goes_and_says_s
     assert [len(addresses) for addresses in told] == list(range(1, 31)), "one call for each broker"
 
 
-def test_what_a_running_cluster_does_not_take_over_is_named() -> None:
+def test_settings_that_differ_from_the_running_cluster_are_listed() -> None:
     running = ClusterSpec("c", 3, "/data", config={"log_format": "text", "election_timeout_ms": 2000})
 
     def kept(**asked: Any) -> dict[str, object]:
-        return ClusterSpec(**{"name": "c", "brokers": None, "data_dir": "/usual"} | asked).unlike(
+        return ClusterSpec(**{"name": "c", "brokers": None, "data_dir": "/usual"} | asked).differing_settings(
             running, "/usual"
         )
 

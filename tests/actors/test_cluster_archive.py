@@ -25,9 +25,9 @@ def test_take_over_ends_the_wait_for_that_archive_only(tmp_path, monkeypatch):
         finding = asyncio.create_task(archive._find_cut(archive.named, "id"))
         await waiting.wait()
         assert "--take-over" in archive.waits_for
-        archive.stop_waiting("s3://another")
-        assert not archive._is_taken_over.is_set()
-        archive.stop_waiting(f"{tmp_path.as_uri()}/")
+        archive.skip_takeover_wait("s3://another")
+        assert not archive._takeover_requested.is_set()
+        archive.skip_takeover_wait(f"{tmp_path.as_uri()}/")
         assert (await finding, archive.waits_for) == ("the cut", "")
 
     monkeypatch.setattr(cluster_archive, "find_cut", find_cut)

@@ -15,14 +15,14 @@ import pytest
 from raftlog.actors import data_dirs
 from raftlog.actors.data_dirs import (
     State,
-    check_named,
+    check_explicit_data_dir,
     choose_data_dir,
-    directories_of_others,
+    other_clusters_data_dirs,
     record_data_dir,
     recorded_data_dirs,
 )
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
-from raftlog.cli.advice import for_shell
+from raftlog.cli.advice import format_error_for_shell
 from raftlog.errors import DataNotFound
 from raftlog.storage.identity import find_identity
 from raftlog.storage.real_disk import RealDisk
@@ -80,15 +80,15 @@ def test_data_that_are_gone_can_come_from_an_archive(node: Path) -> None:
         choose_data_dir("c", USUAL, [away], is_archived=True)
 
 
-def test_a_cluster_goes_on_where_it_ran_last(node: Path) -> None:
+def test_a_cluster_resumes_in_its_last_directory(node: Path) -> None:
     first = run_on(node / "a")
     second = run_on(node / "b")
     run_on(node / "other", cluster="d")
     assert chosen() == str(node / "b")
-    assert directories_of_others(second, recorded_data_dirs("c", USUAL)) == [str(node / "a")]
+    assert other_clusters_data_dirs(second, recorded_data_dirs("c", USUAL)) == [str(node / "a")]
     run_on(node / "a")
     assert chosen() == str(node / "a")
-    assert directories_of_others(first, recorded_data_dirs("c", USUAL)) == [str(node / "b")]
+    assert other_clusters_data_dirs(first, recorded_data_dirs("c", USUAL)) == [str(node / "b")]
     assert chosen("d") == str(node / "other")
 
 
@@ -108,7 +108,8 @@ def test_data_that_are_gone_lead_to_the_archive(node: Path) -> None:
     with pytest.raises(DataNotFound) as caught:
         chosen()
     assert re.search(
-        r"if the data is lost, `raftlog start --archive \S*bucket/folder", for_shell(caught.value)
+        r"if the data is lost, `raftlog start --archive \S*bucket/folder",
+        format_error_for_shell(caught.value),
     )
     assert "secret" not in str(caught.value)
 
@@ -122,7 +123,7 @@ def test_data_that_have_moved_are_asked_for_and_found_again(node: Path) -> None:
     assert chosen() == str(node / "b")
 
 
-def test_what_took_the_place_of_the_data_is_not_taken_for_them(node: Path) -> None:
+def test_other_data_in_a_recorded_directory_is_not_mistaken_for_the_clusters(node: Path) -> None:
     cluster_id = run_on(node / "a")
     shutil.rmtree(node / "a")
     run_on(node / "b")
@@ -139,13 +140,15 @@ def test_a_volume_that_is_not_mounted(node: Path, monkeypatch: pytest.MonkeyPatc
     run_on(node / "disk" / "data")
     shutil.rmtree(node / "disk" / "data")
     assert [each.state for each in recorded_data_dirs("c", USUAL)] == [State.GONE]
-    check_named("c", recorded_data_dirs("c", str(node / "disk" / "data")))  # the user deleted the data
+    check_explicit_data_dir(
+        "c", recorded_data_dirs("c", str(node / "disk" / "data"))
+    )  # the user deleted the data
     mounts.remove(str(node / "disk"))
     with pytest.raises(DataNotFound, match=f"mounted at {node}/disk is missing: mount it"):
         chosen()
     with pytest.raises(DataNotFound, match="mount it"):
-        check_named("c", recorded_data_dirs("c", str(node / "disk" / "data")))
-    check_named("c", recorded_data_dirs("c", str(node / "elsewhere")))
+        check_explicit_data_dir("c", recorded_data_dirs("c", str(node / "disk" / "data")))
+    check_explicit_data_dir("c", recorded_data_dirs("c", str(node / "elsewhere")))
 
 
 def test_variables_are_those_of_the_node(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,7 +167,9 @@ def test_of_several_nodes_one_that_has_the_data_is_enough(node: Path) -> None:
     assert choose_data_dir("c", USUAL, recorded_data_dirs("c", USUAL) + here) == str(node / "a")
 
 
-def test_what_was_in_a_temporary_folder_goes_with_it(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_record_of_a_deleted_temporary_folder_is_dropped(
+    node: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(data_dirs, "_is_temporary", lambda path: path == str(node / "tmp"))
     run_on(node / "kept")
     run_on(node / "tmp")
@@ -173,7 +178,7 @@ def test_what_was_in_a_temporary_folder_goes_with_it(node: Path, monkeypatch: py
     assert chosen() == str(node / "kept")
 
 
-def test_notes_are_hints(node: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_damaged_or_unwritable_records_are_tolerated(node: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A node still runs brokers if its records of data directories are damaged or cannot be written."""
     run_on(node / "a")
     (note,) = (node / "state" / "clusters").glob("*.json")
@@ -187,7 +192,7 @@ def test_notes_are_hints(node: Path, caplog: pytest.LogCaptureFixture) -> None:
     assert chosen() == USUAL
 
 
-def test_who_is_told_a_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_which_paths_count_as_temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr(data_dirs.tempfile, "tempdir", None)

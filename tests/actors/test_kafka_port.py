@@ -119,11 +119,11 @@ def test_kafka_clients_are_named_as_users_of_a_cluster(launch: Any) -> None:
 
 
 def test_a_running_cluster_keeps_its_port() -> None:
-    """`raftlog.start` warns about the settings that ``unlike`` returns."""
+    """`raftlog.start` warns about the settings that ``differing_settings`` returns."""
 
     def spec(**config: object) -> ClusterSpec:
         return ClusterSpec("c", 1, "/usual", config=config)
 
-    assert spec(kafka_port=9093).unlike(spec(kafka_port=9092), "/usual") == {"kafka_port": 9092}
-    assert spec(kafka_port=9092).unlike(spec(), "/usual") == {"kafka_port": None}
-    assert spec().unlike(spec(kafka_port=9092), "/usual") == {}
+    assert spec(kafka_port=9093).differing_settings(spec(kafka_port=9092), "/usual") == {"kafka_port": 9092}
+    assert spec(kafka_port=9092).differing_settings(spec(), "/usual") == {"kafka_port": None}
+    assert spec().differing_settings(spec(kafka_port=9092), "/usual") == {}

@@ -23,12 +23,12 @@ import raftlog
 from raftlog.actors import launch, waiting
 from raftlog.actors.metadata import MetadataActor
 from raftlog.cli import session
-from raftlog.cli.advice import for_shell
+from raftlog.cli.advice import format_error_for_shell
 from raftlog.errors import DataDirLocked, NoRay, NotRunning
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[dict[str, Any]]:
+def init_calls(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[dict[str, Any]]:
     """Make ``ray.init`` fail as if Ray were not running, and return the list of arguments that it is called
     with.
     """
@@ -46,26 +46,26 @@ def told(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[dict[str, Any]
     return calls
 
 
-def test_the_users_job_stays_as_ray_makes_it(told: list[dict[str, Any]]) -> None:
+def test_the_users_job_stays_as_ray_makes_it(init_calls: list[dict[str, Any]]) -> None:
     with pytest.raises(ConnectionError):
         raftlog.start()
     with pytest.raises(NoRay):
         raftlog.connect("nobody")
-    assert [each["address"] for each in told] == ["auto", "local", "auto"]
-    for settings in told:
+    assert [each["address"] for each in init_calls] == ["auto", "local", "auto"]
+    for settings in init_calls:
         assert "namespace" not in settings
         assert settings.get("log_to_driver", True)
 
 
-def test_a_ray_that_does_not_start_has_one_error(told: list[dict[str, Any]]) -> None:
+def test_a_ray_that_does_not_start_has_one_error(init_calls: list[dict[str, Any]]) -> None:
     """The error must not be chained to the earlier "no Ray cluster is running" error."""
     with pytest.raises(ConnectionError, match="not in this test") as caught:
         raftlog.start()
-    assert told[-1]["address"] == "local"
+    assert init_calls[-1]["address"] == "local"
     assert caught.value.__context__ is None
 
 
-def test_who_finds_the_data_in_use_hears_of_another_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_locked_data_dir_error_suggests_an_ephemeral_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     """The directory is locked when two scripts run at once, each with its own local Ray."""
 
     def refuse(*_: Any, **__: Any) -> None:
@@ -81,14 +81,14 @@ def test_who_finds_the_data_in_use_hears_of_another_directory(monkeypatch: pytes
     assert killed, "the next start is another attempt"
 
 
-def test_a_command_is_silent_about_what_actors_print(told: list[dict[str, Any]]) -> None:
+def test_a_command_is_silent_about_what_actors_print(init_calls: list[dict[str, Any]]) -> None:
     with pytest.raises(NoRay):
         session._connect("nobody")
-    assert told[0]["log_to_driver"] is False
+    assert init_calls[0]["log_to_driver"] is False
 
 
 def test_a_ray_address_at_which_nothing_listens(
-    told: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
+    init_calls: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ray itself would retry silently for many minutes."""
     monkeypatch.setattr(launch, "_HEAD_TIMEOUT_S", 0.01)
@@ -99,15 +99,15 @@ def test_a_ray_address_at_which_nothing_listens(
         for call in (raftlog.start, lambda: raftlog.connect("nobody")):
             with pytest.raises(NoRay, match=f"no Ray cluster responds at RAY_ADDRESS={address}"):
                 call()
-        assert not told
+        assert not init_calls
         silent.listen()
         with answering(silent, b"-ERR unknown command 'PRI'\r\n"):
             with pytest.raises(NoRay, match="a program other than Ray is listening"):
                 raftlog.start()
-            assert not told
+            assert not init_calls
         with answering(silent, launch._HTTP2_SETTINGS), pytest.raises(NoRay, match="did not respond"):
             raftlog.start()
-    assert told
+    assert init_calls
 
 
 @contextmanager
@@ -135,7 +135,7 @@ def answering(server: socket.socket, answer: bytes) -> Iterator[None]:
 
 
 def test_the_ray_that_ran_last_was_killed(
-    told: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    init_calls: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """The dead cluster's address remains in a file, and Ray itself would retry it silently for many
     minutes.
@@ -148,18 +148,18 @@ def test_the_ray_that_ran_last_was_killed(
         file.write_text(address)
         with pytest.raises(NoRay, match=f"no Ray cluster responds at {address}"):
             raftlog.connect("nobody")
-        assert not told
+        assert not init_calls
         with pytest.raises(ConnectionError):
             raftlog.start()
-        assert [each["address"] for each in told] == ["local"]
+        assert [each["address"] for each in init_calls] == ["local"]
         monkeypatch.setattr(services, "find_gcs_addresses", lambda: ["127.0.0.1:1"])
         with pytest.raises(NoRay, match=r"the Ray cluster at 127\.0\.0\.1:1 did not respond"):
             raftlog.connect("nobody")
-        assert told[-1]["address"] == "auto", "Ray takes the one that runs"
+        assert init_calls[-1]["address"] == "auto", "Ray takes the one that runs"
 
 
 def test_the_ray_that_ran_last_was_on_another_machine(
-    told: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    init_calls: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """A remote head node may be restarting, so raftlog waits for it and tells the user."""
     monkeypatch.setattr(waiting, "FIRST_S", 0.001)
@@ -186,11 +186,11 @@ def test_the_ray_that_ran_last_was_on_another_machine(
     assert said[0] == (
         f"waiting for the Ray cluster at {address}, the address that Ray last used on this machine"
     )
-    assert told
+    assert init_calls
 
 
 def test_the_traceback_of_a_ray_client_is_left_out(
-    told: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
+    init_calls: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def init(**_: Any) -> None:
         raise ConnectionError(
@@ -220,7 +220,7 @@ def test_only_commands_leave_ray_without_waiting_for_the_output_of_actors(
 
 
 @pytest.mark.slow
-def test_who_looks_for_a_cluster_does_not_import_brokers() -> None:
+def test_finding_a_cluster_does_not_import_broker_code() -> None:
     """Ray unpickles the class of the metadata actor in each process that calls it."""
     code = (
         "import sys, warnings\n"
@@ -248,12 +248,14 @@ def test_a_server_of_grpc_is_taken_for_ray() -> None:
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         try:
-            launch._wait_until_it_listens(f"127.0.0.1:{port}", "here", 0.0)
+            launch._wait_for_ray_head(f"127.0.0.1:{port}", "here", 0.0)
         finally:
             server.stop(None).wait()
 
 
-def test_a_missing_token_is_no_bug(told: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_token_raises_no_ray(
+    init_calls: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Before Ray 2.61, AuthenticationError is not a subclass of ConnectionError."""
 
     class OlderError(ray.exceptions.RayError):
@@ -272,6 +274,6 @@ def test_a_slow_metadata_actor_is_not_taken_for_a_missing_one(monkeypatch: pytes
     monkeypatch.setattr(launch, "_call", MagicMock(side_effect=ray.exceptions.GetTimeoutError("not ready")))
     with pytest.raises(NotRunning) as caught:
         launch.find("c", timeout=0)
-    assert "is slow" in for_shell(caught.value)
-    assert "raftlog start" not in for_shell(caught.value)
+    assert "is slow" in format_error_for_shell(caught.value)
+    assert "raftlog start" not in format_error_for_shell(caught.value)
     assert not caught.value.details.get("is_absent")

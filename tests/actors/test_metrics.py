@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftlog.telemetry.catalogue import ALL_TOGETHER, Kind, Metric, Sample
+from raftlog.telemetry.catalogue import AGGREGATED_TAG, Kind, Metric, Sample
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # importing Ray emits warnings about Ray's own code
 
@@ -21,7 +21,7 @@ WAIT = Metric("raftlog_wait_seconds", Kind.HISTOGRAM, "Waiting.")
 class Instrument:
     """The base class of the fake Ray metrics, which records every reported value."""
 
-    told: list[tuple[str, float, dict[str, str]]]
+    reported: list[tuple[str, float, dict[str, str]]]
 
     def __init__(self, name: str, says: str, *rest: Any) -> None:
         self.name = name
@@ -29,7 +29,7 @@ class Instrument:
 
     def _record(self, value: float, tags: dict[str, str]) -> None:
         assert set(tags) == set(self.keys)
-        self.told.append((self.name, value, tags))
+        self.reported.append((self.name, value, tags))
 
 
 class FakeCounter(Instrument):
@@ -49,19 +49,19 @@ class FakeHistogram(Instrument):
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, float, dict[str, str]]]]:
+def reported(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, float, dict[str, str]]]]:
     """Install the fake metrics, and return the list of (name, value, tags) that are reported to them."""
     from raftlog.actors import metrics
 
-    Instrument.told = []
+    Instrument.reported = []
     monkeypatch.setattr(metrics, "Counter", FakeCounter)
     monkeypatch.setattr(metrics, "Gauge", FakeGauge)
     monkeypatch.setattr(metrics, "Histogram", FakeHistogram)
-    return iter_told()
+    return reported_values()
 
 
-def iter_told() -> Any:
-    return Instrument.told
+def reported_values() -> Any:
+    return Instrument.reported
 
 
 def make() -> Any:
@@ -74,73 +74,77 @@ def tags(**others: str) -> dict[str, str]:
     return {"cluster": "default", "broker": "2", **others}
 
 
-def test_of_totals_ray_is_told_by_how_much_they_have_grown(told: list[Any]) -> None:
+def test_counters_report_increments_to_ray(reported: list[Any]) -> None:
     metrics = make()
     for total in (0, 5, 5, 12):
-        metrics.show([Sample(SENT, (total,), ("orders",))])
+        metrics.publish([Sample(SENT, (total,), ("orders",))])
     named = tags(topic="orders")
-    assert told == [
+    assert reported == [
         ("raftlog_sent_total", 0, named),
         ("raftlog_sent_total", 5, named),
         ("raftlog_sent_total", 7, named),
     ]
 
 
-def test_topics_that_became_too_many_are_not_told_twice(told: list[Any]) -> None:
+def test_series_that_are_merged_are_not_counted_twice(reported: list[Any]) -> None:
     metrics = make()
-    metrics.show([Sample(SENT, (40,), ("orders",)), Sample(SENT, (2,), ("bills",))])
-    told.clear()
-    metrics.show([Sample(SENT, (50,), (ALL_TOGETHER,))])
-    metrics.show([Sample(SENT, (53,), (ALL_TOGETHER,))])
-    assert [value for _, value, _ in told] == [0, 3]
+    metrics.publish([Sample(SENT, (40,), ("orders",)), Sample(SENT, (2,), ("bills",))])
+    reported.clear()
+    metrics.publish([Sample(SENT, (50,), (AGGREGATED_TAG,))])
+    metrics.publish([Sample(SENT, (53,), (AGGREGATED_TAG,))])
+    assert [value for _, value, _ in reported] == [0, 3]
 
 
-def test_a_gauge_that_is_gone_is_0_once(told: list[Any]) -> None:
+def test_a_gauge_that_is_gone_is_0_once(reported: list[Any]) -> None:
     metrics = make()
-    metrics.show([Sample(LAG, (7,), ("billing",)), Sample(LAG, (1,), ("other",))])
-    told.clear()
-    metrics.show([Sample(LAG, (2,), ("other",))])
-    assert told == [
+    metrics.publish([Sample(LAG, (7,), ("billing",)), Sample(LAG, (1,), ("other",))])
+    reported.clear()
+    metrics.publish([Sample(LAG, (2,), ("other",))])
+    assert reported == [
         ("raftlog_lag_records", 2, tags(group="other")),
         ("raftlog_lag_records", 0, tags(group="billing")),
     ]
-    told.clear()
-    metrics.show([Sample(LAG, (3,), ("other",))])
-    assert told == [("raftlog_lag_records", 3, tags(group="other"))]
+    reported.clear()
+    metrics.publish([Sample(LAG, (3,), ("other",))])
+    assert reported == [("raftlog_lag_records", 3, tags(group="other"))]
 
 
-def test_a_topic_that_is_created_again_counts_on(told: list[Any]) -> None:
+def test_a_topic_that_is_created_again_counts_on(reported: list[Any]) -> None:
     metrics = make()
     for total in (7, 2, 3):
-        metrics.show([Sample(SENT, (total,), ("orders",))])
-    assert [value for _, value, _ in told] == [7, 2, 1]
+        metrics.publish([Sample(SENT, (total,), ("orders",))])
+    assert [value for _, value, _ in reported] == [7, 2, 1]
 
 
-def test_ray_gets_a_limited_number_of_series_in_all(told: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftlog.actors.metrics.SERIES_EVER_MAX", 3)
+def test_ray_gets_a_limited_number_of_series_in_all(
+    reported: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftlog.actors.metrics.SERIES_PER_METRIC_MAX", 3)
     metrics = make()
     for number in range(50):
         groups = [(f"group-{each}",) for each in (number, number + 1)]
-        metrics.show(
+        metrics.publish(
             [Sample(LAG, (2,), each) for each in groups] + [Sample(SENT, (5,), each) for each in groups]
         )
-    assert {named["group"] for _, _, named in told if "group" in named} == {
+    assert {named["group"] for _, _, named in reported if "group" in named} == {
         "group-0",
         "group-1",
         "group-2",
         "*",
     }
-    assert sum(value for name, value, _ in told if name == SENT.name) == 5 * 51
-    assert told[-2][1:] == (4, tags(group="*")) or told[-1][1:] == (4, tags(group="*"))
+    assert sum(value for name, value, _ in reported if name == SENT.name) == 5 * 51
+    assert reported[-2][1:] == (4, tags(group="*")) or reported[-1][1:] == (4, tags(group="*"))
     assert len(metrics._totals) <= 3 + 2
 
 
-def test_every_observation_is_told(told: list[Any]) -> None:
-    make().show([Sample(WAIT, [0.1, 0.2]), Sample(WAIT, [])])
-    assert told == [("raftlog_wait_seconds", value, tags()) for value in (0.1, 0.2)]
+def test_every_histogram_observation_is_reported(reported: list[Any]) -> None:
+    make().publish([Sample(WAIT, [0.1, 0.2]), Sample(WAIT, [])])
+    assert reported == [("raftlog_wait_seconds", value, tags()) for value in (0.1, 0.2)]
 
 
-def test_a_broker_goes_on_when_its_metrics_do_not(told: list[Any], caplog: pytest.LogCaptureFixture) -> None:
+def test_export_continues_after_a_sampler_error(
+    reported: list[Any], caplog: pytest.LogCaptureFixture
+) -> None:
     from raftlog.actors.metrics import export
 
     turns: list[str] = []
@@ -159,6 +163,6 @@ def test_a_broker_goes_on_when_its_metrics_do_not(told: list[Any], caplog: pytes
     with pytest.raises(asyncio.CancelledError), caplog.at_level(logging.ERROR, "raftlog.actors"):
         asyncio.run(export(make(), 0.001, sample, survey))
     assert turns == ["survey", "sample", "sample", "sample", "survey", "sample", "sample"]
-    assert len(told) == 3
-    assert all(value >= 0 for _, value, _ in told)
+    assert len(reported) == 3
+    assert all(value >= 0 for _, value, _ in reported)
     assert "bang" in caplog.text

@@ -7,7 +7,7 @@ from ray._private.label_utils import validate_label_selector
 from raftlog.actors.options import broker_options, processor_options
 
 
-def test_an_actor_holds_something_and_no_cpu() -> None:
+def test_actors_reserve_memory_but_no_cpu() -> None:
     for options in (broker_options("c", 0, "node"), processor_options()):
         assert options["num_cpus"] == 0
         assert options["memory"] > 0, "else its node is idle to the autoscaler"

@@ -6,16 +6,16 @@ import pytest
 import ray
 
 from raftlog.actors import launch, logs
-from raftlog.actors.ray_internals import internal
+from raftlog.actors.ray_internals import ray_private
 
 
 def test_the_installed_ray_has_what_is_used() -> None:
-    assert callable(internal("state", "state", "get_draining_nodes"))
-    assert hasattr(internal("worker"), "_global_node")
+    assert callable(ray_private("state", "state", "get_draining_nodes"))
+    assert hasattr(ray_private("worker"), "_global_node")
 
 
-def test_without_them_nothing_raises(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_private_names_raise_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(ray, "_private")
-    assert internal("state", "state", "get_draining_nodes") is None
-    assert not launch._is_ray_of_this_process()
+    assert ray_private("state", "state", "get_draining_nodes") is None
+    assert not launch._started_own_ray()
     assert logs._folder() is None

@@ -79,7 +79,9 @@ def test_only_a_start_with_new_intentions_replaces_an_actor_that_waits_for_its_n
     again = msgspec.structs.replace(waiting, asked_by="second")
 
     def replaces(error=MajorityLost, **changes):
-        return launch._asks_for_more(msgspec.structs.replace(again, **changes), waiting, "/usual", error())
+        return launch._should_replace_actor(
+            msgspec.structs.replace(again, **changes), waiting, "/usual", error()
+        )
 
     assert not replaces()
     assert not replaces(DataNotFound, config={})

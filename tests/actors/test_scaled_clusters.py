@@ -28,7 +28,7 @@ SPEC = ClusterSpec("sim", None, "/data")
 POLICY = Policy(replace_after_ms=3_000, brokers=0)
 
 
-class Scaled:
+class ScaledCluster:
     """A simulated cluster whose nodes come and go, with a controller, a topic, consumer groups and
     transactions.
     """
@@ -100,12 +100,12 @@ class Scaled:
                 assert not any(broker_id in each.voting_brokers for each in replicas if each.staged)
                 left.remove(broker_id)
                 self.cluster.kill_broker(broker_id)
-                self.put_away(broker_id)
+                self.detach_disk(broker_id)
 
-    def put_away(self, broker_id: int) -> None:
+    def detach_disk(self, broker_id: int) -> None:
         self.stopped[broker_id] = self.cluster.disks.pop(broker_id)
 
-    def until_forgotten(self, brokers: Collection[int]) -> None:
+    def wait_until_removed(self, brokers: Collection[int]) -> None:
         self.cluster.loop.run_until(
             lambda: self.mover.image is not None and not set(brokers) & self.mover.image.brokers.keys(), 60.0
         )
@@ -157,12 +157,12 @@ class Scaled:
             return False
 
 
-def is_recovery_due(world: Scaled, disks: Collection[int]) -> bool:
+def is_recovery_due(world: ScaledCluster, disks: Collection[int]) -> bool:
     """Return whether `raftlog recover` considers a forced recovery necessary with only these disks."""
 
     async def look() -> bool:
         there = {str(broker_id): world.cluster.disks[broker_id] for broker_id in disks}
-        return (await examine(there))[2].is_due
+        return (await examine(there))[2].needs_recovery
 
     return world.cluster.run(look())
 
@@ -177,11 +177,11 @@ async def _read(disk: SimDisk) -> tuple[Identity, MetadataLog]:
 
 
 @pytest.fixture
-def scaled() -> Iterator[Callable[[int, int], Scaled]]:
-    made: list[Scaled] = []
+def scaled() -> Iterator[Callable[[int, int], ScaledCluster]]:
+    made: list[ScaledCluster] = []
 
-    def make(brokers: int, replication: int) -> Scaled:
-        made.append(Scaled(brokers, replication))
+    def make(brokers: int, replication: int) -> ScaledCluster:
+        made.append(ScaledCluster(brokers, replication))
         return made[-1]
 
     yield make
@@ -196,7 +196,7 @@ def scaled() -> Iterator[Callable[[int, int], Scaled]]:
 )
 @pytest.mark.parametrize("first", ["stop", pytest.param("power cut", marks=pytest.mark.slow)])
 def test_a_smaller_cluster_starts_again_and_grows_again(
-    scaled: Callable[[int, int], Scaled], before: int, after: int, first: str
+    scaled: Callable[[int, int], ScaledCluster], before: int, after: int, first: str
 ) -> None:
     world = scaled(before, min(after, 3))
     stay, leave = list(range(after)), list(range(after, before))
@@ -210,7 +210,7 @@ def test_a_smaller_cluster_starts_again_and_grows_again(
     world.drain(leave)
     world.create_topic()
     restart(first == "power cut", stay)  # the drained brokers are still in the metadata
-    world.until_forgotten(leave)
+    world.wait_until_removed(leave)
     restart(first != "power cut", stay)
     for _ in leave:
         world.cluster.join_broker()
@@ -220,13 +220,15 @@ def test_a_smaller_cluster_starts_again_and_grows_again(
 
 
 @pytest.mark.slow
-def test_who_has_left_counts_neither_for_nor_against_a_start(scaled: Callable[[int, int], Scaled]) -> None:
+def test_removed_brokers_do_not_affect_the_majority_at_start(
+    scaled: Callable[[int, int], ScaledCluster],
+) -> None:
     """The removed brokers' disks hold an old configuration, in which they form a majority with any one
     remaining broker.
     """
     world = scaled(5, 3)
     world.drain([3, 4])
-    world.until_forgotten([3, 4])
+    world.wait_until_removed([3, 4])
     world.cluster.loop.run_for(1.0)
     world.end(power_cut=True)
     for count in range(1, 6):
@@ -242,7 +244,9 @@ def test_who_has_left_counts_neither_for_nor_against_a_start(scaled: Callable[[i
 
 
 @pytest.mark.parametrize("leave", [[1, 2], [2, 0]])
-def test_the_power_fails_while_votes_leave(scaled: Callable[[int, int], Scaled], leave: list[int]) -> None:
+def test_the_power_fails_while_votes_leave(
+    scaled: Callable[[int, int], ScaledCluster], leave: list[int]
+) -> None:
     """A joint configuration needs two majorities. All brokers must be started, because any of them may be a
     voter.
     """
@@ -260,7 +264,9 @@ def test_the_power_fails_while_votes_leave(scaled: Callable[[int, int], Scaled],
     assert world.start() == [0, 1, 2]
 
 
-def test_a_vote_is_shown_until_it_has_left_both_majorities(scaled: Callable[[int, int], Scaled]) -> None:
+def test_a_vote_is_shown_until_it_has_left_both_majorities(
+    scaled: Callable[[int, int], ScaledCluster],
+) -> None:
     """Stopping these brokers during the joint configuration would leave the metadata group permanently
     without a leader.
     """
@@ -282,19 +288,19 @@ def test_a_vote_is_shown_until_it_has_left_both_majorities(scaled: Callable[[int
 
 @pytest.mark.slow
 def test_nodes_that_vanish_are_forgotten_and_a_start_needs_only_the_others(
-    scaled: Callable[[int, int], Scaled],
+    scaled: Callable[[int, int], ScaledCluster],
 ) -> None:
     """An autoscaler removes the nodes one after another, without a drain."""
     world = scaled(6, 3)
     for broker_id in (5, 0, 4):
         world.cluster.cut_power(broker_id)
-        world.put_away(broker_id)
-        world.until_forgotten([broker_id])
+        world.detach_disk(broker_id)
+        world.wait_until_removed([broker_id])
         world.cluster.loop.run_for(1.0)
     world.end(power_cut=False)
     assert world.start() == [1, 2, 3]
     world.cluster.cut_power(1)  # with only two brokers left, an absent one is not removed
-    world.put_away(1)
+    world.detach_disk(1)
     world.cluster.loop.run_for(10.0)
     world.end(power_cut=True)
     assert world.start() == [2, 3]
@@ -302,7 +308,7 @@ def test_nodes_that_vanish_are_forgotten_and_a_start_needs_only_the_others(
     assert not world.can_start([3])
 
 
-def test_a_smaller_cluster_needs_no_recovery(scaled: Callable[[int, int], Scaled]) -> None:
+def test_a_smaller_cluster_needs_no_recovery(scaled: Callable[[int, int], ScaledCluster]) -> None:
     """No recovery is needed even if the disks do not yet record the last configuration change as committed.
 
     The change before it must have been committed, or the last one could not have been appended.

@@ -10,7 +10,7 @@ from raftlog.actors import launch, start_directory
 from raftlog.actors.broker import NodeProbe
 from raftlog.actors.broker_processes import ClusterSpec, RayNode
 from raftlog.actors.cluster_plan import plan_cluster
-from raftlog.actors.data_dirs import Known, KnownDataDir, State, check_location, check_named
+from raftlog.actors.data_dirs import Known, KnownDataDir, State, check_explicit_data_dir, check_location
 from raftlog.actors.origin import Origin
 from raftlog.actors.start_directory import choose_directory
 from raftlog.client.cluster.start_options import StartOptions
@@ -63,8 +63,8 @@ def test_no_cluster_is_bootstrapped_in_a_directory_that_will_not_last(data_dir, 
 def test_a_data_dir_that_used_to_mean_another_directory_is_rejected(before, now):
     known = [Known(KnownDataDir("c", "id", before, "/old/data", "/", 1), State.ASTRAY, is_asked=False)]
     with pytest.raises(DataNotFound, match="/old/data"):
-        check_named("c", known, now)
-    check_named("c", known, "/project/other")
+        check_explicit_data_dir("c", known, now)
+    check_explicit_data_dir("c", known, "/project/other")
 
 
 def test_a_start_that_names_durable_storage_does_not_join_an_ephemeral_cluster(monkeypatch, tmp_path, caplog):

@@ -57,7 +57,7 @@ def metadata(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
         )
         host = object.__new__(metadata_host.ClusterHost)
         host._processes = broker_processes.RayBrokerProcesses(spec, lambda: None)
-        host._is_requested = True
+        host._is_user_requested = True
         return asyncio.run(start(host))
 
     return run
@@ -74,7 +74,7 @@ def test_a_plain_start_finds_what_a_named_directory_has(metadata: Any, tmp_path:
     assert metadata() == first
 
 
-def test_a_start_from_nothing_is_one_and_is_begun_once(metadata: Any, tmp_path: Path) -> None:
+def test_a_new_cluster_is_bootstrapped_only_once(metadata: Any, tmp_path: Path) -> None:
     first = metadata(tmp_path / "named")
     new = metadata(new_id="new")
     assert new == "new" != first

@@ -22,7 +22,7 @@ from raftlog.archive.bucket import Bucket
 from raftlog.archive.folder_bucket import FolderBucket
 from raftlog.archive.object_store import _settings
 from raftlog.archive.open_bucket import open_bucket
-from raftlog.archive.trial import try_bucket
+from raftlog.archive.trial import check_bucket
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, ConfigError
 from tests.archive.s3_servers import BUCKET, environment, minio, moto, seaweedfs
 
@@ -156,7 +156,7 @@ def test_what_is_removed_is_gone_and_may_be_removed_again(bucket: Bucket) -> Non
 
 def test_a_trial_passes_and_leaves_nothing(bucket: Bucket) -> None:
     async def main() -> None:
-        steps = [step async for step in try_bucket(bucket)]
+        steps = [step async for step in check_bucket(bucket)]
         assert [step.problem for step in steps] == [""] * 7
         assert await names(bucket, "") == []
 
@@ -177,7 +177,7 @@ class ReadOnly(FolderBucket):
 
 def test_a_trial_finds_what_a_store_lacks(tmp_path: Path) -> None:
     async def problems(bucket: Bucket) -> list[str]:
-        return [step.problem async for step in try_bucket(bucket)]
+        return [step.problem async for step in check_bucket(bucket)]
 
     found = asyncio.run(problems(Forgetful(tmp_path)))
     assert "only if absent" in found[1]

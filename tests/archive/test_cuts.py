@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftlog.archive.bucket import Bucket
-from raftlog.archive.cuts import RUNNING, Contents, Cut, Part, Pieces, Tail, write_tail
+from raftlog.archive.cuts import RUNNING, Cut, CutIndex, GroupContents, GroupToArchive, Tail, write_tail
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.errors import DamagedData
 from raftlog.raft.types import ConfState, Entry
@@ -39,17 +39,17 @@ def snapshot_at(index: int) -> LogSnapshot:
     return LogSnapshot(index, 1, LOG[index - 1].crc, ConfState((1,)), b"state after %d" % index)
 
 
-def part(first: int, last: int, snapshot: int = 0, topic: bytes = TOPIC) -> Part:
-    return Part(topic, 0, snapshot_at(snapshot) if snapshot else None, LOG[first - 1 : last])
+def part(first: int, last: int, snapshot: int = 0, topic: bytes = TOPIC) -> GroupToArchive:
+    return GroupToArchive(topic, 0, snapshot_at(snapshot) if snapshot else None, LOG[first - 1 : last])
 
 
-def write(bucket: Bucket, pieces: Pieces, *parts: Part) -> Tail:
+def write(bucket: Bucket, pieces: CutIndex, *parts: GroupToArchive) -> Tail:
     tail, found = asyncio.run(write_tail(bucket, parts))
     pieces.add(tail, found)
     return tail
 
 
-def contents(pieces: Pieces) -> tuple[int, list[int]]:
+def contents(pieces: CutIndex) -> tuple[int, list[int]]:
     """(index of the snapshot, indexes of the entries behind it)."""
     snapshot, entries = asyncio.run(pieces.contents(TOPIC, 0))
     return 0 if snapshot is None else snapshot.index, [entry.index for entry in entries]
@@ -60,7 +60,7 @@ def cut_of(tails: Sequence[Tail]) -> Cut:
 
 
 def test_a_log_is_in_as_many_tails_as_it_took(bucket: Bucket) -> None:
-    pieces = Pieces(bucket)
+    pieces = CutIndex(bucket)
     tails = [write(bucket, pieces, part(*each)) for each in ((1, 10), (11, 12), (13, 40))]
     assert pieces.tails == tuple(tails)
     assert contents(pieces) == (0, list(range(1, 41)))
@@ -68,19 +68,19 @@ def test_a_log_is_in_as_many_tails_as_it_took(bucket: Bucket) -> None:
 
 
 def test_a_tail_may_join_what_earlier_ones_have(bucket: Bucket) -> None:
-    pieces = Pieces(bucket)
+    pieces = CutIndex(bucket)
     first = write(bucket, pieces, part(1, 10))
     recent = [write(bucket, pieces, part(*each)) for each in ((11, 12), (13, 20))]
     assert pieces.without(recent).end(TOPIC, 0) == (10, LOG[9].crc)
     joined = write(bucket, pieces, part(11, 22))
     assert pieces.tails == (first, joined)
-    again = asyncio.run(Pieces.read(bucket, cut_of((first, *recent, joined))))
+    again = asyncio.run(CutIndex.read(bucket, cut_of((first, *recent, joined))))
     assert again.tails == pieces.tails, "other groups may need the earlier ones"
     assert contents(again) == (0, list(range(1, 23)))
 
 
 def test_what_lacks_its_beginning_without_the_newest_tails_is_written_anew(bucket: Bucket) -> None:
-    pieces = Pieces(bucket)
+    pieces = CutIndex(bucket)
     write(bucket, pieces, part(1, 15))
     write(bucket, pieces, part(16, 30))
     newest = write(bucket, pieces, part(31, 35, snapshot=18))
@@ -88,7 +88,7 @@ def test_what_lacks_its_beginning_without_the_newest_tails_is_written_anew(bucke
 
 
 def test_a_newer_snapshot_makes_earlier_tails_unnecessary(bucket: Bucket) -> None:
-    pieces = Pieces(bucket)
+    pieces = CutIndex(bucket)
     write(bucket, pieces, part(1, 10))
     second = write(bucket, pieces, part(11, 30))
     third = write(bucket, pieces, part(31, 35, snapshot=20))
@@ -101,7 +101,7 @@ def test_a_newer_snapshot_makes_earlier_tails_unnecessary(bucket: Bucket) -> Non
 
 
 def test_a_tail_stays_while_one_group_needs_it(bucket: Bucket) -> None:
-    pieces = Pieces(bucket)
+    pieces = CutIndex(bucket)
     first = write(bucket, pieces, part(1, 10), part(1, 5, topic=OTHER))
     second = write(bucket, pieces, part(21, 30, snapshot=20))
     assert pieces.tails == (first, second)
@@ -112,7 +112,7 @@ def test_a_tail_stays_while_one_group_needs_it(bucket: Bucket) -> None:
 
 
 def test_a_log_that_is_written_anew_replaces_all_before(bucket: Bucket) -> None:
-    pieces = Pieces(bucket)
+    pieces = CutIndex(bucket)
     write(bucket, pieces, part(1, 10))
     write(bucket, pieces, part(11, 20))
     copy = pieces.copy()
@@ -123,26 +123,26 @@ def test_a_log_that_is_written_anew_replaces_all_before(bucket: Bucket) -> None:
 
 
 def test_who_reads_the_cut_finds_the_same(bucket: Bucket) -> None:
-    pieces = Pieces(bucket)
+    pieces = CutIndex(bucket)
     write(bucket, pieces, part(1, 10))
     write(bucket, pieces, part(11, 30))
     write(bucket, pieces, part(31, 35, snapshot=20))
-    found = asyncio.run(Pieces.read(bucket, cut_of(pieces.tails)))
+    found = asyncio.run(CutIndex.read(bucket, cut_of(pieces.tails)))
     assert found.tails == pieces.tails
     assert contents(found) == contents(pieces)
 
 
 def test_a_snapshot_alone_is_enough(bucket: Bucket) -> None:
-    pieces = Pieces(bucket)
-    write(bucket, pieces, Part(TOPIC, 0, snapshot_at(30)))
-    assert asyncio.run(pieces.contents(TOPIC, 0)) == Contents(snapshot_at(30), [])
+    pieces = CutIndex(bucket)
+    write(bucket, pieces, GroupToArchive(TOPIC, 0, snapshot_at(30)))
+    assert asyncio.run(pieces.contents(TOPIC, 0)) == GroupContents(snapshot_at(30), [])
     assert pieces.end(TOPIC, 0) == (30, LOG[29].crc)
     write(bucket, pieces, part(31, 33))
     assert contents(pieces) == (30, [31, 32, 33])
 
 
 def test_a_missing_or_damaged_tail_is_found_out(bucket: Bucket, tmp_path: Path) -> None:
-    pieces = Pieces(bucket)
+    pieces = CutIndex(bucket)
     first = write(bucket, pieces, part(1, 10))
     second = write(bucket, pieces, part(11, 20))
     path = tmp_path / second.name
@@ -153,11 +153,11 @@ def test_a_missing_or_damaged_tail_is_found_out(bucket: Bucket, tmp_path: Path) 
         contents(pieces)
     (tmp_path / first.name).unlink()
     with pytest.raises(DamagedData, match="missing"):
-        asyncio.run(Pieces.read(bucket, cut_of(pieces.tails)))
+        asyncio.run(CutIndex.read(bucket, cut_of(pieces.tails)))
 
 
 def test_entries_that_do_not_follow_are_found_out(bucket: Bucket) -> None:
-    pieces = Pieces(bucket)
+    pieces = CutIndex(bucket)
     write(bucket, pieces, part(1, 10))
     write(bucket, pieces, part(12, 20))
     with pytest.raises(DamagedData, match="before index 12"):

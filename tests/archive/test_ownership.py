@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftlog.archive.cuts import RUNNING, TAKEOVER, Cut, Tail, create_cut, newest_cut
-from raftlog.archive.ownership import check_new, check_owner, find_cut, save, take
+from raftlog.archive.ownership import check_archive_unused, check_owner, find_cut, save, take
 from raftlog.broker.archiving.archive import Archive
 from raftlog.errors import ArchiveInUse, ArchiveTaken, DataNotNew
 from raftlog.raft.types import ConfState
@@ -192,10 +192,10 @@ def test_a_clean_stop_comes_after_a_cut_that_was_under_way(world: World) -> None
 
 
 def test_an_empty_cluster_does_not_begin_in_the_folder_of_another_one(world: World) -> None:
-    world.run(check_new(world.bucket, "a"))
+    world.run(check_archive_unused(world.bucket, "a"))
     world.take("a", None)
-    world.run(check_new(world.bucket, "a"))
+    world.run(check_archive_unused(world.bucket, "a"))
     with pytest.raises(DataNotNew):
-        world.run(check_new(world.bucket, "b"))
+        world.run(check_archive_unused(world.bucket, "b"))
     newest = world.run(newest_cut(world.bucket))
     assert newest.cluster_id == "a"

@@ -4,36 +4,36 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.archive.pace import ANSWER_S, Pace
+from raftlog.archive.pace import RESPONSE_TIMEOUT_S, BandwidthEstimator
 
 MIB = 1 << 20
 
 
 @pytest.mark.parametrize("bytes_per_s", [1e8, 900_000, 60_000, 1_000, 10])
 def test_every_upload_arrives_at_last(bytes_per_s: float) -> None:
-    pace, size, tries = Pace(), 40 * MIB, 1
-    while pace.limit_s(size) < size / bytes_per_s:
-        pace.was_late()
+    pace, size, tries = BandwidthEstimator(), 40 * MIB, 1
+    while pace.timeout_s(size) < size / bytes_per_s:
+        pace.record_timeout()
         tries += 1
     assert tries < 10
-    pace.arrived(size, size / bytes_per_s)
+    pace.record_upload(size, size / bytes_per_s)
     for others in (1, 3):
-        assert pace.limit_s(size) > others * size / bytes_per_s, "the next one arrives at once"
+        assert pace.timeout_s(size) > others * size / bytes_per_s, "the next one arrives at once"
 
 
 def test_a_store_that_never_answers_is_noticed_soon() -> None:
-    pace = Pace()
-    pace.arrived(40 * MIB, 1.0)
-    assert pace.limit_s(10_000) < ANSWER_S + 1
-    assert pace.limit_s(MIB) < 2 * ANSWER_S
+    pace = BandwidthEstimator()
+    pace.record_upload(40 * MIB, 1.0)
+    assert pace.timeout_s(10_000) < RESPONSE_TIMEOUT_S + 1
+    assert pace.timeout_s(MIB) < 2 * RESPONSE_TIMEOUT_S
 
 
 def test_no_more_is_under_way_than_arrives_soon() -> None:
-    pace, part = Pace(), 8 * MIB
+    pace, part = BandwidthEstimator(), 8 * MIB
     assert pace.parts(part, 12) == 12
-    pace.arrived(40 * MIB, 45.0)
+    pace.record_upload(40 * MIB, 45.0)
     assert pace.parts(part, 12) == 1
-    pace.arrived(100, 30.0)  # says nothing of the line's width
+    pace.record_upload(100, 30.0)  # says nothing of the line's width
     assert pace.parts(part, 12) == 1
-    pace.arrived(40 * MIB, 10.0)
+    pace.record_upload(40 * MIB, 10.0)
     assert pace.parts(part, 12) == 5

@@ -12,8 +12,8 @@ import pytest
 
 from raftlog.archive import object_store
 from raftlog.archive.object_store import ObjectStoreBucket
-from raftlog.archive.pace import Pace
-from raftlog.archive.trial import Step, try_bucket
+from raftlog.archive.pace import BandwidthEstimator
+from raftlog.archive.trial import Step, check_bucket
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, RaftlogError
 from tests.archive.store_server import S3, Answer, Azure, Google, Request, Store, refusal, serving
 
@@ -26,7 +26,7 @@ LARGE = 200_000
 def _haste(monkeypatch: pytest.MonkeyPatch) -> None:
     """Objects need not be large to be sent in parts, and nobody waits long."""
     monkeypatch.setattr(object_store, "_PART_BYTES", 64 << 10)
-    monkeypatch.setattr(object_store, "_PIECE_BYTES", 16 << 10)
+    monkeypatch.setattr(object_store, "_CHUNK_BYTES", 16 << 10)
 
 
 @pytest.fixture(params=[S3, Google, Azure])
@@ -104,7 +104,7 @@ def test_an_upload_that_always_meets_others_may_succeed_later(
     s3: S3, s3_bucket: ObjectStoreBucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody is told that there is an object, and then reads none."""
-    monkeypatch.setattr(object_store, "_CONFLICT_PAUSES_S", (0.0, 0.0))
+    monkeypatch.setattr(object_store, "_CONFLICT_BACKOFFS_S", (0.0, 0.0))
     s3.rule = lambda request: CONFLICT if request.method == "PUT" else None
     with pytest.raises(ArchiveUnavailable, match="ConditionalRequestConflict") as refused:
         asyncio.run(s3_bucket.create("cuts/7", b"first"))
@@ -251,21 +251,21 @@ def test_a_read_that_breaks_off_again_and_again_goes_on(
 def test_an_upload_gets_more_time_if_the_store_answers_others(
     s3: S3, s3_bucket: ObjectStoreBucket, monkeypatch: pytest.MonkeyPatch, is_slow: bool
 ) -> None:
-    monkeypatch.setattr(object_store, "_QUESTION_S", 5.0 if is_slow else 0.05)
-    s3_bucket._pace = pace = Pace(answer_s=0.05)
+    monkeypatch.setattr(object_store, "_PROBE_TIMEOUT_S", 5.0 if is_slow else 0.05)
+    s3_bucket._bandwidth = pace = BandwidthEstimator(response_timeout_s=0.05)
     is_over = threading.Event()
 
     def be_silent(request: Request) -> None:
         if request.method == "PUT" or not is_slow:
             is_over.wait()
 
-    s3.rule, before_s = be_silent, pace.limit_s(LARGE)
+    s3.rule, before_s = be_silent, pace.timeout_s(LARGE)
     try:
         with pytest.raises(ArchiveUnavailable, match="no response within"):
             asyncio.run(s3_bucket.put("a", b"1"))
     finally:
         is_over.set()
-    assert (pace.limit_s(LARGE) > before_s) is is_slow
+    assert (pace.timeout_s(LARGE) > before_s) is is_slow
 
 
 async def collect(bucket: ObjectStoreBucket) -> None:
@@ -291,7 +291,7 @@ def test_no_answer_raises_what_nobody_expects(store: Store, monkeypatch: pytest.
     """Tasks of brokers repeat what has failed with a RaftlogError. Anything else ends them."""
     for retries in ("_READING", "_WRITING"):
         monkeypatch.setattr(object_store, retries, {"max_retries": 0})
-    monkeypatch.setattr(object_store, "_CONFLICT_PAUSES_S", ())
+    monkeypatch.setattr(object_store, "_CONFLICT_BACKOFFS_S", ())
     raised = dict[tuple[str, int], BaseException]()
 
     async def try_all(bucket: ObjectStoreBucket) -> None:
@@ -317,7 +317,7 @@ def test_no_answer_raises_what_nobody_expects(store: Store, monkeypatch: pytest.
 
 def check(bucket: ObjectStoreBucket) -> dict[str, Step]:
     async def main() -> dict[str, Step]:
-        return {step.name: step async for step in try_bucket(bucket)}
+        return {step.name: step async for step in check_bucket(bucket)}
 
     return asyncio.run(main())
 

@@ -131,7 +131,10 @@ def test_strangers_hear_from_the_hub_who_is_away_where_it_is_now_and_what_it_lea
         assert moved not in VOTERS
         far = world.broker(stranger)
         world.until(
-            lambda: all(far.leaders.to_ask(topic_id, each) == world.leader(each) for each in range(4)), 1.0
+            lambda: all(
+                far.leaders.find_request_target(topic_id, each) == world.leader(each) for each in range(4)
+            ),
+            1.0,
         )
         cluster.kill_broker(world.metadata_leader())  # the next hub takes over
         cluster.kill_broker(moved)
@@ -148,7 +151,7 @@ def test_strangers_hear_from_the_hub_who_is_away_where_it_is_now_and_what_it_lea
         world.until(lambda: far.peers.addresses[moved][2] == 9001, 1.0)
         assert {moved, stranger} not in connected(cluster)
         answer = cluster.run(
-            far.router.ask_broker(moved, MetadataRequest([]), timeout=1.0), node=broker_name(stranger)
+            far.router.send_to_broker(moved, MetadataRequest([]), timeout=1.0), node=broker_name(stranger)
         )
         assert len(answer.brokers) == 12
 
@@ -167,7 +170,7 @@ def test_other_voters_pass_on_the_news_of_brokers_that_the_hub_cannot_reach():
 
 
 def test_the_name_of_a_deleted_topic_is_free_when_its_lost_broker_is_removed(monkeypatch):
-    monkeypatch.setattr("raftlog.broker.hosting.deleted_topics._GONE_S", 5.0)
+    monkeypatch.setattr("raftlog.broker.hosting.deleted_topics._ASSUME_DEAD_AFTER_S", 5.0)
     with World(5, replication=1, partitions=5) as world:
         mover = Reassignments(world.cluster, Policy(replace_after_ms=1000, brokers=0), set())
         mover.run_controller()
@@ -199,7 +202,7 @@ def test_all_keep_up_with_all_while_a_broker_of_an_earlier_release_is_there(monk
             cluster.start_broker(broker_id)
             cluster.run(cluster.brokers[broker_id].ready(), node=broker_name(broker_id))
         cluster.loop.run_for(3.0)
-        assert cluster.brokers[7].contacts.paces.keys() == voters(cluster)
+        assert cluster.brokers[7].contacts.heartbeat_rates.keys() == voters(cluster)
 
 
 def test_votes_move_to_nodes_that_last_in_all_zones_and_away_from_brokers_that_stay_away():

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from raftlog import errors, kafka_settings
-from raftlog.cli.advice import for_shell
+from raftlog.cli.advice import format_error_for_shell
 from raftlog.config import TopicConfig
 from raftlog.errors import ConfigError, RaftlogError
 
@@ -21,29 +21,29 @@ def every(kind: type[RaftlogError] = RaftlogError) -> set[type[RaftlogError]]:
 
 @pytest.mark.parametrize("kind", sorted(every(), key=lambda kind: kind.__name__))
 def test_no_error_advises_python(kind: type[RaftlogError]) -> None:
-    said = for_shell(kind("it happened"))
+    said = format_error_for_shell(kind("it happened"))
     assert said.startswith("it happened")
     assert not PYTHON.search(said), said
 
 
 def test_what_was_said_for_this_very_error_is_kept() -> None:
-    assert for_shell(errors.UnknownTopic("gone", hint="look there")) == "gone (look there)"
+    assert format_error_for_shell(errors.UnknownTopic("gone", hint="look there")) == "gone (look there)"
 
 
 def test_settings_of_kafka_are_answered_with_options() -> None:
     for name in kafka_settings.TOPIC:
         with pytest.raises(ConfigError) as caught:
             TopicConfig.model_validate({name: "1"})
-        said = for_shell(caught.value)
+        said = format_error_for_shell(caught.value)
         assert "log." not in said, said
     with pytest.raises(ConfigError) as caught:
         TopicConfig.model_validate({"replication.factor": "1"})
-    assert "`raftlog topics create` takes --replication-factor" in for_shell(caught.value)
+    assert "`raftlog topics create` takes --replication-factor" in format_error_for_shell(caught.value)
 
 
 def test_a_bug_names_its_class() -> None:
-    assert for_shell(ValueError("a\nb")) == "ValueError: a b"
+    assert format_error_for_shell(ValueError("a\nb")) == "ValueError: a b"
 
 
 def test_a_long_word_does_not_hold_up_the_command() -> None:
-    assert for_shell(ConfigError(name := "x" * 1_000_000)) == name  # not tried from each letter
+    assert format_error_for_shell(ConfigError(name := "x" * 1_000_000)) == name  # not tried from each letter

@@ -24,7 +24,8 @@ OBJECTS = [
 def rows(text: str | bytes, **options: Any) -> list[Any]:
     data = text if isinstance(text, bytes) else text.encode()
     return [
-        json.loads(each.value or b"") for each in Rows(TextLines(io.BytesIO(data), any_end=True), **options)
+        json.loads(each.value or b"")
+        for each in Rows(TextLines(io.BytesIO(data), universal_newlines=True), **options)
     ]
 
 
@@ -139,4 +140,4 @@ def test_a_large_table_is_not_held_in_memory(monkeypatch: pytest.MonkeyPatch) ->
 
     first = next(iter(Rows(lines())))
     assert json.loads(first.value or b"") == {"a": "1", "b": "x"}
-    assert read < 3 * csv_rows._LOOKED_AT
+    assert read < 3 * csv_rows._DETECTION_ROWS

@@ -120,7 +120,9 @@ def test_without_ray_it_says_what_to_start(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     monkeypatch.setattr(ray, "init", refuse)
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    monkeypatch.setattr("raftlog.actors.launch._check_recorded", lambda: None)  # this module's may still run
+    monkeypatch.setattr(
+        "raftlog.actors.launch._wait_for_recorded_ray_address", lambda: None
+    )  # this module's may still run
     for command in (["start"], ["status"], ["shutdown"]):
         result = CliRunner().invoke(app, command)
         assert result.exit_code == 1

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from waiting import PATIENCE_S, until, until_level
 
-from raftlog.broker.bootstrap.founding import decide
+from raftlog.broker.bootstrap.founding import choose_plan
 from raftlog.broker.broker import Broker
-from raftlog.broker.replication.history_terms import HISTORY_TERMS
+from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
 from raftlog.client.log import Log
 from raftlog.errors import ForeignDataDir, LogTruncated, OutOfOrderSequence
 from raftlog.record.gap import GAP_OFFSETS
@@ -27,7 +27,7 @@ VALUES = [b"%d" % number for number in range(300)]
 @pytest.fixture
 def three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The data of a stopped cluster of three: records, a group's position, a transaction."""
-    monkeypatch.setattr(store, "_READ_AGAIN_BYTES", 0)  # all of it is flushed to segments at the end
+    monkeypatch.setattr(store, "_RECOVERY_READ_BYTES_MAX", 0)  # all of it is flushed to segments at the end
     with LocalCluster(3, data_dir=tmp_path) as cluster:
         fill(cluster, "orders", VALUES, partitions=2)
         with cluster.log.consumer("orders", group="billing") as consumer:
@@ -46,7 +46,7 @@ def test_what_the_survivor_had_is_served_and_replicated_anew(three: Path) -> Non
     assert done.exit_code == 0, done.output
     assert "orders/0: continues on brokers 1, with the log of broker 1" in done.output
     identity = parse_identity((three / "broker-1" / IDENTITY_PATH).read_bytes())
-    assert decide("local", {1: identity}).brokers == (1,), "nobody waits for a majority of the founders"
+    assert choose_plan("local", {1: identity}).brokers == (1,), "nobody waits for a majority of the founders"
     with LocalCluster(3, data_dir=three) as cluster:
         log = cluster.log
         assert sorted(read(cluster, "orders")) == sorted([*VALUES, b"committed"])
@@ -54,7 +54,7 @@ def test_what_the_survivor_had_is_served_and_replicated_anew(three: Path) -> Non
             producer.send("orders", b"more", partition=1).result(PATIENCE_S)
         wait_for_replicas(cluster, "orders", [1, 3, 4])
         assert {broker.id for broker in log.describe_cluster().brokers} == {1, 3, 4}
-        assert all(each.term > HISTORY_TERMS for each in log.describe_topic("orders").partitions)
+        assert all(each.term > TERMS_PER_TIMELINE for each in log.describe_topic("orders").partitions)
         with log.consumer("orders", group="billing") as consumer:
             rest = list(consumer.records(until="end"))
         assert len(rest) == len(VALUES) + 2 - 50, "the group goes on from its position"
@@ -170,7 +170,7 @@ def test_a_lost_disk_that_turns_up_is_not_let_in(
 
         async def start() -> Broker:
             await cluster._start_one(0)
-            cluster._introduce()
+            cluster._share_addresses()
             return cluster._brokers.pop(0)
 
         broker = cluster._await(start())

@@ -15,7 +15,7 @@ import pytest
 from waiting import PATIENCE_S, until_level
 
 from raftlog.broker.bootstrap.forced_recovery import examine
-from raftlog.broker.bootstrap.founding import decide
+from raftlog.broker.bootstrap.founding import choose_plan
 from raftlog.broker.bootstrap.loss_assessment import LossAssessment
 from raftlog.errors import DataDirError
 from raftlog.record.gap import GAP_OFFSETS
@@ -141,7 +141,7 @@ def test_killed_anywhere_and_repeated_it_ends_the_same(two_of_five: Path, tmp_pa
         if is_half_way:
             half_way += 1
             with pytest.raises(DataDirError, match="not finished"):
-                decide("local", identities)
+                choose_plan("local", identities)
             if half_way == 1:
                 with_one = recover("--yes", data_dirs=[move(data, 1, tmp_path)])
                 assert "can only be finished with the same" in with_one.output
@@ -152,7 +152,7 @@ def test_killed_anywhere_and_repeated_it_ends_the_same(two_of_five: Path, tmp_pa
             again.output,
         )
         after = examined(data)
-        assert (after.is_due, after.groups, after.lost, after.unaffected) == (False, (), (), 5), step
+        assert (after.needs_recovery, after.groups, after.lost, after.unaffected) == (False, (), (), 5), step
         check_logs(data, held)
         if is_half_way and half_way == 3:
             check_served(data, lost)

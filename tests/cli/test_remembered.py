@@ -62,14 +62,14 @@ def test_the_secret_cannot_be_read_without_the_token_for_ray(
     state: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remembered.remember(FOUND)
-    written = msgspec.json.decode(the_file(state).read_bytes(), type=remembered._Known)
+    written = msgspec.json.decode(the_file(state).read_bytes(), type=remembered._CacheEntry)
     assert FOUND.secret not in msgspec.structs.astuple(written)
     monkeypatch.setenv("RAY_AUTH_TOKEN", "another")
     assert remembered.recall("default") is None
 
 
 def _old(file: Path) -> None:
-    os.utime(file, (0, file.stat().st_mtime - remembered.KEPT_S - 1))
+    os.utime(file, (0, file.stat().st_mtime - remembered.MAX_AGE_S - 1))
 
 
 def _linked(file: Path) -> None:
@@ -141,7 +141,9 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     monkeypatch.setattr(session, "_attach", attach)
     monkeypatch.setattr(session, "_attach_quietly", attach)  # which clients keep, also after the test
-    monkeypatch.setattr(session, "_kept", sys.stdout)  # the commands' output stays where CliRunner looks
+    monkeypatch.setattr(
+        session, "_real_stdout", sys.stdout
+    )  # the commands' output stays where CliRunner looks
     monkeypatch.setattr(process_client, "is_attached", lambda: False)
     monkeypatch.setattr(process_client, "attach", None)
     return times

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from waiting import PATIENCE_S
 
-from raftlog.cli.selection import Places, Selection, make_filter
+from raftlog.cli.selection import PartitionRange, Selection, make_filter
 from raftlog.record.types import Record, TopicPartition
 from raftlog.testing.local_cluster import LocalCluster
 
@@ -54,8 +54,12 @@ def test_a_range_ends_at_a_marker_too(run: Run, cluster: LocalCluster) -> None:
     assert run("consume", "marked", "-p", "0:1-3", "--follow").stdout.split() == ["1", "2"]
 
 
-@pytest.mark.parametrize(("places", "printed"), [(Places(0, 5), [5, 6]), (Places(0, 5, 5), [5])])
-def test_a_range_that_is_not_there_yet_begins_where_it_says(places: Places, printed: list[int]) -> None:
+@pytest.mark.parametrize(
+    ("places", "printed"), [(PartitionRange(0, 5), [5, 6]), (PartitionRange(0, 5, 5), [5])]
+)
+def test_a_range_that_is_not_there_yet_begins_where_it_says(
+    places: PartitionRange, printed: list[int]
+) -> None:
     """Reading begins at the end of the partition, which may be before the range."""
 
     class Reader:

@@ -13,7 +13,7 @@ from rich.console import Console
 from waiting import PATIENCE_S
 
 from raftlog.cli import status
-from raftlog.cli.status import Look, Watcher, brokers_table, partitions_table
+from raftlog.cli.status import StatusSnapshot, Watcher, brokers_table, partitions_table
 from raftlog.client.admin import topics
 from raftlog.client.admin.descriptions import (
     BrokerDescription,
@@ -68,21 +68,21 @@ def test_a_draining_broker_is_alive() -> None:
         ("lost", "2 of 3 brokers alive (1 "),
     ):
         brokers[1] = msgspec.structs.replace(brokers[1], state=change)
-        seen = Look(0.0, msgspec.structs.replace(described, brokers=brokers), [topic(5)])
+        seen = StatusSnapshot(0.0, msgspec.structs.replace(described, brokers=brokers), [topic(5)])
         assert list(seen.blocks())[-1].startswith(said)
 
 
 class World:
     """A cluster that is looked at, and a clock that only sleeping moves."""
 
-    def __init__(self, *looks: tuple[ClusterDescription, list[TopicDescription]] | Exception) -> None:
+    def __init__(self, *snapshots: tuple[ClusterDescription, list[TopicDescription]] | Exception) -> None:
         self.now = 1000.0
-        self.looks = list(looks)
+        self.snapshots = list(snapshots)
 
     def look(self) -> tuple[ClusterDescription, list[TopicDescription]]:
-        if not self.looks:
+        if not self.snapshots:
             raise KeyboardInterrupt
-        found = self.looks.pop(0)
+        found = self.snapshots.pop(0)
         if isinstance(found, Exception):
             raise found
         return found
@@ -93,11 +93,11 @@ class World:
     def watcher(self) -> Watcher:
         return Watcher(self.look, self.sleep, lambda: self.now)
 
-    def watch(self) -> list[Look]:
+    def watch(self) -> list[StatusSnapshot]:
         """All looks until Ctrl-C."""
-        found: list[Look] = []
+        found: list[StatusSnapshot] = []
         try:
-            for each in self.watcher().looks(forever=True):
+            for each in self.watcher().snapshots(forever=True):
                 found.append(each)
         except KeyboardInterrupt:
             return found
@@ -157,7 +157,7 @@ def test_nobody_answers_for_a_while() -> None:
 
 def test_when_nobody_answers_at_first_there_is_nothing_to_watch() -> None:
     with pytest.raises(ConnectionLost):
-        next(World(ConnectionLost("none")).watcher().looks(forever=True))
+        next(World(ConnectionLost("none")).watcher().snapshots(forever=True))
 
 
 LOOKS = ((cluster(totals(0)), [topic(0)]), (cluster(totals(5000, 2)), [topic(2468)]))

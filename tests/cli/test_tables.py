@@ -147,7 +147,7 @@ def test_a_name_cannot_tell_the_terminal_what_to_do(monkeypatch: pytest.MonkeyPa
         ):
             terminal = Terminal(io.BytesIO(), encoding="utf-8")
             monkeypatch.setattr(session, "stdout", lambda terminal=terminal: terminal)
-            monkeypatch.setattr(session, "_errors", terminal)
+            monkeypatch.setattr(session, "_real_stderr", terminal)
             show()
             terminal.flush()
             shown = terminal.buffer.getvalue().decode()

@@ -60,7 +60,7 @@ def test_every_setting_that_is_a_time_or_a_size_takes_units(model):
             unit = model.unit_of(name)
             assert unit is not None, f"{name} is neither in in_seconds nor in COUNTS"
             number = field.default or 3600
-            assert getattr(model(**{name: units.say(unit, number)}), name) == number
+            assert getattr(model(**{name: units.format_quantity(unit, number)}), name) == number
             with pytest.raises(ConfigError):
                 model(**{name: "2h" if unit == "bytes" else "1GB"})
 

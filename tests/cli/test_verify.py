@@ -37,7 +37,7 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
         pytest.MonkeyPatch.context() as patch,
         LocalCluster(brokers=3, data_dir=folder) as cluster,
     ):
-        patch.setattr(store, "_READ_AGAIN_BYTES", 0)  # everything is flushed to segments at the end
+        patch.setattr(store, "_RECOVERY_READ_BYTES_MAX", 0)  # everything is flushed to segments at the end
         cluster.log.create_topic("orders")
         with cluster.log.producer() as producer:
             for number in range(RECORDS):

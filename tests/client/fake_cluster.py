@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftlog import aio
-from raftlog.broker.requests.produce import BatchAnswer, split_batches
+from raftlog.broker.requests.produce import MultiBatchResponse, split_batches
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.errors import (
     Busy,
@@ -53,7 +53,7 @@ Fault = Callable[["FakeBroker", "FakePartition", memoryview, "Answer"], None]
 class BatchReply:
     """The response to one batch in a produce request that has several."""
 
-    def __init__(self, answer: BatchAnswer, number: int) -> None:
+    def __init__(self, answer: MultiBatchResponse, number: int) -> None:
         self._answer = answer
         self._number = number
 
@@ -299,7 +299,7 @@ class FakeBroker:
 
     def _produce(self, request: rpc.ProduceRequest, payload: memoryview, reply: Reply) -> None:
         batches = split_batches(request, payload)
-        answer = BatchAnswer(reply, list(map(len, batches)), self)
+        answer = MultiBatchResponse(reply, list(map(len, batches)), self)
         for number, (to, batch) in enumerate(zip(request.partitions, batches, strict=True)):
             one = BatchReply(answer, number) if len(batches) > 1 else reply
             try:

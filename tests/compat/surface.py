@@ -88,7 +88,7 @@ def api() -> Iterator[tuple[str, Any]]:
     named = []
     for module_name in (*MODULES, *FIRST_PATHS):
         module = importlib.import_module(module_name)
-        listed = FIRST_PATHS.get(module_name) or getattr(module, "__all__", None) or own_names(module)
+        listed = FIRST_PATHS.get(module_name) or getattr(module, "__all__", None) or certificate_names(module)
         named += [(f"{module_name}.{name}", getattr(module, name)) for name in listed]
     named += [(RETURNED + name, getattr(importlib.import_module(at), name)) for name, at in UNNAMED.items()]
     seen = {each for _, each in named if inspect.isclass(each)}
@@ -145,7 +145,7 @@ def imports_of(module: str) -> dict[str, tuple[str, str]]:
     }
 
 
-def own_names(module: Any) -> list[str]:
+def certificate_names(module: Any) -> list[str]:
     """Public names that a module without ``__all__`` defines itself."""
     named = vars(module).items()
     return [

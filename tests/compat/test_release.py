@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tools.release.checkout import FOR_DEVELOPERS, ROOT, Refused, project, version
-from tools.release.description import described, repository_of
+from tools.release.checkout import DEVELOPER_EXTRAS, ROOT, ReleaseError, project, version
+from tools.release.description import repository_of, rewrite_links
 
 URL = "https://example.org/owner/raftlog"
 SHORT_STEPS = """#!/bin/sh
@@ -30,7 +30,7 @@ esac
 @pytest.mark.parametrize("repository", [None, URL])
 def test_a_package_index_gets_no_dead_link(repository: str | None) -> None:
     readme = (ROOT / "README.md").read_text()
-    text = described(readme, repository, "v1.0.0")
+    text = rewrite_links(readme, repository, "v1.0.0")
     links = re.findall(r"\]\(([^)]*)\)", text)
     assert all(link.startswith("https://") for link in links)
     assert (f"{URL}/raw/v1.0.0/docs/images/console-records.webp" in links) is bool(repository)
@@ -41,13 +41,13 @@ def test_a_package_index_gets_no_dead_link(repository: str | None) -> None:
 def test_only_the_page_of_a_repository_is_taken() -> None:
     assert repository_of(f"{URL}.git") == URL
     for wrong in ("git@example.org:owner/name", "https://me:secret@example.org/name", 'https://a.org/b"c'):
-        with pytest.raises(Refused):
+        with pytest.raises(ReleaseError):
             repository_of(wrong)
 
 
 def test_the_lowest_versions_of_all_extras_are_tried() -> None:
     (listed,) = re.findall(r"(?m)^BUT_TABLES := (.*)$", (ROOT / "Makefile").read_text())
-    assert {*listed.split(","), "tables", *FOR_DEVELOPERS} == set(project()["optional-dependencies"])
+    assert {*listed.split(","), "tables", *DEVELOPER_EXTRAS} == set(project()["optional-dependencies"])
 
 
 @pytest.mark.slow

@@ -43,22 +43,22 @@ class Browser:
         is_json = found.get("Content-Type", "").startswith("application/json")
         return answer.status, found, json.loads(content) if is_json else content
 
-    def plan(self, action: str, **wish: Any) -> dict[str, Any]:
+    def plan(self, action: str, **fields: Any) -> dict[str, Any]:
         """Return the plan of an action, including its hash (``seal``)."""
-        status, _, content = self.ask(f"/api/plan/{action}", "POST", wish)
+        status, _, content = self.ask(f"/api/plan/{action}", "POST", fields)
         assert status == 200, content
         return {**content["plan"], "seal": content["seal"]}
 
-    def do(self, action: str, wish: dict[str, Any], seal: str, typed: str = "") -> tuple[int, Any]:
+    def do(self, action: str, fields: dict[str, Any], seal: str, typed: str = "") -> tuple[int, Any]:
         """Run an action, and return the status and body of the response."""
         path = f"/api/do/{action}?{urlencode({'seal': seal, 'typed': typed})}"
-        status, _, content = self.ask(path, "POST", wish)
+        status, _, content = self.ask(path, "POST", fields)
         return status, content
 
-    def act(self, action: str, **wish: Any) -> str:
+    def act(self, action: str, **fields: Any) -> str:
         """Plan, confirm and run an action, and return the message that says what was done."""
-        plan = self.plan(action, **wish)
-        status, content = self.do(action, wish, plan["seal"], plan["asks"])
+        plan = self.plan(action, **fields)
+        status, content = self.do(action, fields, plan["seal"], plan["asks"])
         assert status == 200, content
         return str(content["said"])
 
@@ -69,7 +69,7 @@ class Browser:
         return content
 
 
-def bury(log: Log, topic: str, values: list[bytes], reason: str = "no such codec") -> list[str]:
+def make_dead_letters(log: Log, topic: str, values: list[bytes], reason: str = "no such codec") -> list[str]:
     """Enqueue tasks and fail them so that they become dead letters. Return the task ids."""
     ids = []
     with log.queue(topic, retries=0) as queue:

@@ -18,15 +18,15 @@ from raftlog import Log
 from raftlog.client.extension import Bootstrap
 from raftlog.console.acting import ACTIONS
 from raftlog.console.actions.access import AddUser
-from raftlog.console.commands import Shell
+from raftlog.console.commands import CommandBuilder
 from raftlog.errors import AuthenticationFailed
 from raftlog.security.credentials import Credentials
 from raftlog.security.words import describe_acl
 from raftlog.testing import LocalCluster
-from tests.console.console_kit import Browser, bury
+from tests.console.console_kit import Browser, make_dead_letters
 
 ROOT_PASSWORD, NEW_PASSWORD = "of the root", "it's $new"
-ODD = '-it\'s $(id) `id` \\ "so" | & ä'
+SHELL_HOSTILE_NAME = '-it\'s $(id) `id` \\ "so" | & ä'
 """A name full of characters that are special to a shell or an option parser."""
 
 Case = Callable[[LocalCluster], tuple[str, dict[str, Any], Callable[[], Any]]]
@@ -41,7 +41,7 @@ def case(prepare: Case) -> Case:
     return prepare
 
 
-def shape(log: Log, topic: str) -> Any:
+def topic_summary(log: Log, topic: str) -> Any:
     if topic not in log.topics():
         return None
     found = log.describe_topic(topic)
@@ -60,76 +60,81 @@ def records(log: Log, topic: str, with_times: bool = False) -> Any:
 @case
 def create_topic(cluster):
     settings = {"retention_ms": "7d", "retention_bytes": " 1GiB", "cleanup_policy": "compact,delete"}
-    wish = {"topic": "-new", "partitions": "3", "replicas": "1", "settings": settings}
-    return "create-topic", wish, lambda: shape(cluster.log, "-new")
+    body = {"topic": "-new", "partitions": "3", "replicas": "1", "settings": settings}
+    return "create-topic", body, lambda: topic_summary(cluster.log, "-new")
 
 
 @case
 def alter_topic(cluster):
     cluster.log.create_topic("altered", config={"retention_bytes": "1GB", "segment_ms": "1d"})
-    wish = {"topic": "altered", "partitions": "2", "settings": {"retention_ms": "2h", "retention_bytes": ""}}
-    return "alter-topic", wish | {"replicas": "auto"}, lambda: shape(cluster.log, "altered")
+    body = {"topic": "altered", "partitions": "2", "settings": {"retention_ms": "2h", "retention_bytes": ""}}
+    return "alter-topic", body | {"replicas": "auto"}, lambda: topic_summary(cluster.log, "altered")
 
 
 @case
 def delete_topic(cluster):
     cluster.log.create_topic("deleted")
-    return "delete-topic", {"topic": "deleted"}, lambda: shape(cluster.log, "deleted")
+    return "delete-topic", {"topic": "deleted"}, lambda: topic_summary(cluster.log, "deleted")
 
 
-def sending(topic: str, **wish: Any) -> None:
+def add_send_case(topic: str, **body: Any) -> None:
     def prepare(cluster):
         cluster.log.create_topic(topic, partitions=3)
-        return "send-record", {"topic": topic, **wish}, lambda: records(cluster.log, topic)
+        return "send-record", {"topic": topic, **body}, lambda: records(cluster.log, topic)
 
     CASES[f"send_{topic}"] = prepare
 
 
-sending("line", key=ODD, value=ODD + "%s", headers=f"{ODD}=a=b\nempty=")
-sending("lines", value='{\n\t"a": "\x1b\u202e\x9b"\r\n}', partition="2")
-sending("bytes", key="hex:00ff", value="hex:80", headers="raw=hex:0a")
-sending("tombstone", key="k", tombstone=True)
+add_send_case(
+    "line",
+    key=SHELL_HOSTILE_NAME,
+    value=SHELL_HOSTILE_NAME + "%s",
+    headers=f"{SHELL_HOSTILE_NAME}=a=b\nempty=",
+)
+add_send_case("lines", value='{\n\t"a": "\x1b\u202e\x9b"\r\n}', partition="2")
+add_send_case("bytes", key="hex:00ff", value="hex:80", headers="raw=hex:0a")
+add_send_case("tombstone", key="k", tombstone=True)
 
 
-def sending_again(topic: str, to: str) -> None:
+def add_send_again_case(topic: str, to: str) -> None:
     def prepare(cluster):
         for name in {topic, to}:
             cluster.log.create_topic(name, partitions=5)
         with cluster.log.producer() as producer:
             for value in (b"before", b"\xff\n", b"after"):
                 producer.send(topic, value, b"k", [("h", None), ("h", b"\0")], 4, 1_700_000_000_000)
-        wish = {"topic": topic, "partition": "4", "offset": "1", "to": to}
-        return "send-again", wish, lambda: records(cluster.log, to, with_times=True)
+        body = {"topic": topic, "partition": "4", "offset": "1", "to": to}
+        return "send-again", body, lambda: records(cluster.log, to, with_times=True)
 
     CASES[f"send_again_{to}"] = prepare
 
 
-sending_again("-same", "-same")
-sending_again("one", "another")
+add_send_again_case("-same", "-same")
+add_send_again_case("one", "another")
 
 
-def of_queue(name: str, action: str, fields: Callable[[list[str], str], dict[str, str]]) -> None:
+def add_queue_case(name: str, action: str, fields: Callable[[list[str], str], dict[str, str]]) -> None:
     def prepare(cluster):
         log = cluster.log
         log.create_topic(name)
-        failed = bury(log, name, [b"a", b"b"])
+        failed = make_dead_letters(log, name, [b"a", b"b"])
         with log.queue(name) as queue:
             waiting = queue.put(b"c")
 
-        def look():
+        def observe():
             return [each.value for each in log.tasks(name)], [each.value for each in log.dead_letters(name)]
 
-        return action, {"topic": name, **fields(failed, waiting)}, look
+        return action, {"topic": name, **fields(failed, waiting)}, observe
 
     CASES[name] = prepare
 
 
-of_queue("retry_task", "retry-task", lambda failed, _: {"task": failed[1]})
-of_queue("remove_task", "remove-task", lambda _, waiting: {"task": waiting})
-of_queue("revive_one", "revive-letters", lambda *_: {"letter": "0:0", "source": "revive_one.dead"})
-of_queue("revive_all", "revive-letters", lambda *_: {"letter": "all"})
-of_queue("remove_one", "remove-letters", lambda *_: {"letter": "0:0"})
-of_queue("remove_all", "remove-letters", lambda *_: {"letter": "all"})
+add_queue_case("retry_task", "retry-task", lambda failed, _: {"task": failed[1]})
+add_queue_case("remove_task", "remove-task", lambda _, waiting: {"task": waiting})
+add_queue_case("revive_one", "revive-letters", lambda *_: {"letter": "0:0", "source": "revive_one.dead"})
+add_queue_case("revive_all", "revive-letters", lambda *_: {"letter": "all"})
+add_queue_case("remove_one", "remove-letters", lambda *_: {"letter": "0:0"})
+add_queue_case("remove_all", "remove-letters", lambda *_: {"letter": "all"})
 
 
 def logs_in(cluster: LocalCluster, user: str) -> bool:
@@ -142,7 +147,11 @@ def logs_in(cluster: LocalCluster, user: str) -> bool:
 
 @case
 def add_user(cluster):
-    return "add-user", {"user": ODD, "password": NEW_PASSWORD}, lambda: logs_in(cluster, ODD)
+    return (
+        "add-user",
+        {"user": SHELL_HOSTILE_NAME, "password": NEW_PASSWORD},
+        lambda: logs_in(cluster, SHELL_HOSTILE_NAME),
+    )
 
 
 @case
@@ -163,8 +172,12 @@ def acls(log: Log) -> list[str]:
 
 @case
 def add_permission(cluster):
-    wish = {"permission": "deny", "user": "eve", "operations": "read,describe", "resource": "group"}
-    return "add-permission", wish | {"name": ODD, "prefix": True, "host": "::1"}, lambda: acls(cluster.log)
+    body = {"permission": "deny", "user": "eve", "operations": "read,describe", "resource": "group"}
+    return (
+        "add-permission",
+        body | {"name": SHELL_HOSTILE_NAME, "prefix": True, "host": "::1"},
+        lambda: acls(cluster.log),
+    )
 
 
 @case
@@ -180,9 +193,13 @@ def quotas(log: Log) -> Any:
 
 @case
 def set_quota(cluster):
-    cluster.log.set_quota({"consumer_byte_rate": 5}, user="", client_id=ODD)
+    cluster.log.set_quota({"consumer_byte_rate": 5}, user="", client_id=SHELL_HOSTILE_NAME)
     limits = {"producer_byte_rate": "1MiB", "consumer_byte_rate": "", "request_percentage": "12.5"}
-    return "set-quota", {"user": "", "client_id": ODD, "limits": limits}, lambda: quotas(cluster.log)
+    return (
+        "set-quota",
+        {"user": "", "client_id": SHELL_HOSTILE_NAME, "limits": limits},
+        lambda: quotas(cluster.log),
+    )
 
 
 @case
@@ -194,17 +211,17 @@ def remove_quota(cluster):
 @case
 def abort_transaction(cluster):
     cluster.log.create_topic("open")
-    transaction = cluster.log.producer(transactional_id=ODD).transaction().begin()
+    transaction = cluster.log.producer(transactional_id=SHELL_HOSTILE_NAME).transaction().begin()
     transaction.send("open", b"x").result(PATIENCE_S)
     return (
         "abort-transaction",
-        {"id": ODD},
-        lambda: transaction and cluster.log.describe_transaction(ODD).state == "ongoing",
+        {"id": SHELL_HOSTILE_NAME},
+        lambda: transaction and cluster.log.describe_transaction(SHELL_HOSTILE_NAME).state == "ongoing",
     )
 
 
 @contextmanager
-def served(write: bool) -> Iterator[tuple[LocalCluster, Browser]]:
+def cluster_with_console(write: bool) -> Iterator[tuple[LocalCluster, Browser]]:
     """Start a cluster, and a console that is logged in to it as an external super user."""
     with (
         LocalCluster(users={"root": ROOT_PASSWORD}, super_users=["root"]) as cluster,
@@ -221,7 +238,7 @@ def twins() -> Iterator[tuple[tuple[LocalCluster, Browser], tuple[LocalCluster, 
     The first is changed through its console. The second is changed by running the commands that its read-only
     console shows.
     """
-    with served(write=True) as one, served(write=False) as other:
+    with cluster_with_console(write=True) as one, cluster_with_console(write=False) as other:
         yield one, other
 
 
@@ -248,17 +265,17 @@ def run_in_bash(command: str) -> None:
 @pytest.mark.parametrize("name", CASES)
 def test_the_shown_command_has_the_same_effect(twins, name: str) -> None:
     (one, writer), (other, reader) = twins
-    action, wish, look = CASES[name](one)
-    before = look()
-    said = writer.act(action, **wish)
-    assert look() != before
+    action, body, observe = CASES[name](one)
+    before = observe()
+    said = writer.act(action, **body)
+    assert observe() != before
 
-    action, wish, look_at_other = CASES[name](other)
-    plan = reader.plan(action, **wish)
-    assert reader.do(action, wish, plan["seal"], plan["asks"])[0] == 403
-    assert look_at_other() == before
+    action, body, observe_other = CASES[name](other)
+    plan = reader.plan(action, **body)
+    assert reader.do(action, body, plan["seal"], plan["asks"])[0] == 403
+    assert observe_other() == before
     run_in_bash(plan["command"])
-    assert look_at_other() == look()
+    assert observe_other() == observe()
     assert not any(each in f"{plan} {said}" for each in (ROOT_PASSWORD, NEW_PASSWORD))
 
 
@@ -279,12 +296,12 @@ def test_no_action_is_left_out() -> None:
 )
 def test_commands_name_the_cluster_and_the_user(name, credentials, variables) -> None:
     bootstrap = Bootstrap(name, "", b"secret", (("a", 1), ("::1", 2)), credentials=credentials)
-    assert Shell(bootstrap).command("raftlog status") == f"{variables}raftlog status"
+    assert CommandBuilder(bootstrap).command("raftlog status") == f"{variables}raftlog status"
 
 
 def test_commands_name_the_default_cluster_where_the_shell_has_another(monkeypatch) -> None:
     monkeypatch.setenv("RAFTLOG_CLUSTER", "production")
-    shell = Shell(Bootstrap("default", "", b"secret", (("a", 1),)))
+    shell = CommandBuilder(Bootstrap("default", "", b"secret", (("a", 1),)))
     assert shell.command("raftlog status") == "RAFTLOG_CLUSTER=default raftlog status"
 
 
@@ -293,18 +310,18 @@ def test_a_password_is_in_no_repr() -> None:
 
 
 def test_a_topic_is_deleted_only_by_its_name_and_as_it_was_shown(cluster, writer: Browser) -> None:
-    log, wish = cluster.log, {"topic": "precious"}
+    log, body = cluster.log, {"topic": "precious"}
     log.create_topic("precious")
-    plan = writer.plan("delete-topic", **wish)
+    plan = writer.plan("delete-topic", **body)
     assert (plan["destroys"], plan["asks"]) == (True, "precious")
-    assert writer.do("delete-topic", wish, plan["seal"], "Precious")[0] == 400
-    assert writer.do("delete-topic", wish, "", "precious")[0] == 400
+    assert writer.do("delete-topic", body, plan["seal"], "Precious")[0] == 400
+    assert writer.do("delete-topic", body, "", "precious")[0] == 400
     log.delete_topic("precious")
     log.create_topic("precious")
-    status, answer = writer.do("delete-topic", wish, plan["seal"], "precious")
+    status, answer = writer.do("delete-topic", body, plan["seal"], "precious")
     assert (status, "has changed since it was shown" in answer["message"]) == (400, True)
     assert "precious" in log.topics()
-    writer.act("delete-topic", **wish)
+    writer.act("delete-topic", **body)
     assert writer.get("topics?search=precious")["rows"] == [], (
         "the next response must already show the deletion"
     )
@@ -349,29 +366,29 @@ def test_a_task_that_another_has_revived_is_not_put_a_second_time(cluster, write
     log = cluster.log
     log.create_topic("twice")
     with log.queue("twice", retries=0, results="none") as queue:
-        wish = {"topic": "twice", "task": queue.put(b"a")}
+        body = {"topic": "twice", "task": queue.put(b"a")}
         (task,) = queue.take(timeout=PATIENCE_S)
         with suppress(ValueError), task:
             raise ValueError("no such codec")
     until("the task is dead-lettered", lambda: log.dead_letters("twice"))
-    plan = writer.plan("retry-task", **wish)
+    plan = writer.plan("retry-task", **body)
     log.retry_dead_letters("twice", "all")
-    assert writer.do("retry-task", wish, plan["seal"])[0] == 400
+    assert writer.do("retry-task", body, plan["seal"])[0] == 400
     assert len(log.tasks("twice")) == 1
-    assert "a second time" in writer.plan("retry-task", **wish)["warnings"][0]
+    assert "a second time" in writer.plan("retry-task", **body)["warnings"][0]
 
 
 def test_a_dialog_that_cancels_a_task_removes_no_dead_letter(cluster, writer: Browser) -> None:
     log = cluster.log
     log.create_topic("meanwhile")
     with log.queue("meanwhile", retries=0) as queue:
-        wish = {"topic": "meanwhile", "task": queue.put(b"a")}
-        plan = writer.plan("remove-task", **wish)
+        body = {"topic": "meanwhile", "task": queue.put(b"a")}
+        plan = writer.plan("remove-task", **body)
         (task,) = queue.take(timeout=PATIENCE_S)
         with suppress(ValueError), task:
             raise ValueError("no such codec")
     until("the task is dead-lettered", lambda: log.dead_letters("meanwhile"))
-    assert writer.do("remove-task", wish, plan["seal"])[0] == 400
+    assert writer.do("remove-task", body, plan["seal"])[0] == 400
     assert log.dead_letters("meanwhile")
 
 
@@ -384,8 +401,8 @@ def test_a_new_quota_names_the_limits_that_stay(cluster, browser: Browser) -> No
 
 def test_a_change_that_fails_half_way_says_what_was_done(cluster, writer: Browser) -> None:
     cluster.log.create_topic("half")
-    wish = {"topic": "half", "replicas": "3", "settings": {"segment_ms": "1d"}}
-    status, answer = writer.do("alter-topic", wish, writer.plan("alter-topic", **wish)["seal"])
+    body = {"topic": "half", "replicas": "3", "settings": {"segment_ms": "1d"}}
+    status, answer = writer.do("alter-topic", body, writer.plan("alter-topic", **body)["seal"])
     assert (status, "has its new settings, but" in answer["message"]) == (409, True)
 
 
@@ -401,21 +418,21 @@ def test_mistakes_in_a_record_are_named_before_it_is_sent(cluster, browser: Brow
 
 def test_what_consumers_do_not_get_is_not_sent_again(cluster, browser: Browser) -> None:
     cluster.log.create_topic("aborted")
-    wish = {"topic": "aborted", "partition": "0", "offset": "0", "to": "aborted"}
+    body = {"topic": "aborted", "partition": "0", "offset": "0", "to": "aborted"}
     with cluster.log.producer(transactional_id="aborted") as producer:
         transaction = producer.transaction().begin()
         transaction.send("aborted", b"x").result(PATIENCE_S)
-        assert browser.ask("/api/plan/send-again", "POST", wish)[0] == 400
+        assert browser.ask("/api/plan/send-again", "POST", body)[0] == 400
         transaction.abort()
     until("the transaction has ended", lambda: not cluster.log.open_transactions("aborted"))
-    assert browser.ask("/api/plan/send-again", "POST", wish)[0] == 400
+    assert browser.ask("/api/plan/send-again", "POST", body)[0] == 400
 
 
 def test_the_first_permission_and_mistyped_names_are_pointed_out(cluster, browser: Browser) -> None:
     cluster.log.create_topic("orders")
     until("the console lists the topic", lambda: browser.get("topics?search=orders")["rows"])
-    wish = {"permission": "allow", "user": "ann", "operations": "read", "resource": "topic", "name": "odrers"}
-    plan = browser.plan("add-permission", **wish)
+    body = {"permission": "allow", "user": "ann", "operations": "read", "resource": "topic", "name": "odrers"}
+    plan = browser.plan("add-permission", **body)
     assert "this is the first ACL" in plan["warnings"][0]
     assert (
         plan["says"] == "There is no user 'ann' yet. There is no topic 'odrers' yet. Did you mean 'orders'?"
@@ -424,18 +441,18 @@ def test_the_first_permission_and_mistyped_names_are_pointed_out(cluster, browse
 
 @pytest.mark.parametrize("path", ["/api/plan/create-topic", "/api/do/create-topic"])
 def test_other_sites_can_neither_plan_nor_act(cluster, writer: Browser, path: str) -> None:
-    wish = {"topic": "intruded"}
-    path += f"?seal={writer.plan('create-topic', **wish)['seal']}"
-    assert writer.ask(path, "POST", wish, Authorization="")[0] == 401
-    assert writer.ask(path, "POST", wish, Origin="https://example.org")[0] == 403
-    assert writer.ask(path, "POST", wish, Host="example.org")[0] == 403
+    body = {"topic": "intruded"}
+    path += f"?seal={writer.plan('create-topic', **body)['seal']}"
+    assert writer.ask(path, "POST", body, Authorization="")[0] == 401
+    assert writer.ask(path, "POST", body, Origin="https://example.org")[0] == 403
+    assert writer.ask(path, "POST", body, Host="example.org")[0] == 403
     assert writer.ask(path)[0] == 405
     assert "intruded" not in cluster.log.topics()
 
 
 def test_a_path_that_only_begins_like_a_plan_does_not_write(cluster, browser: Browser) -> None:
-    wish = {"topic": "intruded"}
-    seal = browser.plan("create-topic", **wish)["seal"]
+    body = {"topic": "intruded"}
+    seal = browser.plan("create-topic", **body)["seal"]
     for path in ("/api/plan/../do/create-topic", "/api/plan/..%2Fdo%2Fcreate-topic"):
-        assert 400 <= browser.ask(f"{path}?seal={seal}", "POST", wish)[0] < 500
+        assert 400 <= browser.ask(f"{path}?seal={seal}", "POST", body)[0] < 500
     assert "intruded" not in cluster.log.topics()

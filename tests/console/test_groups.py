@@ -32,9 +32,9 @@ def log(cluster: LocalCluster) -> Iterator[Log]:
     return log
 
 
-def preview(browser: Browser, wish: str) -> tuple[int, int, int]:
+def preview(browser: Browser, body: str) -> tuple[int, int, int]:
     """Return (new offset, how many records are skipped, how many are repeated)."""
-    found = browser.get(f"group/reset?name={quote(NAME)}&topic=orders&{wish}")
+    found = browser.get(f"group/reset?name={quote(NAME)}&topic=orders&{body}")
     return found["rows"][0]["offset"], found["skips"], found["repeats"]
 
 
@@ -54,9 +54,9 @@ def test_a_reset_is_shown_before_it_is_done(log: Log, browser: Browser, writer: 
     assert preview(browser, "to=time&ms=1008") == (8, 2, 0)
     assert preview(browser, "to=offset&partition=0&offset=5") == (5, 0, 1)
     assert log.describe_group(NAME).offsets[0].committed == 6
-    wish = {"group": NAME, "topic": "orders", "offsets": {"0": 8}}
-    assert browser.ask("/api/group/reset", "POST", wish)[0] == 403
-    assert writer.ask("/api/group/reset", "POST", wish)[0] == 200
+    body = {"group": NAME, "topic": "orders", "offsets": {"0": 8}}
+    assert browser.ask("/api/group/reset", "POST", body)[0] == 403
+    assert writer.ask("/api/group/reset", "POST", body)[0] == 200
     assert log.describe_group(NAME).offsets[0].committed == 8
 
 
@@ -71,17 +71,17 @@ def test_each_row_of_a_preview_counts_without_gaps(
 
 
 def test_a_reset_that_cannot_be_is_refused(log: Log, writer: Browser) -> None:
-    for wish, error in (
+    for body, error in (
         ({"group": NAME, "topic": "orders", "offsets": {"0": 11}}, "OffsetOutOfRange"),
         ({"group": NAME, "topic": "orders"}, "ConfigError"),
         ({"group": NAME, "topic": "orders", "offsets": {"x": 1}}, "ConfigError"),
     ):
-        status, _, answer = writer.ask("/api/group/reset", "POST", wish)
+        status, _, answer = writer.ask("/api/group/reset", "POST", body)
         assert (status, answer["error"]) == (400, error)
     with log.consumer("orders", group=NAME) as consumer:
         consumer.poll(timeout=30)
-        wish = {"group": NAME, "topic": "orders", "offsets": {"0": 1}}
-        status, _, answer = writer.ask("/api/group/reset", "POST", wish)
+        body = {"group": NAME, "topic": "orders", "offsets": {"0": 1}}
+        status, _, answer = writer.ask("/api/group/reset", "POST", body)
         assert (status, answer["error"]) == (409, "GroupNotEmpty")
 
 

@@ -19,11 +19,11 @@ NUMBERS: Final = ("x", "", " ", "-1", "1.5", "1e3", "٣", "9" * 25, "9" * 5000)
 TEXT: Final = ("\0", "\ud800", "a/b", "x" * 100_000)
 TABLE: Final = {"sort": ("x", "-", "--name"), "page": ("0", *NUMBERS), "rows": ("0", "1001", *NUMBERS)}
 TOPIC: Final = ("", ".", "a b", *TEXT[:3])
-PLACE: Final = {"topic": TOPIC, "partitions": ("", "0,1", ",", *NUMBERS), "offset": NUMBERS}
-ODD: Final = (None, [], {}, 1.5, True)
+RECORD_LOCATION: Final = {"topic": TOPIC, "partitions": ("", "0,1", ",", *NUMBERS), "offset": NUMBERS}
+WRONG_JSON_TYPES: Final = (None, [], {}, 1.5, True)
 """JSON values that are neither strings nor integers."""
 
-GETS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
+BAD_GET_PARAMETERS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "/api/status": {},
     "/api/overview": {},
     "/api/topics": TABLE,
@@ -39,8 +39,8 @@ GETS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
         "follow": ("x", "2", "true"),
         "count": ("0", *NUMBERS),
     },
-    "/api/record": PLACE,
-    "/api/record/{part}": PLACE,
+    "/api/record": RECORD_LOCATION,
+    "/api/record/{part}": RECORD_LOCATION,
     "/api/groups": TABLE,
     "/api/group": TABLE | {"name": ("", *TEXT[:1])},
     "/api/group/reset": {
@@ -64,12 +64,12 @@ GETS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "/api/transactions": TABLE | {"all": ("x", "2", "true")},
     "/api/transactions/{topic}": {"{topic}": TOPIC[1:]},
 }
-POSTS: Final[dict[str, dict[str, tuple[Any, ...]]]] = {
+BAD_POST_FIELDS: Final[dict[str, dict[str, tuple[Any, ...]]]] = {
     "/api/group/reset": {
-        "group": (*ODD, 7, ""),
-        "topic": (*ODD, 7, "", "a b"),
+        "group": (*WRONG_JSON_TYPES, 7, ""),
+        "topic": (*WRONG_JSON_TYPES, 7, "", "a b"),
         "offsets": (
-            *ODD[:2],
+            *WRONG_JSON_TYPES[:2],
             7,
             "x",
             {"x": 1},
@@ -80,36 +80,36 @@ POSTS: Final[dict[str, dict[str, tuple[Any, ...]]]] = {
         ),
     },
     "/api/plan/create-topic": {
-        "topic": (*ODD, 7, "", "a b", "t"),
-        "partitions": (*ODD, 7, "0", "x", "-1", "9" * 25),
-        "replicas": (*ODD, 7, "0", "x", "-1", "9" * 25),
+        "topic": (*WRONG_JSON_TYPES, 7, "", "a b", "t"),
+        "partitions": (*WRONG_JSON_TYPES, 7, "0", "x", "-1", "9" * 25),
+        "replicas": (*WRONG_JSON_TYPES, 7, "0", "x", "-1", "9" * 25),
         "settings": (None, [], 7, {"retention_ms": 7}),
     },
     "/api/plan/send-record": {
-        "topic": (*ODD, 7, "", "a b", "nowhere"),
-        "key": (*ODD, "hex:0"),
-        "value": (*ODD, "hex:xx"),
-        "headers": (*ODD, "no sign", "=value"),
-        "partition": (*ODD, "2", "x", "-1"),
+        "topic": (*WRONG_JSON_TYPES, 7, "", "a b", "nowhere"),
+        "key": (*WRONG_JSON_TYPES, "hex:0"),
+        "value": (*WRONG_JSON_TYPES, "hex:xx"),
+        "headers": (*WRONG_JSON_TYPES, "no sign", "=value"),
+        "partition": (*WRONG_JSON_TYPES, "2", "x", "-1"),
     },
     "/api/plan/send-again": {"partition": ("", "2", "x"), "offset": NUMBERS, "to": ("", "a b", "nowhere")},
     "/api/plan/add-permission": {
-        "permission": (*ODD, "grant"),
-        "user": (*ODD, "", "a\nb"),
-        "operations": (*ODD, "", "raed"),
-        "resource": (*ODD, "", "table"),
-        "host": (*ODD, "example.org"),
+        "permission": (*WRONG_JSON_TYPES, "grant"),
+        "user": (*WRONG_JSON_TYPES, "", "a\nb"),
+        "operations": (*WRONG_JSON_TYPES, "", "raed"),
+        "resource": (*WRONG_JSON_TYPES, "", "table"),
+        "host": (*WRONG_JSON_TYPES, "example.org"),
     },
     "/api/plan/set-quota": {"user": (7, "a\nb"), "client_id": (7,), "limits": (None, {}, {"x": 1})},
     "/api/plan/abort-transaction": {
-        "id": (*ODD[1:], 7, ""),
-        "topic": (*ODD, 7, "", "a b"),
-        "partition": (*ODD, "0", -1, 2**31, 2**70),
-        "producer_id": (*ODD, 7, *NUMBERS, str(2**63)),
-        "epoch": (*ODD, "0", -1, 2**31, 2**70),
+        "id": (*WRONG_JSON_TYPES[1:], 7, ""),
+        "topic": (*WRONG_JSON_TYPES, 7, "", "a b"),
+        "partition": (*WRONG_JSON_TYPES, "0", -1, 2**31, 2**70),
+        "producer_id": (*WRONG_JSON_TYPES, 7, *NUMBERS, str(2**63)),
+        "epoch": (*WRONG_JSON_TYPES, "0", -1, 2**31, 2**70),
     },
 }
-RIGHT: Final = {
+VALID_QUERIES: Final = {
     "/api/record": {"topic": "t", "partitions": "0", "offset": "0"},
     "/api/record/{part}": {"topic": "t", "partitions": "0", "offset": "0"},
     "/api/records": {"topic": "t"},
@@ -121,9 +121,9 @@ RIGHT: Final = {
 }
 """Valid query parameters for each route, used for the parameters that are not under test.
 
-``BODIES`` has the valid request bodies.
+``VALID_BODIES`` has the valid request bodies.
 """
-BODIES: Final[dict[str, dict[str, Any]]] = {
+VALID_BODIES: Final[dict[str, dict[str, Any]]] = {
     "/api/group/reset": {"group": "g", "topic": "t", "offsets": {"0": 0}},
     "/api/plan/create-topic": {"topic": "new"},
     "/api/plan/send-record": {"topic": "t", "value": "x"},
@@ -140,7 +140,7 @@ BODIES: Final[dict[str, dict[str, Any]]] = {
 
 
 @pytest.fixture(scope="module")
-def asked(cluster: LocalCluster) -> Iterator[Browser]:
+def client(cluster: LocalCluster) -> Iterator[Browser]:
     """Provide a client for a console with write access, on a cluster with the topic "t" and the group "g"."""
     cluster.log.create_topic("t", partitions=2)
     with cluster.log.producer() as producer:
@@ -150,8 +150,8 @@ def asked(cluster: LocalCluster) -> Iterator[Browser]:
         assert queue.size() == 1
     with raftlog.console(cluster.log, write=True) as console:
         browser = Browser(console)
-        for path, right in RIGHT.items():
-            assert browser.ask(f"{path.replace('{part}', 'key')}?{urlencode(right)}")[0] == 200
+        for path, valid in VALID_QUERIES.items():
+            assert browser.ask(f"{path.replace('{part}', 'key')}?{urlencode(valid)}")[0] == 200
         yield browser
 
 
@@ -159,39 +159,43 @@ def test_every_route_is_listed_here(cluster: LocalCluster) -> None:
     routes = make_app(aio.Log(cluster.bootstrap), "", True).router.routes()
     found = {(each.method, each.resource.canonical) for each in routes if each.resource is not None}
     api = {(method, path) for method, path in found if path.startswith("/api/") and method != "HEAD"}
-    posts = {re.sub("(?<=/plan/).*", "{action}", path) for path in POSTS} | {
+    posts = {re.sub("(?<=/plan/).*", "{action}", path) for path in BAD_POST_FIELDS} | {
         "/api/do/{action}"
     }  # /api/do is covered by the tests of /api/plan, because it plans the action before running it.
-    assert api == {("GET", path) for path in GETS} | {("POST", path) for path in posts}
+    assert api == {("GET", path) for path in BAD_GET_PARAMETERS} | {("POST", path) for path in posts}
 
 
-def refused(answer: tuple[int, dict[str, str], Any], name: str, value: Any) -> bool:
+def is_rejected(answer: tuple[int, dict[str, str], Any], name: str, value: Any) -> bool:
     status, _, content = answer
     named = name.strip("{}") in content["message"] or repr(value) in content["message"]
     return 400 <= status < 500 and named
 
 
-@pytest.mark.parametrize(("path", "name"), [(path, name) for path, names in GETS.items() for name in names])
-def test_a_wrong_parameter_is_refused(asked: Browser, path: str, name: str) -> None:
-    right = RIGHT.get(path, {"topic": "t", "id": "0:0"}) | ({"to": "time"} if name == "ms" else {})
-    for value in GETS[path][name]:
+@pytest.mark.parametrize(
+    ("path", "name"), [(path, name) for path, names in BAD_GET_PARAMETERS.items() for name in names]
+)
+def test_a_wrong_parameter_is_refused(client: Browser, path: str, name: str) -> None:
+    valid = VALID_QUERIES.get(path, {"topic": "t", "id": "0:0"}) | ({"to": "time"} if name == "ms" else {})
+    for value in BAD_GET_PARAMETERS[path][name]:
         sent = quote(value, safe="", errors="surrogatepass")
         place = path.replace(name, sent) if name.startswith("{") else path
         place = place.format(part="value", topic="t", broker="0", kind="users")
-        others = urlencode({each: text for each, text in right.items() if each != name})
-        answer = asked.ask(f"{place}?{others}" + ("" if name.startswith("{") else f"&{name}={sent}"))
-        assert refused(answer, name, value), (value[:50], answer)
+        others = urlencode({each: text for each, text in valid.items() if each != name})
+        answer = client.ask(f"{place}?{others}" + ("" if name.startswith("{") else f"&{name}={sent}"))
+        assert is_rejected(answer, name, value), (value[:50], answer)
 
 
-@pytest.mark.parametrize(("path", "name"), [(path, name) for path, names in POSTS.items() for name in names])
-def test_a_wrong_body_is_refused(asked: Browser, path: str, name: str) -> None:
-    for value in POSTS[path][name]:
-        answer = asked.ask(path, "POST", BODIES[path] | {name: value})
-        assert refused(answer, name, value), (value, answer)
+@pytest.mark.parametrize(
+    ("path", "name"), [(path, name) for path, names in BAD_POST_FIELDS.items() for name in names]
+)
+def test_a_wrong_body_is_refused(client: Browser, path: str, name: str) -> None:
+    for value in BAD_POST_FIELDS[path][name]:
+        answer = client.ask(path, "POST", VALID_BODIES[path] | {name: value})
+        assert is_rejected(answer, name, value), (value, answer)
 
 
-@pytest.mark.parametrize("path", POSTS)
-def test_a_body_that_is_no_object_is_refused(asked: Browser, path: str) -> None:
-    for body in (None, [], 7, "x", {}, BODIES[path] | {"more": 1}):
-        status, _, content = asked.ask(path, "POST", body)
+@pytest.mark.parametrize("path", BAD_POST_FIELDS)
+def test_a_body_that_is_no_object_is_refused(client: Browser, path: str) -> None:
+    for body in (None, [], 7, "x", {}, VALID_BODIES[path] | {"more": 1}):
+        status, _, content = client.ask(path, "POST", body)
         assert (status, bool(content["message"])) == (400, True), body

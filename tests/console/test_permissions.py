@@ -41,12 +41,12 @@ def test_it_changes_only_what_its_user_may() -> None:
             raftlog.console(mine, write=True) as console,
         ):
             browser = Browser(console)
-            for action, wish in {
+            for action, fields in {
                 "delete-topic": {"topic": "orders"},
                 "create-topic": {"topic": "mine"},
                 "send-record": {"topic": "orders", "value": "x"},
             }.items():
-                status, answer = browser.do(action, wish, browser.plan(action, **wish)["seal"], "orders")
+                status, answer = browser.do(action, fields, browser.plan(action, **fields)["seal"], "orders")
                 assert (status, answer["error"]) == (403, "PermissionDenied"), action
             assert log.topics() == ["orders"]
             assert log.describe_topic("orders").partitions[0].records == 0

@@ -6,7 +6,7 @@ import pytest
 from waiting import PATIENCE_S, until
 
 from raftlog.testing import LocalCluster
-from tests.console.console_kit import Browser, bury
+from tests.console.console_kit import Browser, make_dead_letters
 
 
 def test_a_queue_shows_what_waits_and_who_works(cluster: LocalCluster, browser: Browser) -> None:
@@ -36,7 +36,7 @@ def test_dead_letters_are_counted_wherever_their_queue_is_shown(
     cluster: LocalCluster, writer: Browser
 ) -> None:
     cluster.log.create_topic("clips")
-    failed = bury(cluster.log, "clips", [b"a", b"\xff" * 1000, b"c"])
+    failed = make_dead_letters(cluster.log, "clips", [b"a", b"\xff" * 1000, b"c"])
 
     def counts() -> list[int]:
         queues = writer.get("queues?search=clips")["rows"]

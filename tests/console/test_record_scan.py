@@ -73,7 +73,7 @@ async def pages(
             found = []
             while not scan.is_at_end:
                 found.append([row async for rows in scan.rows(count) for row in rows])
-            assert scan.looked_at == scan.total
+            assert scan.offsets_scanned == scan.total
             return found
         finally:
             await log.close()
@@ -86,8 +86,8 @@ def test_all_pages_have_each_record_once_in_the_order_of_time(
     cluster: LocalCluster, count: int, many: bool, newest: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if many:  # take the code path for topics with many partitions
-        monkeypatch.setattr(record_scan, "LANES_AHEAD_MAX", 0)
-        monkeypatch.setattr(record_scan, "_TOGETHER_MAX", 2)
+        monkeypatch.setattr(record_scan, "PREFETCH_LANES_MAX", 0)
+        monkeypatch.setattr(record_scan, "_COMBINED_FETCHES_MAX", 2)
     with cluster.log.consumer("mixed") as consumer:
         expected = [(r.timestamp_ms, r.partition, r.offset) for r in consumer.records(until="end")]
     found = asyncio.run(pages(cluster, count, newest))
@@ -120,7 +120,7 @@ def test_aborted_records_and_markers_are_shown_if_wanted(cluster: LocalCluster, 
     assert all(row.value is not None for row in found if row.kind in ("", "aborted"))
 
 
-class Compacted:
+class FakeCompactedLog:
     """A fake OffsetFinder that serves a compacted partition.
 
     The log has offset gaps within and between batches, and the batches vary widely in size.
@@ -165,7 +165,7 @@ def test_gaps_are_passed_in_few_fetches(newest: bool, monkeypatch: pytest.Monkey
     monkeypatch.setattr(record_scan, "SEARCH_BYTES", 4_000)
     view = PartitionView("t", b"", 0, PartitionRow([]))
 
-    async def scan_all(log: Compacted, wanted: Filter) -> list[int]:
+    async def scan_all(log: FakeCompactedLog, wanted: Filter) -> list[int]:
         with ThreadPoolExecutor(1) as searcher:
             scan = Scan(None, wanted, newest, False, searcher)  # type: ignore[arg-type]
             scan._committed = scan._uncommitted = log  # type: ignore[assignment]
@@ -176,7 +176,7 @@ def test_gaps_are_passed_in_few_fetches(newest: bool, monkeypatch: pytest.Monkey
             return found
 
     for seed in range(20):
-        log = Compacted(Random(seed))
+        log = FakeCompactedLog(Random(seed))
         for wanted in (ALL, Filter(None, Pattern("x"))):
             log.fetches = 0
             found = asyncio.run(scan_all(log, wanted))

@@ -180,7 +180,7 @@ def test_a_page_that_follows_does_not_keep_the_console_open(
     cluster: LocalCluster, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # With this long timeout, close() finishes in time only if it cancels the endless response.
-    monkeypatch.setattr(server, "_ANSWERS_TIMEOUT_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(server, "_SHUTDOWN_TIMEOUT_S", 10 * PATIENCE_S)
     ended = threading.Event()
     with raftlog.console(cluster.log) as console, following(Browser(console), topic=topic) as answer:
         next(answer)

@@ -68,13 +68,13 @@ def test_no_process_shows_the_token(
     monkeypatch.setenv("DISPLAY", ":1")
     with raftlog.console(cluster.log) as console:
         assert console.open_browser()
-        (way_in,) = tmp_path.iterdir()
-        assert opened == [way_in.as_uri()]
-        assert not way_in.name.startswith("."), "sandboxed browsers cannot read hidden files"
-        assert way_in.stat().st_mode & 0o077 == 0
-        assert f"url={console.url}" in way_in.read_text()
+        (redirect_file,) = tmp_path.iterdir()
+        assert opened == [redirect_file.as_uri()]
+        assert not redirect_file.name.startswith("."), "sandboxed browsers cannot read hidden files"
+        assert redirect_file.stat().st_mode & 0o077 == 0
+        assert f"url={console.url}" in redirect_file.read_text()
         assert console.url.partition("token=")[2] not in opened[0]
-    assert not way_in.exists()
+    assert not redirect_file.exists()
 
 
 def test_it_changes_nothing_unless_it_may_write(browser: Browser) -> None:

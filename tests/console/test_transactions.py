@@ -37,17 +37,17 @@ def test_an_open_transaction_is_shown_and_aborted(
 def test_a_dialog_of_a_transaction_that_has_ended_aborts_no_other(
     cluster: LocalCluster, writer: Browser
 ) -> None:
-    log, wish = cluster.log, {"id": "busy"}
+    log, fields = cluster.log, {"id": "busy"}
     log.create_topic("busy")
     with log.producer(transactional_id="busy") as producer:
         with producer.transaction():
             producer.send("busy", b"first").result(PATIENCE_S)
-            plan = writer.plan("abort-transaction", **wish)
+            plan = writer.plan("abort-transaction", **fields)
         with producer.transaction():
             producer.send("busy", b"second").result(PATIENCE_S)
-            assert writer.do("abort-transaction", wish, plan["seal"])[0] == 400
+            assert writer.do("abort-transaction", fields, plan["seal"])[0] == 400
         transaction = producer.transaction().begin()
         transaction.send("busy", b"third").result(PATIENCE_S)
         transaction.abort()
-        assert "no open transaction" in writer.plan("abort-transaction", **wish)["warnings"][0]
-        assert "no open transaction" in writer.act("abort-transaction", **wish)
+        assert "no open transaction" in writer.plan("abort-transaction", **fields)["warnings"][0]
+        assert "no open transaction" in writer.act("abort-transaction", **fields)

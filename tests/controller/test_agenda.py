@@ -8,7 +8,7 @@ import random
 import pytest
 
 from raftlog.controller import agenda as agenda_module
-from raftlog.controller.agenda import Agenda
+from raftlog.controller.agenda import WorkTracker
 from raftlog.controller.reconcile import Policy, broker_states, decide, find_work, plan_moves
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import (
@@ -24,12 +24,12 @@ from tests.controller.test_reconcile import TOPIC_ID, drain, image, seen
 POLICY = Policy(replace_after_ms=0, brokers=0)
 
 
-def look(agenda, state, running=None, now_ms=0, size=0):
+def reconcile_pass(agenda, state, running=None, now_ms=0, size=0):
     """Update the agenda as one reconcile pass does. Return the observation, and whether a new plan was
     computed.
     """
     observed = seen(state, running, size=size)
-    agenda.follow(state)
+    agenda.update_metadata(state)
     hosts = {
         one: host
         for topic in state.topics.values()
@@ -37,13 +37,13 @@ def look(agenda, state, running=None, now_ms=0, size=0):
         for one, host in each.members
     }
     for broker_id in state.brokers:
-        agenda.reported(
+        agenda.record_report(
             broker_id, [row for row in observed.led.values() if hosts[row.replica_id] == broker_id]
         )
     states = broker_states(state, observed, now_ms, POLICY)
     is_planned = agenda.needs_plan(state, states, now_ms)
     if is_planned:
-        agenda.take_plan(plan_moves(state, observed, states), state.copy(), states, now_ms)
+        agenda.set_plan(plan_moves(state, observed, states), state.copy(), states, now_ms)
     return observed, is_planned
 
 
@@ -63,17 +63,23 @@ def change_something(state, rng):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_it_knows_what_a_look_at_everything_finds(seed):
-    rng, state, agenda = random.Random(seed), image(8, (0, 1, 2)), Agenda()
+def test_incremental_state_equals_a_full_scan(seed):
+    rng, state, agenda = random.Random(seed), image(8, (0, 1, 2)), WorkTracker()
     for step in range(60):
         for _ in range(rng.randrange(4)):
             change_something(state, rng)
         if rng.random() < 0.1:
             state = MetadataState.restore(state.snapshot())
-        observed, _ = look(agenda, state, rng.sample(range(8), rng.choice([8, 8, 6])), step * 10_000)
+        observed, _ = reconcile_pass(
+            agenda, state, rng.sample(range(8), rng.choice([8, 8, 6])), step * 10_000
+        )
         whole = find_work(state, observed, broker_states(state, observed, 0, POLICY))
         work = agenda.work()
-        assert (work.moves, set(work.unsettled), work.held) == (whole.moves, set(whole.unsettled), whole.held)
+        assert (work.moves, set(work.unconverged), work.held) == (
+            whole.moves,
+            set(whole.unconverged),
+            whole.held,
+        )
         assert agenda.led() == observed.led
 
 
@@ -81,19 +87,19 @@ def large():
     return image(10, *(tuple((each + more) % 10 for more in range(3)) for each in range(1000)))
 
 
-def test_a_change_is_all_that_is_looked_at(monkeypatch):
-    state, agenda, looked_at = large(), Agenda(), []
-    look(agenda, state)
+def test_only_changed_partitions_are_examined(monkeypatch):
+    state, agenda, looked_at = large(), WorkTracker(), []
+    reconcile_pass(agenda, state)
     agenda.work()
-    real = agenda_module.is_in_place
+    real = agenda_module.is_converged
     monkeypatch.setattr(
-        agenda_module, "is_in_place", lambda *given: looked_at.append(given[0]) or real(*given)
+        agenda_module, "is_converged", lambda *given: looked_at.append(given[0]) or real(*given)
     )
     state._apply_command(CompletePartition(TOPIC_ID, 7, 1))
-    assert not look(agenda, state, now_ms=500, size=1 << 30)[1]
-    assert agenda.work().unsettled == []
+    assert not reconcile_pass(agenda, state, now_ms=500, size=1 << 30)[1]
+    assert agenda.work().unconverged == []
     assert looked_at == [state.partition(TOPIC_ID, 7)]
-    assert [look(agenda, state, now_ms=at_ms, size=1 << 30)[1] for at_ms in (1500, 2000, 9000)] == [
+    assert [reconcile_pass(agenda, state, now_ms=at_ms, size=1 << 30)[1] for at_ms in (1500, 2000, 9000)] == [
         False,
         True,
         False,
@@ -101,13 +107,13 @@ def test_a_change_is_all_that_is_looked_at(monkeypatch):
 
 
 def test_a_plan_is_made_at_once_when_a_broker_goes_and_is_worked_off():
-    state, agenda = large(), Agenda()
+    state, agenda = large(), WorkTracker()
     state.next_replica_id = 100_000
-    look(agenda, state)
+    reconcile_pass(agenda, state)
     drain(state, 3)
     plans = 0
     for _ in range(20):
-        observed, is_planned = look(agenda, state, now_ms=1)
+        observed, is_planned = reconcile_pass(agenda, state, now_ms=1)
         plans += is_planned
         for action in decide(state, observed, 1, POLICY, agenda.work()):
             altered = state._apply_command(AlterPartition(0, TOPIC_ID, action.index, list(action.replicas)))
@@ -117,16 +123,16 @@ def test_a_plan_is_made_at_once_when_a_broker_goes_and_is_worked_off():
 
 
 def test_a_plan_ends_when_the_user_takes_a_lower_replication_factor_back():
-    state, agenda = large(), Agenda()
+    state, agenda = large(), WorkTracker()
     for factor, moves in ((2, 1000), (3, 0)):
         state._apply_command(SetReplication(TOPIC_ID, factor))
-        look(agenda, state)
+        reconcile_pass(agenda, state)
         assert len(agenda.work().moves) == moves
 
 
 def test_an_observation_does_not_change_afterwards():
-    state, agenda = large(), Agenda()
-    observed, _ = look(agenda, state)
+    state, agenda = large(), WorkTracker()
+    observed, _ = reconcile_pass(agenda, state)
     before = dataclasses.replace(observed, led=agenda.led())
-    look(agenda, state, range(9))
+    reconcile_pass(agenda, state, range(9))
     assert before == observed

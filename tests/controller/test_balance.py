@@ -179,7 +179,7 @@ def test_a_lost_broker_is_replaced_and_one_that_is_away_is_not() -> None:
     assert counted(apply_moves(ring(20, 5), moves))[0] == 0
 
 
-def test_without_anybody_to_take_over_everything_stays() -> None:
+def test_replicas_stay_if_no_broker_can_take_them() -> None:
     sites = one_per_node(3)
     sites[1] = replace(sites[1], state=LOST)
     after = apply_moves(ring(9, 3), plan(ring(9, 3), sites))

@@ -27,7 +27,7 @@ from simulator.sim_cluster import SimCluster
 POLICY = Policy(replace_after_ms=3_000, brokers=0)
 
 
-class Governed:
+class ControlledCluster:
     """A simulated cluster with a topic, and its controller."""
 
     def __init__(self, brokers: int, partitions: int, replication: int | str = "auto") -> None:
@@ -76,11 +76,11 @@ class Governed:
 
 
 @pytest.fixture
-def governed() -> Iterator[Callable[..., Governed]]:
-    made: list[Governed] = []
+def controlled_cluster() -> Iterator[Callable[..., ControlledCluster]]:
+    made: list[ControlledCluster] = []
 
-    def make(*arguments: Any) -> Governed:
-        made.append(Governed(*arguments))
+    def make(*arguments: Any) -> ControlledCluster:
+        made.append(ControlledCluster(*arguments))
         return made[-1]
 
     yield make
@@ -89,8 +89,8 @@ def governed() -> Iterator[Callable[..., Governed]]:
         each.cluster.close()
 
 
-def test_a_broker_that_joins_gets_its_share(governed: Callable[..., Governed]) -> None:
-    world = governed(3, 8)
+def test_a_broker_that_joins_gets_its_share(controlled_cluster: Callable[..., ControlledCluster]) -> None:
+    world = controlled_cluster(3, 8)
     world.settle()
     before = world.topic
     world.settle()
@@ -103,9 +103,9 @@ def test_a_broker_that_joins_gets_its_share(governed: Callable[..., Governed]) -
 
 
 def test_a_cluster_in_which_nothing_changes_needs_no_plan(
-    governed: Callable[..., Governed], monkeypatch: pytest.MonkeyPatch
+    controlled_cluster: Callable[..., ControlledCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world = governed(3, 8)
+    world = controlled_cluster(3, 8)
     world.settle()
     world.cluster.loop.run_for(10.0)
     decided: list[object] = []
@@ -118,8 +118,10 @@ def test_a_cluster_in_which_nothing_changes_needs_no_plan(
     assert sorted(world.held.values()) == [6, 6, 6, 6]
 
 
-def test_a_broker_drains_leaders_first_and_may_stay_after_all(governed: Callable[..., Governed]) -> None:
-    world = governed(4, 8)
+def test_a_broker_drains_leaders_first_and_may_stay_after_all(
+    controlled_cluster: Callable[..., ControlledCluster],
+) -> None:
+    world = controlled_cluster(4, 8)
     world.settle()
     world.ask(lambda admin: admin.drain([1]))
     order: list[str] = []
@@ -142,9 +144,11 @@ def test_a_broker_drains_leaders_first_and_may_stay_after_all(governed: Callable
         world.ask(lambda admin: admin.drain([9]))
 
 
-def test_a_broker_that_has_just_lost_its_data_gets_no_replicas(governed: Callable[..., Governed]) -> None:
+def test_a_broker_that_has_just_lost_its_data_gets_no_replicas(
+    controlled_cluster: Callable[..., ControlledCluster],
+) -> None:
     """The metadata leader still considers the broker alive for a while after it has lost its data."""
-    world = governed(4, 1, 3)
+    world = controlled_cluster(4, 1, 3)
     world.settle()
     world.mover.kill_controllers()
     (victim,) = {0, 1, 2, 3}.difference(world.holders[0])
@@ -158,12 +162,12 @@ def test_a_broker_that_has_just_lost_its_data_gets_no_replicas(governed: Callabl
 
 
 def test_on_one_machine_a_lost_broker_gets_one_successor(
-    governed: Callable[..., Governed], monkeypatch: pytest.MonkeyPatch
+    controlled_cluster: Callable[..., ControlledCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The metadata lists both the lost broker and its replacement for a while, which must not cause further
     brokers to join.
     """
-    world, asked = governed(3, 8), []
+    world, asked = controlled_cluster(3, 8), []
 
     async def observe() -> ObservedProcesses:
         node = Node("machine", disks=frozenset(world.cluster.disks))
@@ -185,8 +189,10 @@ def test_on_one_machine_a_lost_broker_gets_one_successor(
     assert (sorted(world.held), asked) == ([0, 2, added], [])
 
 
-def test_a_drained_broker_is_forgotten_when_it_is_gone(governed: Callable[..., Governed]) -> None:
-    world = governed(4, 4)
+def test_a_drained_broker_is_forgotten_when_it_is_gone(
+    controlled_cluster: Callable[..., ControlledCluster],
+) -> None:
+    world = controlled_cluster(4, 4)
     world.mover.run_controller()
     world.ask(lambda admin: admin.drain([2]))
     world.wait(lambda: not world.held[2] and not world.mover.is_moving)
@@ -195,8 +201,10 @@ def test_a_drained_broker_is_forgotten_when_it_is_gone(governed: Callable[..., G
     assert sorted(world.held) == [0, 1, 3]
 
 
-def test_who_stays_away_is_replaced_and_who_is_back_soon_is_not(governed: Callable[..., Governed]) -> None:
-    world = governed(4, 4)
+def test_a_broker_is_replaced_only_if_it_stays_away(
+    controlled_cluster: Callable[..., ControlledCluster],
+) -> None:
+    world = controlled_cluster(4, 4)
     world.settle()
     before = world.holders
     world.cluster.kill_broker(2)
@@ -210,10 +218,10 @@ def test_who_stays_away_is_replaced_and_who_is_back_soon_is_not(governed: Callab
 
 
 def test_a_new_broker_that_is_slow_to_start_is_not_replaced(
-    governed: Callable[..., Governed], monkeypatch: pytest.MonkeyPatch
+    controlled_cluster: Callable[..., ControlledCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A replacement would be just as slow and would be replaced too, so the node would never get a broker."""
-    world = governed(3, 4)
+    world = controlled_cluster(3, 4)
     world.settle()
     added = world.cluster.join_broker()
     world.cluster.kill_broker(added)
@@ -233,10 +241,10 @@ def test_a_new_broker_that_is_slow_to_start_is_not_replaced(
 
 
 def test_a_broker_that_comes_back_just_too_late_is_not_replaced(
-    governed: Callable[..., Governed], monkeypatch: pytest.MonkeyPatch
+    controlled_cluster: Callable[..., ControlledCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression test: one reconcile pass used to both start the broker and declare it lost."""
-    world = governed(3, 4)
+    world = controlled_cluster(3, 4)
     world.settle()
     world.cluster.join_broker()
     world.settle()  # by now the controller has taken control
@@ -272,8 +280,10 @@ def test_a_broker_that_comes_back_just_too_late_is_not_replaced(
 
 
 @pytest.mark.parametrize("after", [0.0, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.3])
-def test_a_controller_may_die_at_any_step(governed: Callable[..., Governed], after: float) -> None:
-    world = governed(3, 4)
+def test_a_controller_may_die_at_any_step(
+    controlled_cluster: Callable[..., ControlledCluster], after: float
+) -> None:
+    world = controlled_cluster(3, 4)
     world.settle()
     world.cluster.join_broker()
     for _ in range(4):
@@ -286,8 +296,8 @@ def test_a_controller_may_die_at_any_step(governed: Callable[..., Governed], aft
     assert sorted(world.led.values()) == [1, 1, 1, 1]
 
 
-def test_two_controllers_come_to_one_end(governed: Callable[..., Governed]) -> None:
-    world = governed(3, 8)
+def test_two_controllers_converge(controlled_cluster: Callable[..., ControlledCluster]) -> None:
+    world = controlled_cluster(3, 8)
     world.mover.run_controller(SECOND_CONTROLLER)
     world.mover.run_controller(CONTROLLER)
     world.cluster.join_broker()
@@ -295,8 +305,10 @@ def test_two_controllers_come_to_one_end(governed: Callable[..., Governed]) -> N
     assert sorted(world.held.values()) == [6, 6, 6, 6]
 
 
-def test_a_topic_gets_more_partitions_and_other_replication(governed: Callable[..., Governed]) -> None:
-    world = governed(4, 2, 1)
+def test_a_topic_gets_more_partitions_and_other_replication(
+    controlled_cluster: Callable[..., ControlledCluster],
+) -> None:
+    world = controlled_cluster(4, 2, 1)
     with pytest.raises(ConfigError, match="allow_key_reorder"):
         world.ask(lambda admin: admin.add_partitions("t", 2))
     more = world.ask(lambda admin: admin.add_partitions("t", 2, allow_key_reorder=True))
@@ -314,8 +326,10 @@ def test_a_topic_gets_more_partitions_and_other_replication(governed: Callable[.
     assert sorted(world.held.values()) == [2, 2, 2, 2]
 
 
-def test_topics_made_with_few_brokers_are_raised_to_three_replicas(governed: Callable[..., Governed]) -> None:
-    world = governed(1, 3)
+def test_topics_made_with_few_brokers_are_raised_to_three_replicas(
+    controlled_cluster: Callable[..., ControlledCluster],
+) -> None:
+    world = controlled_cluster(1, 3)
     assert {len(holders) for holders in world.holders} == {1}
     for _ in range(2):
         world.cluster.join_broker()
@@ -323,8 +337,10 @@ def test_topics_made_with_few_brokers_are_raised_to_three_replicas(governed: Cal
     assert {len(holders) for holders in world.holders} == {3}
 
 
-def test_only_controllers_are_told_what_is_theirs(governed: Callable[..., Governed]) -> None:
-    world = governed(1, 1)
+def test_controller_requests_are_rejected_for_other_clients(
+    controlled_cluster: Callable[..., ControlledCluster],
+) -> None:
+    world = controlled_cluster(1, 1)
 
     async def ask(admin: Admin) -> None:
         with pytest.raises(ProtocolError):

@@ -16,7 +16,7 @@ from raftlog.controller.reconcile import (
     JoinBroker,
     Node,
     Policy,
-    RemoveLostBroker,
+    RemoveEmptyBroker,
     broker_states,
     brokers_to_start,
     decide,
@@ -80,7 +80,7 @@ def test_the_second_broker_of_a_node_is_drained_and_then_removed():
         assert DrainBroker(3) not in decide(state, observed, 0, policy)
     drain(state, 3)
     assert decide(state, replace(observed, voters=frozenset(range(4))), 0, POLICY) == []
-    assert decide(state, observed, 0, POLICY) == [RemoveLostBroker(3)]
+    assert decide(state, observed, 0, POLICY) == [RemoveEmptyBroker(3)]
 
 
 def test_a_second_broker_stays_if_a_topic_needs_it_for_its_replicas():

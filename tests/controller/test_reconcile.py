@@ -17,14 +17,14 @@ from raftlog.controller.reconcile import (
     Node,
     ObservedCluster,
     Policy,
-    RemoveLostBroker,
+    RemoveEmptyBroker,
     StartBroker,
     broker_states,
     brokers_to_start,
     decide,
     find_work,
 )
-from raftlog.net.rpc_cluster import LedRow
+from raftlog.net.rpc_cluster import LedPartitionRow
 from raftlog.state.image import Broker, Partition, Topic
 from raftlog.state.metadata import MetadataState
 
@@ -74,7 +74,7 @@ def seen(
         for partition in topic.partitions:
             up = [replica_id for replica_id, broker_id in partition.replicas if broker_id in running]
             if 2 * len(up) > len(partition.replicas):
-                led[up[0]] = LedRow(up[0], partition.wanted, size, False)
+                led[up[0]] = LedPartitionRow(up[0], partition.wanted, size, False)
     up = {f"n{each}": Node(f"n{each}", disks=frozenset({each})) for each in sorted(running)}
     away = {each: away_since_ms for each in state.brokers if each not in running}
     return ObservedCluster(up if nodes is None else nodes, running, running, away, frozenset(gone), led)
@@ -85,8 +85,8 @@ def brokers(action: Action) -> tuple[int, ...]:
     return tuple(broker_id for broker_id, _ in action.replicas)
 
 
-def unsettled(state, observed):
-    return find_work(state, observed, broker_states(state, observed, 0, POLICY)).unsettled
+def unconverged(state, observed):
+    return find_work(state, observed, broker_states(state, observed, 0, POLICY)).unconverged
 
 
 BALANCED = ((0, 1, 2), (1, 2, 0), (2, 0, 1))
@@ -95,7 +95,7 @@ BALANCED = ((0, 1, 2), (1, 2, 0), (2, 0, 1))
 def test_where_all_is_well_there_is_nothing_to_do() -> None:
     state = image(3, *BALANCED)
     assert decide(state, seen(state), 0, POLICY) == []
-    assert not unsettled(state, seen(state))
+    assert not unconverged(state, seen(state))
 
 
 # -- processes -----------------------------------------------------------------------------------------------
@@ -162,9 +162,9 @@ def test_a_node_has_as_many_brokers_as_it_should() -> None:
     assert decide(state, seen(state, nodes=nodes), 0, Policy(brokers=1, brokers_per_node=9)) == []
 
 
-def test_where_all_nodes_see_the_same_directories_who_is_gone_is_replaced() -> None:
+def test_a_broker_missing_from_shared_directories_is_replaced() -> None:
     state = image(3, *BALANCED)
-    state.founders = ((0, 1), (1, 2), (2, 3))
+    state.initial_members = ((0, 1), (1, 2), (2, 3))
     both = frozenset({0, 2})
     alone = seen(state, {0, 2}, nodes={"n0": Node("n0", disks=both)})
     assert broker_states(state, alone, 0, POLICY)[1] is BrokerState.AWAY, "its node may be seen next"
@@ -215,14 +215,14 @@ def test_leaders_leave_a_draining_broker_before_replicas_do() -> None:
     assert all((3, 0) in each.replicas for each in then if isinstance(each, AssignReplicas)), "a new replica"
 
 
-def test_who_is_away_is_replaced_after_a_while() -> None:
+def test_an_unreachable_broker_is_replaced_after_the_timeout() -> None:
     state = image(4, (0, 1, 2), (1, 2, 3))
     assert decide(state, seen(state, {0, 1, 3}, away_since_ms=1), 1000, POLICY) == []
     moves = decide(state, seen(state, {0, 1, 3}, away_since_ms=0), 1000, POLICY)
     assert [set(brokers(each)) for each in moves] == [{0, 1, 3}, {0, 1, 3}]
 
 
-def test_who_was_drained_is_replaced_at_once() -> None:
+def test_a_draining_broker_that_stops_is_replaced_at_once() -> None:
     state = image(4, (0, 1, 2))
     drain(state, 2)
     (move,) = decide(state, seen(state, {0, 1, 3}, away_since_ms=999), 1000, POLICY)
@@ -249,12 +249,12 @@ def test_an_only_replica_is_never_replaced_by_an_empty_one() -> None:
     ), "of three replicas one is left"
 
 
-def test_whose_data_are_gone_is_replaced_at_once_and_forgotten() -> None:
+def test_a_broker_that_lost_its_data_is_replaced_at_once_and_removed() -> None:
     state = image(4, (0, 1, 2))
     (move,) = decide(state, seen(state, {0, 1, 3}, gone={2}), 0, POLICY)
     assert set(brokers(move)) == {0, 1, 3}
     state = image(4, (0, 1, 3))
-    assert decide(state, seen(state, {0, 1, 3}, gone={2}), 0, POLICY) == [RemoveLostBroker(2)]
+    assert decide(state, seen(state, {0, 1, 3}, gone={2}), 0, POLICY) == [RemoveEmptyBroker(2)]
 
 
 def test_where_a_lost_broker_and_the_newest_hold_a_partition_another_one_takes_it() -> None:
@@ -267,23 +267,23 @@ def test_where_a_lost_broker_and_the_newest_hold_a_partition_another_one_takes_i
 def test_a_broker_is_forgotten_when_it_holds_nothing_and_enough_others_are_there() -> None:
     state = image(4, (0, 1, 2))
     assert decide(state, seen(state, {0, 1, 2}), 999, POLICY) == []
-    assert decide(state, seen(state, {0, 1, 2}), 1000, POLICY) == [RemoveLostBroker(3)]
+    assert decide(state, seen(state, {0, 1, 2}), 1000, POLICY) == [RemoveEmptyBroker(3)]
     change(state, 0, leaving=((77, 3),))
-    assert RemoveLostBroker(3) not in decide(state, seen(state, {0, 1, 2}), 1000, POLICY)
+    assert RemoveEmptyBroker(3) not in decide(state, seen(state, {0, 1, 2}), 1000, POLICY)
     few = image(3, (0, 1))
-    assert RemoveLostBroker(2) not in decide(few, seen(few, {0, 1}), 1000, POLICY)
+    assert RemoveEmptyBroker(2) not in decide(few, seen(few, {0, 1}), 1000, POLICY)
 
 
 # -- limits --------------------------------------------------------------------------------------------------
 
 
-def test_few_move_at_a_time() -> None:
+def test_concurrent_moves_are_limited() -> None:
     state = image(6, *((0, 1, 2) for _ in range(12)))
-    moves = decide(state, seen(state), 0, Policy(moves_max=2, leaders_max=0))
+    moves = decide(state, seen(state), 0, Policy(copies_per_broker_max=2, leader_changes_max=0))
     assert len(moves) == 2
     index = moves[0].index if isinstance(moves[0], AssignReplicas) else -1
     change(state, index, leaving=((99, 0),))  # this move is now in progress
-    assert len(decide(state, seen(state), 0, Policy(moves_max=2, leaders_max=0))) == 1
+    assert len(decide(state, seen(state), 0, Policy(copies_per_broker_max=2, leader_changes_max=0))) == 1
 
 
 def test_lost_replicas_are_made_anew_on_all_brokers_at_once():
@@ -305,7 +305,7 @@ def test_a_new_broker_gets_its_share_beside_partitions_that_have_lost_their_majo
 
 def test_few_bytes_move_at_a_time() -> None:
     state = image(6, *((0, 1, 2) for _ in range(12)))
-    policy = Policy(moves_max=9, leaders_max=0, bytes_max=250)
+    policy = Policy(copies_per_broker_max=9, leader_changes_max=0, bytes_max=250)
     assert len(decide(state, seen(state, size=100), 0, policy)) in (1, 2)
     assert len(decide(state, seen(state, size=10_000), 0, policy)) == 1, "one at least"
     assert len(decide(state, seen(state, size=1), 0, policy)) == 6, "all that have to move"
@@ -313,12 +313,12 @@ def test_few_bytes_move_at_a_time() -> None:
 
 def test_few_leaders_change_at_a_time_for_balance() -> None:
     state = image(3, *((0, 1, 2) for _ in range(30)))
-    moves = decide(state, seen(state), 0, Policy(leaders_max=5))
+    moves = decide(state, seen(state), 0, Policy(leader_changes_max=5))
     assert len(moves) == 5
     assert {each.reason for each in moves if isinstance(each, AssignReplicas)} == {Reason.LEADERS}
 
 
-def test_a_move_under_way_is_left_alone_unless_it_waits_for_who_is_lost() -> None:
+def test_a_move_in_progress_changes_only_if_its_target_is_lost() -> None:
     state = image(5, (0, 1, 2), replication=3)
     change(state, 0, replicas=((10, 0), (11, 1), (12, 3)), leaving=((13, 2),))
     observed = seen(state, {0, 1, 2, 4}, away_since_ms=500)
@@ -360,7 +360,7 @@ def test_internal_topics_survive_what_users_topics_survive() -> None:
     assert internal(5, 5, 3) == 3, "they are to go"
 
 
-def test_nothing_is_balanced_while_somebody_may_be_back_any_moment() -> None:
+def test_no_rebalancing_while_a_broker_is_away() -> None:
     state = image(4, *((0, 1, 2) for _ in range(8)))
     observed = seen(state, {0, 1, 3}, away_since_ms=0)
     assert decide(state, observed, 500, POLICY) == []
@@ -371,8 +371,12 @@ def test_a_partition_is_not_at_rest_before_its_leader_says_so() -> None:
     state = image(3, *BALANCED)
     observed = seen(state)
     rows = dict(observed.led)
-    for said in (LedRow(0, (0, 1), 0, False), LedRow(0, (0, 1, 2), 0, True), LedRow(1, (0, 1, 2), 0, False)):
+    for said in (
+        LedPartitionRow(0, (0, 1), 0, False),
+        LedPartitionRow(0, (0, 1, 2), 0, True),
+        LedPartitionRow(1, (0, 1, 2), 0, False),
+    ):
         led = {**rows, said.replica_id: said}
         if said.replica_id:
             del led[0]
-        assert unsettled(state, dataclasses.replace(observed, led=led))
+        assert unconverged(state, dataclasses.replace(observed, led=led))

@@ -11,7 +11,7 @@ from raftlog.client.admin.topics import Admin
 from raftlog.config import BrokerConfig
 from raftlog.controller.reconcile import ObservedCluster, Policy
 from raftlog.controller.sampling import ClusterView, cluster_samples, log_changes
-from raftlog.net.rpc_cluster import LedRow
+from raftlog.net.rpc_cluster import LedPartitionRow
 from raftlog.state.image import Broker, Partition, Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.telemetry import catalogue as c
@@ -48,7 +48,8 @@ def view(
     leaders.
     """
     rows = {
-        each: LedRow(each, tuple(range(each - each % 10, each - each % 10 + 3)), 0, changes) for each in led
+        each: LedPartitionRow(each, tuple(range(each - each % 10, each - each % 10 + 3)), 0, changes)
+        for each in led
     }
     held = {each: len(list(state.replicas_on(each))) for each in state.brokers}
     observed = ObservedCluster({}, frozenset(), frozenset(running), led=rows)
@@ -62,7 +63,7 @@ def value(found: ClusterView, metric: Metric, *tags: str) -> float:
     )
 
 
-def news(
+def logged_events(
     caplog: pytest.LogCaptureFixture, before: ClusterView | None, now: ClusterView
 ) -> list[tuple[str, int | None]]:
     """Return (event, broker id) for every line that is logged about the change between two views."""
@@ -73,7 +74,7 @@ def news(
     return [(each.__dict__["event"], each.__dict__["fields"].get("broker")) for each in lines]
 
 
-def test_before_it_has_seen_anything_it_says_nothing() -> None:
+def test_no_samples_before_the_first_observation() -> None:
     assert list(cluster_samples(None, 0.0)) == []
 
 
@@ -92,42 +93,42 @@ def test_brokers_by_state() -> None:
     assert [value(found, c.BROKERS, state) for state in ("alive", "draining", "lost")] == [2, 1, 1]
 
 
-def test_moves_and_the_age_of_the_look() -> None:
+def test_moves_and_observation_age() -> None:
     assert value(view(image(3), 0, 1, 2), c.MOVES) == 0
     assert value(view(image(3), 0, 1, 2, changes=True), c.MOVES) == 2
     assert value(view(image(3), 0), c.OBSERVATION_AGE) == 3.5
 
 
-def test_nothing_new_is_no_line(caplog: pytest.LogCaptureFixture) -> None:
-    assert news(caplog, None, view(image(3), 0)) == []
-    assert news(caplog, view(image(3), 0, 1, 2), view(image(3), 0, 1, 2)) == []
-    assert news(caplog, view(image(3), 0, 1), view(image(3), 0, 1)) == [], "lost is said once"
+def test_nothing_is_logged_without_a_change(caplog: pytest.LogCaptureFixture) -> None:
+    assert logged_events(caplog, None, view(image(3), 0)) == []
+    assert logged_events(caplog, view(image(3), 0, 1, 2), view(image(3), 0, 1, 2)) == []
+    assert logged_events(caplog, view(image(3), 0, 1), view(image(3), 0, 1)) == [], "lost is said once"
 
 
 def test_brokers_that_come_and_go(caplog: pytest.LogCaptureFixture) -> None:
     three, two = view(image(3), 0, 1, 2), view(image(3), 0, 2)
-    assert news(caplog, three, two) == [("broker_lost", 1)]
+    assert logged_events(caplog, three, two) == [("broker_lost", 1)]
     assert caplog.records[0].levelno == logging.WARNING, "somebody should look"
-    assert news(caplog, two, three) == [("broker_back", 1)]
-    assert news(caplog, three, view(image(4), 0, 1, 2, 3)) == [("broker_new", 3)]
-    assert news(caplog, view(image(4), 0, 1, 2, 3), three) == [("broker_forgotten", 3)]
+    assert logged_events(caplog, two, three) == [("broker_back", 1)]
+    assert logged_events(caplog, three, view(image(4), 0, 1, 2, 3)) == [("broker_new", 3)]
+    assert logged_events(caplog, view(image(4), 0, 1, 2, 3), three) == [("broker_forgotten", 3)]
 
 
 def test_a_drain_from_begin_to_end(caplog: pytest.LogCaptureFixture) -> None:
     steady, begun = view(image(3), 0, 1, 2), view(image(3, draining=2), 0, 1, 2)
-    assert news(caplog, steady, begun) == [("broker_drain_begun", 2)]
-    assert news(caplog, begun, steady) == [("broker_drain_undone", 2)]
+    assert logged_events(caplog, steady, begun) == [("broker_drain_begun", 2)]
+    assert logged_events(caplog, begun, steady) == [("broker_drain_undone", 2)]
     emptied = image(3, draining=2)
     topic = emptied.topics["t"]
     moved = tuple(replace(each, replicas=each.replicas[:2]) for each in topic.partitions)
     emptied._set_topic(replace(topic, partitions=moved))
     done = view(emptied, 0, 1, 2)
-    assert news(caplog, begun, done) == [("broker_drain_done", 2)]
-    assert news(caplog, done, done) == []
+    assert logged_events(caplog, begun, done) == [("broker_drain_done", 2)]
+    assert logged_events(caplog, done, done) == []
 
 
 def test_the_feature_level(caplog: pytest.LogCaptureFixture) -> None:
-    assert news(caplog, view(image(3), 0, 1, 2), view(image(3, level=2), 0, 1, 2)) == [
+    assert logged_events(caplog, view(image(3), 0, 1, 2), view(image(3, level=2), 0, 1, 2)) == [
         ("feature_level", None)
     ]
 

@@ -10,7 +10,7 @@ import pytest
 from raftlog.actors.broker_processes import ClusterSpec, RayNode
 from raftlog.actors.cluster_plan import plan_cluster
 from raftlog.controller.reconcile import JoinBroker, Node, Policy, decide
-from raftlog.controller.sizing import BROKERS_MAX, Load, needed_brokers
+from raftlog.controller.sizing import BROKERS_MAX, Load, broker_count_for_load
 from raftlog.errors import ConfigError
 from tests.controller.test_reconcile import image, seen
 
@@ -58,13 +58,13 @@ def test_brokers_and_the_first_voters_are_spread_over_zones():
     assert sorted(Counter(node.zone for node in chosen[:5]).values()) == [1, 2, 2]
 
 
-def test_a_number_that_is_given_stays():
+def test_an_explicit_broker_count_is_respected():
     assert len(set(founded(ray_nodes(1000, 200), 300))) == 300
     assert sorted(Counter(founded(ray_nodes(4, 2), 7)).values()) == [1, 2, 2, 2]
     assert len(founded(ray_nodes(20, 20), per_node=4)) == 80
 
 
-def test_more_founders_than_have_ids_are_refused():
+def test_too_many_initial_brokers_are_rejected():
     with pytest.raises(ConfigError, match="at most 999 brokers, not 1000"):
         founded(ray_nodes(1000, 1000), 1000)
 
@@ -111,13 +111,13 @@ def test_the_loss_of_a_node_that_lasted_does_not_fill_spot_nodes_with_brokers():
 
 
 def test_the_need_stays_the_same_while_new_brokers_get_their_share():
-    before = needed_brokers([Load(80 * GB, 20 * GB)] * 30, 3000)
+    before = broker_count_for_load([Load(80 * GB, 20 * GB)] * 30, 3000)
     assert before == 40
-    assert needed_brokers([Load(80 * GB, 20 * GB)] * 30 + [Load(0, 100 * GB)] * 10, 3000) == before
-    assert needed_brokers([Load(60 * GB, 40 * GB)] * 40, 3000) == before
+    assert broker_count_for_load([Load(80 * GB, 20 * GB)] * 30 + [Load(0, 100 * GB)] * 10, 3000) == before
+    assert broker_count_for_load([Load(60 * GB, 40 * GB)] * 40, 3000) == before
 
 
-def test_the_need_has_limits():
-    assert needed_brokers([], 90_000) == 45
-    assert needed_brokers([Load(GB, 0, 1.0)] * 30, 12) == 12, "nobody could take a share of a replica"
-    assert needed_brokers([Load(GB, 0, 1.0)] * 90, 3000) == BROKERS_MAX
+def test_the_broker_count_for_load_is_capped():
+    assert broker_count_for_load([], 90_000) == 45
+    assert broker_count_for_load([Load(GB, 0, 1.0)] * 30, 12) == 12, "nobody could take a share of a replica"
+    assert broker_count_for_load([Load(GB, 0, 1.0)] * 90, 3000) == BROKERS_MAX

@@ -24,7 +24,7 @@ from raftlog.archive.topics import NewestRecords
 from raftlog.client.cluster.io_thread import io_thread
 from raftlog.config import BrokerConfig
 from raftlog.data import archived, reading, source
-from raftlog.data.archive_spans import spare_brokers
+from raftlog.data.archive_spans import attach_archived_volumes
 from raftlog.data.reading import read_span
 from raftlog.data.spans import split_spans
 from raftlog.data.streaming import limit_spans
@@ -184,7 +184,7 @@ def test_the_first_records_come_with_the_index(
     """Where they should be, which is only probable."""
     monkeypatch.setattr(volumes, "_SMALL_BYTES", 0)
     monkeypatch.setattr(volumes, "_BYTES_PER_INDEX_BYTE", 100)
-    monkeypatch.setattr(volumes, "_FIRST_BYTES", first_bytes)
+    monkeypatch.setattr(volumes, "_PREFETCH_BYTES_MAX", first_bytes)
     monkeypatch.setattr(volumes, "_MARGIN_BYTES", margin_bytes)
     (whole, _) = spans_in(archive, "orders")
     counting = Counting(whole.archive)
@@ -295,7 +295,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 def spared(log: raftlog.Log) -> Any:
     runtime = log._connected()
-    (span,) = runtime.io.call(spare_brokers(runtime.cluster, spans_of(log, "orders")))
+    (span,) = runtime.io.call(attach_archived_volumes(runtime.cluster, spans_of(log, "orders")))
     return span
 
 
@@ -350,7 +350,7 @@ def test_who_may_not_read_the_archive_asks_brokers_and_says_so_once(
             raise ArchiveRefused(f"s3://forbidden/{name}: access denied")
 
     monkeypatch.setattr(archived, "bucket_at", lambda url: Refusing())
-    monkeypatch.setattr(archived, "_avoided", {})
+    monkeypatch.setattr(archived, "_retry_archive_at", {})
     log = running.log
     span = spared(log)
     with caplog.at_level(logging.WARNING, "raftlog.data"):
@@ -379,9 +379,9 @@ def test_an_archive_that_fails_half_way_loses_and_repeats_nothing(
             return await bucket.read(name, start, size)
 
     monkeypatch.setattr(volumes, "_SMALL_BYTES", 0)
-    monkeypatch.setattr(volumes, "_FIRST_BYTES", 32 << 10)
+    monkeypatch.setattr(volumes, "_PREFETCH_BYTES_MAX", 32 << 10)
     monkeypatch.setattr(archived, "PART_BYTES", 32 << 10)
     monkeypatch.setattr(archived, "bucket_at", lambda url: Tired())
-    monkeypatch.setattr(archived, "_avoided", {})
+    monkeypatch.setattr(archived, "_retry_archive_at", {})
     assert read(log, span) == [*range(COUNT)]
     assert 0 < min(asked) < span.archived_end

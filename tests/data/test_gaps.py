@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftlog.broker.bootstrap.new_history import gap_entries
-from raftlog.data.gaps import between_gaps
+from raftlog.data.gaps import split_at_gaps
 from raftlog.data.spans import Span, offsets_of_spans
 from raftlog.raft.types import Entry
 from raftlog.record.batch import stamped
@@ -47,7 +47,7 @@ class Partition:
         return b"".join(found[:3])
 
     def parts(self, start: int, end: int) -> list[Span]:
-        return asyncio.run(between_gaps(Span("orders", b"1" * 16, 0, start, end), self.read))
+        return asyncio.run(split_at_gaps(Span("orders", b"1" * 16, 0, start, end), self.read))
 
 
 @pytest.mark.parametrize("runs", [(3,), (3, 2), (0, 2), (3, 0), (3, 0, 2), (2, 1, 1), (0, 0)])

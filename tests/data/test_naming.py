@@ -17,7 +17,7 @@ from raftlog.data.naming import Naming
 from raftlog.data.origin import Origin, prepare_for_table
 from raftlog.data.source import TopicDatasource
 from raftlog.data.typed import TypedValues, plain_column
-from raftlog.data.value_types import typing_of
+from raftlog.data.value_types import make_schema_resolver
 from raftlog.errors import ConfigError
 from raftlog.record.codec import decode_batch
 from raftlog.schemas import Registry
@@ -46,7 +46,9 @@ def topic(log):
 
 def read(log, topic, schema="json", columns=None, **options):
     spans = spans_of(log, topic)
-    typed = typing_of(schema, [topic], columns, "column", **options).of(log, spans, "read_committed")
+    typed = make_schema_resolver(schema, [topic], columns, "column", **options).of(
+        log, spans, "read_committed"
+    )
     (task,) = TopicDatasource(log.bootstrap, spans, [], "read_committed", typed).get_read_tasks(1)
     return pa.concat_tables(task()), Origin(typed.arrow_schema, typed.naming)
 
@@ -90,7 +92,7 @@ def test_typed_keys_and_tombstones_are_written_as_they_were(log, topic, key_sche
 )
 def test_arguments_that_do_not_go_together(schema, columns, options) -> None:
     with pytest.raises(ConfigError, match=r"record_columns(=| must be)|key_schema="):
-        typing_of(schema, ["t"], columns, "column", **options)
+        make_schema_resolver(schema, ["t"], columns, "column", **options)
 
 
 @pytest.mark.parametrize(
@@ -140,14 +142,16 @@ def test_a_stream_asks_the_registry_for_each_batch(log, topic) -> None:
         registry.connection()._client.register_schema("t-value", schema)
 
     add("id")
-    typing = typing_of(registry, ["t"], None, "raise", [], is_stream=True)
+    typing = make_schema_resolver(registry, ["t"], None, "raise", [], is_stream=True)
     add("city")
     assert typing.of(log, [], "read_committed").arrow_schema.names == ["id", "city"]
 
 
 def test_a_stream_goes_on_after_a_batch_without_json(log, topic) -> None:
     spans = [each.between(3, 4) for each in spans_of(log, topic)]
-    typed = typing_of("json", [topic], None, "column", [], is_stream=True).of(log, spans, "read_committed")
+    typed = make_schema_resolver("json", [topic], None, "column", [], is_stream=True).of(
+        log, spans, "read_committed"
+    )
     (task,) = TopicDatasource(log.bootstrap, spans, [], "read_committed", typed).get_read_tasks(1)
     assert [row["_value"] for table in task() for row in table.to_pylist()] == [b"{"]
 

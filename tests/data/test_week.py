@@ -7,7 +7,7 @@ from itertools import accumulate, pairwise
 import pytest
 
 from raftlog.data.source import TopicDatasource
-from raftlog.data.value_types import typing_of
+from raftlog.data.value_types import make_schema_resolver
 from tests.data.data_kit import spans_of
 from tests.data.week_kit import as_expected, expected, week
 
@@ -27,7 +27,7 @@ def span(log):
 
 @pytest.mark.parametrize("hours", [pytest.param(1, marks=pytest.mark.slow), 24])
 def test_every_value_equals_duckdbs(log, span, hours) -> None:
-    typing = typing_of("json", ["week"], None, "column", ["tombstone"], is_stream=True)
+    typing = make_schema_resolver("json", ["week"], None, "column", ["tombstone"], is_stream=True)
     rows = []
     for start, end in pairwise([0, *accumulate(map(len, HOURS))][::hours]):
         spans = [span.between(start, end)]

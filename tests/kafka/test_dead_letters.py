@@ -10,7 +10,7 @@ from raftlog.config import BrokerConfig
 from raftlog.errors import NotLeader
 from raftlog.kafka import dead_letters
 from raftlog.kafka.batches import batches_in
-from raftlog.kafka.dead_letters import CONSENT, REJECTED, RETRY_MS, WORN_OUT
+from raftlog.kafka.dead_letters import ACCEPTS_DEAD_LETTERS, DELIVERY_LIMIT_EXCEEDED, REJECTED, RETRY_MS
 from raftlog.record.codec import BatchBuilder, decode_batch
 from raftlog.record.types import Record
 from simulator.sim_cluster import broker_name
@@ -24,7 +24,7 @@ LETTERS = "dlq.orders"
 @pytest.fixture
 def world() -> Iterator[World]:
     with World(3, config=BrokerConfig(kafka_port=9092)) as world:
-        world.create(LETTERS, partitions=3, config={CONSENT: "true"})
+        world.create(LETTERS, partitions=3, config={ACCEPTS_DEAD_LETTERS: "true"})
         set_group(world, share_auto_offset_reset="earliest", errors_deadletterqueue_topic_name=LETTERS)
         yield world
 
@@ -75,7 +75,7 @@ def test_letters_go_to_the_leader_of_their_partition(world: World) -> None:
     ann, leaders = Member(world), set[bool]()
     for number in range(4):
         topic = f"dlq.{number}"
-        world.create(topic, config={CONSENT: "true"})
+        world.create(topic, config={ACCEPTS_DEAD_LETTERS: "true"})
         set_group(world, errors_deadletterqueue_topic_name=topic)
         assert ann.fetch(records=1).acquired == [(number, number, 1)]
         assert ann.acknowledge({(number, number): [REJECT]}) == "none"
@@ -103,7 +103,7 @@ def test_a_record_that_was_given_out_for_the_last_time_has_a_letter(world: World
     assert Member(world).fetch(wait_ms=1_000).acquired == []
     (letter,) = letters(world)
     assert (letter.key, letter.value) == (b"key", b"value")
-    assert dict(letter.headers) == {"mine": b"1", **about(0, 5, WORN_OUT)}
+    assert dict(letter.headers) == {"mine": b"1", **about(0, 5, DELIVERY_LIMIT_EXCEEDED)}
     assert describe(world, world.leader())[0].start == 1
 
 
@@ -117,7 +117,7 @@ def test_a_new_leader_writes_the_letters_that_are_missing(world: World) -> None:
     bob = Member(world, world.leader(but=old))
     assert bob.fetch(wait_ms=10_000).acquired == [(1, 1, 1)]
     assert bob.fetch({(1, 1): [ACCEPT]}, wait_ms=5_000).acquired == []
-    assert [dict(each.headers) for each in letters(world)] == [about(0, 5, WORN_OUT)]
+    assert [dict(each.headers) for each in letters(world)] == [about(0, 5, DELIVERY_LIMIT_EXCEEDED)]
     assert describe(world, world.leader(but=old))[0].start == 2
 
 
@@ -144,7 +144,7 @@ def test_letters_wait_for_their_topic(world: World, monkeypatch: pytest.MonkeyPa
 
 
 def test_a_record_that_is_too_large_for_the_topic_is_left_out(world: World) -> None:
-    world.create("dlq.small", config={CONSENT: "true", "max_message_bytes": 4_000})
+    world.create("dlq.small", config={ACCEPTS_DEAD_LETTERS: "true", "max_message_bytes": 4_000})
     set_group(
         world,
         errors_deadletterqueue_topic_name="dlq.small",
@@ -165,15 +165,15 @@ def test_many_letters_need_the_memory_of_a_few(world: World, monkeypatch: pytest
         world.written(connection, batch(b"%d" % number * 500, b"-"))
     ann = Member(world)
     assert ann.fetch().acquired == [(0, 39, 1)]
-    most, find = 0, dead_letters._Records.find
+    most, find = 0, dead_letters._RecordReader.find
 
-    async def counted(self: dead_letters._Records, offset: int) -> Record | None:
+    async def counted(self: dead_letters._RecordReader, offset: int) -> Record | None:
         nonlocal most
         found = await find(self, offset)
         most = max(most, len(self._found))
         return found
 
-    monkeypatch.setattr(dead_letters._Records, "find", counted)
+    monkeypatch.setattr(dead_letters._RecordReader, "find", counted)
     assert ann.acknowledge({(0, 39): [REJECT]}) == "none"
     assert [each.value for each in letters(world)][::2] == [b"%d" % each * 500 for each in range(20)]
     assert most < 10

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftlog.errors import Busy, NeedsUpgrade, RaftlogError, UnknownProducer
-from raftlog.kafka.producer_ids import must_repeat
+from raftlog.kafka.producer_ids import should_retry_rejected_batch
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import encode_batch
 
@@ -31,7 +31,7 @@ class Replica:
 
     def refuses(self, sequence: int, error: UnknownProducer | Busy = UNKNOWN) -> bool:
         batch = encode_batch([b"v"], None, 5, producer_id=7, producer_epoch=2, base_sequence=sequence)
-        return must_repeat(self, BatchHeader.parse(batch), error)  # type: ignore[arg-type]
+        return should_retry_rejected_batch(self, BatchHeader.parse(batch), error)  # type: ignore[arg-type]
 
 
 def test_it_continues_with_the_lowest_sequence_that_comes_again() -> None:

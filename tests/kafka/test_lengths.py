@@ -16,7 +16,7 @@ from kio.serial.errors import DecodeError
 from raftlog.errors import ProtocolError
 from raftlog.kafka.apis import APIS, Api
 from raftlog.kafka.entities import API_KEYS, load_schema
-from raftlog.kafka.lengths import check_lengths, skip_header_tags, step_over
+from raftlog.kafka.lengths import check_lengths, compile_skipper, skip_header_tags
 from tests.kafka.kafka_kit import encode
 from tests.kafka.test_random_requests import random_values
 
@@ -35,7 +35,7 @@ def test_a_valid_request_is_stepped_over_exactly(api: Api) -> None:
     for version in range(api.lowest, api.highest + 1):
         for seed in range(10):
             body = body_of(name, version, seed)
-            step = step_over(load_request_schema(API_KEYS[name], version))
+            step = compile_skipper(load_request_schema(API_KEYS[name], version))
             assert step(body, 0, len(body), []) == len(body)
 
 

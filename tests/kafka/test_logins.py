@@ -191,7 +191,7 @@ def test_clients_report_why_they_cannot_log_in(
 ) -> None:
     """kafka-python and aiokafka log it: what they raise is that no broker could be reached."""
     # other clients from this address were refused a moment ago
-    monkeypatch.setattr(Audit, "_is_repeated", lambda *_: False)
+    monkeypatch.setattr(Audit, "_should_suppress", lambda *_: False)
     monkeypatch.setattr(FailedLogins, "delay_s", lambda *_: 0.0)
     reported, password, reason = "", "wrong", "wrong user or password"
     if mechanism == "OAUTHBEARER":

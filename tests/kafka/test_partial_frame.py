@@ -17,7 +17,7 @@ def test_a_frame_is_put_together_from_pieces_of_any_size(size: int, piece_max: i
     wanted = rng.randbytes(size)
     partial, position = PartialFrame(), 0
     partial.size = size
-    while partial.have < size:
+    while partial.received_bytes < size:
         room = partial.room()
         if room is None:
             piece = wanted[position : position + rng.randint(1, min(piece_max, INBOX_BYTES))]
@@ -26,9 +26,11 @@ def test_a_frame_is_put_together_from_pieces_of_any_size(size: int, piece_max: i
         else:
             count = min(len(room), rng.randint(1, piece_max))
             room[:count] = wanted[position : position + count]
-            partial.have += count
+            partial.received_bytes += count
             position += count
-        assert partial.held_bytes <= min(size, partial.have + max(partial.have, GROWTH_BYTES))
+        assert partial.held_bytes <= min(
+            size, partial.received_bytes + max(partial.received_bytes, GROWTH_BYTES)
+        )
     assert partial.view() == wanted
 
 

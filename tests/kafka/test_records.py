@@ -21,7 +21,7 @@ from raftlog.config import BrokerConfig
 from raftlog.errors import Busy, NotLeader, OffsetOutOfRange, RaftlogError, StorageFailed
 from raftlog.kafka.apis import APIS
 from raftlog.kafka.entities import API_KEYS
-from raftlog.kafka.partitions import check_epoch, reading_error
+from raftlog.kafka.partitions import check_epoch, consumer_error_code
 from raftlog.record.batch import BatchHeader, Compression, with_max_timestamp
 from raftlog.record.codec import BatchBuilder, decode_batch, encode_batch
 from raftlog.testing import LocalCluster
@@ -213,7 +213,7 @@ def test_a_client_with_old_metadata_is_fenced_unless_it_knows_no_epoch(epoch: in
     ],
 )
 def test_consumers_get_no_code_that_would_end_them(error: RaftlogError, code: ErrorCode) -> None:
-    assert reading_error(error, None) == code
+    assert consumer_error_code(error, None) == code
 
 
 def test_what_is_no_batch_is_refused(cluster: LocalCluster, client: Client, topic: str) -> None:

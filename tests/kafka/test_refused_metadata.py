@@ -9,7 +9,7 @@ import pytest
 from kio.schema.errors import ErrorCode
 
 from raftlog.config import BrokerConfig
-from raftlog.kafka.session import REFUSAL_S
+from raftlog.kafka.session import ERROR_RESPONSE_INTERVAL_S
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.metadata_commands import SetSecurity
 from simulator.sim_cluster import broker_name
@@ -39,10 +39,10 @@ def seconds_for(world: World, *topics: str, code: ErrorCode) -> float:
 @pytest.mark.parametrize("names", [["secret"], [TOPIC, "secret"]])
 def test_refused_topics(names: list[str]) -> None:
     with World(1, config=BrokerConfig(kafka_port=9092)) as world:
-        unhurried = (TIMES - 1) * REFUSAL_S
+        unhurried = (TIMES - 1) * ERROR_RESPONSE_INTERVAL_S
         missing = seconds_for(world, *names, code=ErrorCode.unknown_topic_or_partition)
         assert missing == pytest.approx(unhurried, rel=0.1)
-        assert seconds_for(world, TOPIC, code=ErrorCode.none) < REFUSAL_S
+        assert seconds_for(world, TOPIC, code=ErrorCode.none) < ERROR_RESPONSE_INTERVAL_S
         set_acls(world.cluster, acl(Operation.READ, Resource.TOPIC, TOPIC, principal="User:*"))
         refused = seconds_for(world, *names, code=ErrorCode.topic_authorization_failed)
         assert refused == pytest.approx(unhurried, rel=0.1)

@@ -28,7 +28,7 @@ from kafka import errors as kafka_errors
 from kio.schema.errors import ErrorCode
 from waiting import PATIENCE_S
 
-from raftlog.security.scram import is_password
+from raftlog.security.scram import password_matches
 from raftlog.security.words import describe_acl
 from raftlog.testing import LocalCluster
 from tests.kafka.kafka_kit import Client
@@ -183,7 +183,7 @@ def test_passwords(cluster: LocalCluster, client: Client) -> None:
     }
     user = next(iter(cluster._brokers.values())).image.users.get("ann")
     assert user is not None
-    assert is_password("secret", "SCRAM-SHA-256", user.verifiers["SCRAM-SHA-256"])
+    assert password_matches("secret", "SCRAM-SHA-256", user.verifiers["SCRAM-SHA-256"])
     cluster.log.add_user("bob", "secret")
     found = client.ask("describe_user_scram_credentials", 0, users=None).results
     assert {each.user: [info.mechanism for info in each.credential_infos] for each in found} == {
@@ -296,7 +296,7 @@ def test_confluent_kafka(cluster: LocalCluster) -> None:
     result(client.alter_user_scram_credentials([UserScramCredentialUpsertion("ann", info, b"secret")]))
     user = next(iter(cluster._brokers.values())).image.users.get("ann")
     assert user is not None
-    assert is_password("secret", "SCRAM-SHA-256", user.verifiers["SCRAM-SHA-256"])
+    assert password_matches("secret", "SCRAM-SHA-256", user.verifiers["SCRAM-SHA-256"])
     found = client.describe_user_scram_credentials().result(PATIENCE_S)
     assert [each.iterations for each in found["ann"].scram_credential_infos] == [8192]
     gone = UserScramCredentialDeletion("ann", ScramMechanism.SCRAM_SHA_256)

@@ -134,13 +134,13 @@ def test_a_request_of_a_replaced_session_gets_no_records(world: World) -> None:
 
 
 def test_idle_members_cost_little(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    looked, look = Counter[str](), share_fetch._Taking._look
+    looked, look = Counter[str](), share_fetch._Acquisition._scan
 
-    async def counted(self: share_fetch._Taking, *, is_late: bool) -> Any:
+    async def counted(self: share_fetch._Acquisition, *, must_respond: bool) -> Any:
         looked[self._share.member_id] += 1
-        return await look(self, is_late=is_late)
+        return await look(self, must_respond=must_respond)
 
-    monkeypatch.setattr(share_fetch._Taking, "_look", counted)
+    monkeypatch.setattr(share_fetch._Acquisition, "_scan", counted)
     members = [Member(world) for _ in range(10)]
     asked = [each.begin_fetch(wait_ms=10_000) for each in members]
     world.loop.run_for(0.5)

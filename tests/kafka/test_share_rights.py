@@ -9,7 +9,7 @@ import pytest
 from raftlog.broker.requests import queue_requests, queue_rights
 from raftlog.config import BrokerConfig
 from raftlog.kafka import settings, share_sessions
-from raftlog.kafka.dead_letters import CONSENT
+from raftlog.kafka.dead_letters import ACCEPTS_DEAD_LETTERS
 from raftlog.net.rpc import MetadataRequest
 from raftlog.net.rpc_queues import OPEN, AlterQueueRequest
 from raftlog.security.acls import Operation, Resource
@@ -78,7 +78,7 @@ def test_a_group_is_not_deleted_with_the_queues_of_others(world):
 def test_dead_letters_tell_nothing_that_whoever_asked_for_them_may_not_know(
     world, setting, operation, values
 ):
-    world.create(LETTERS, config={CONSENT: "true"})
+    world.create(LETTERS, config={ACCEPTS_DEAD_LETTERS: "true"})
     wanted = {
         "errors_deadletterqueue_topic_name": LETTERS,
         "errors_deadletterqueue_copy_record_enable": "true",

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftlog.config import BrokerConfig
-from raftlog.kafka.connection import SILENCE_S
+from raftlog.kafka.connection import FIRST_REQUEST_TIMEOUT_S
 from tests.broker.broker_kit import RAW, World
 from tests.kafka.kafka_kit import SimClient, encode
 
@@ -36,7 +36,7 @@ def test_a_connection_closes_if_no_request_ever_comes(sent: bytes, closes: bool)
             client._transport.write(sent)
 
         world.cluster.run(connect(), node=RAW)
-        world.loop.run_for(SILENCE_S / 2)
+        world.loop.run_for(FIRST_REQUEST_TIMEOUT_S / 2)
         assert not client.is_lost
-        world.loop.run_for(20 * SILENCE_S)
+        world.loop.run_for(20 * FIRST_REQUEST_TIMEOUT_S)
         assert client.is_lost == closes

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftlog import names
-from tools.reference.figures import WrongFigure, written
+from tools.reference.figures import WrongFigure, update_figures
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ from tools.reference.figures import WrongFigure, written
 def test_a_figure_is_written_anew(monkeypatch, name, value, before, after):
     monkeypatch.setattr(names, name.split()[0], value, raising=False)
     page = f"Of 7, {{}}<!-- = raftlog.names.{name} --> at most."
-    assert written(page.format(before)) == page.format(after)
+    assert update_figures(page.format(before)) == page.format(after)
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def test_a_figure_is_written_anew(monkeypatch, name, value, before, after):
     ],
 )
 def test_defaults_of_settings_and_arguments(wrong, right):
-    assert written(wrong).partition("<")[0] == right
+    assert update_figures(wrong).partition("<")[0] == right
 
 
 @pytest.mark.parametrize(
@@ -53,5 +53,5 @@ def test_defaults_of_settings_and_arguments(wrong, right):
 )
 def test_what_does_not_fit_is_refused(text, message):
     with pytest.raises(WrongFigure, match=message):
-        written(text)
-    assert written(f"```text\n{text}\n```\n") == f"```text\n{text}\n```\n"
+        update_figures(text)
+    assert update_figures(f"```text\n{text}\n```\n") == f"```text\n{text}\n```\n"

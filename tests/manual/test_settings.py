@@ -6,20 +6,22 @@ import pytest
 
 from raftlog.config import BrokerConfig, TopicConfig
 from raftlog.errors import ConfigError
-from tools.reference.kafka_defaults import KAFKAS, SIMILAR
-from tools.reference.settings import MODELS, WORKING, as_text, kafkas_name
+from tools.reference.kafka_defaults import KAFKA_DEFAULTS, SIMILAR_KAFKA_SETTINGS
+from tools.reference.settings import EFFECTIVE_STORED_SETTINGS, MODELS, as_text, kafka_name_of
 
 
 @pytest.mark.parametrize("marker", MODELS)
 def test_kafkas_names_are_understood(marker: str) -> None:
     model = MODELS[marker]
-    for name in KAFKAS[marker]:
-        assert model.names_of([kafkas_name(model, name)]) == {name}
-    assert set(model.kafka_names.values()) <= set(KAFKAS[marker]), "a name that is understood and not shown"
+    for name in KAFKA_DEFAULTS[marker]:
+        assert model.names_of([kafka_name_of(model, name)]) == {name}
+    assert set(model.kafka_names.values()) <= set(KAFKA_DEFAULTS[marker]), (
+        "a name that is understood and not shown"
+    )
 
 
 def test_kafkas_names_that_only_explain_are_no_names_here() -> None:
-    for ours, (theirs, _) in SIMILAR.items():
+    for ours, (theirs, _) in SIMILAR_KAFKA_SETTINGS.items():
         assert ours in BrokerConfig.model_fields
         with pytest.raises(ConfigError):
             BrokerConfig.names_of([theirs])
@@ -32,7 +34,9 @@ def test_what_is_missing_is_not_there_under_the_same_name() -> None:
 
 
 def test_stored_settings_are_taken_under_the_names_that_are_shown() -> None:
-    assert TopicConfig.names_of([name.replace(".", "_") for name in WORKING]) == set(WORKING)
+    assert TopicConfig.names_of([name.replace(".", "_") for name in EFFECTIVE_STORED_SETTINGS]) == set(
+        EFFECTIVE_STORED_SETTINGS
+    )
 
 
 def test_defaults_have_units() -> None:

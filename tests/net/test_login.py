@@ -10,7 +10,7 @@ from raftlog.errors import AuthenticationFailed, Busy, IncompatibleVersion
 from raftlog.net.connection import RpcConnection
 from raftlog.net.frames import Kind, encode_head
 from raftlog.net.handshake import HANDSHAKE_VERSION, Handshake, LocalIdentity, Proof
-from raftlog.net.network import compute_here
+from raftlog.net.network import compute_inline
 from raftlog.net.server import RpcServer, ServerConnection
 from raftlog.security.audit import Audit
 from raftlog.security.credentials import Credentials
@@ -37,7 +37,7 @@ def world() -> Iterator[RpcWorld]:
 
 def serve(world: RpcWorld, mechanism: str = "SCRAM-SHA-256") -> tuple[RpcServer, Users]:
     server, users = world.serve(), Users(mechanism)
-    server.logins = Authenticator(users, b"secret", lambda: world.loop.wall_ms("s"), compute_here, Audit())
+    server.logins = Authenticator(users, b"secret", lambda: world.loop.wall_ms("s"), compute_inline, Audit())
     return server, users
 
 

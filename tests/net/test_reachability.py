@@ -10,7 +10,7 @@ from typing import cast
 import pytest
 import uvloop
 
-from raftlog.net.reachability import is_reachable, keep_probing
+from raftlog.net.reachability import enable_keepalive, is_reachable
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
@@ -32,7 +32,7 @@ def test_a_process_that_reads_nothing_is_reachable(
         server = await loop.create_server(Accepting, "127.0.0.1", 0)
         with socket.create_connection(server.sockets[0].getsockname()):
             transport = await accepted
-            keep_probing(transport)
+            enable_keepalive(transport)
             probed = transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
             assert probed
             assert is_reachable(transport)
@@ -44,5 +44,5 @@ def test_a_process_that_reads_nothing_is_reachable(
 
 def test_nobody_knows_without_a_socket() -> None:
     transport = cast(asyncio.BaseTransport, asyncio.Transport())
-    keep_probing(transport)
+    enable_keepalive(transport)
     assert not is_reachable(transport)

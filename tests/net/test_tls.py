@@ -27,7 +27,7 @@ from raftlog.net.connection import RpcConnection
 from raftlog.net.network import real_runtime
 from raftlog.net.server import RpcServer
 from raftlog.net.stream import Limits
-from raftlog.net.tls import CertificateFiles, ClientTls, ServerTls, own_names
+from raftlog.net.tls import CertificateFiles, ClientTls, ServerTls, certificate_names
 from raftlog.security import authority
 from raftlog.security.authority import CLOCK_SKEW, VALIDITY, Authority
 from raftlog.security.settings import SecurityConfig
@@ -58,7 +58,7 @@ def run(request: pytest.FixtureRequest) -> Callable[[Callable[[], Awaitable[None
 
 
 def server_tls(files: CertificateFiles = NO_FILES, **settings: object) -> ServerTls:
-    return ServerTls(SECRET, own_names(), lambda: SecurityConfig(**settings), files)
+    return ServerTls(SECRET, certificate_names(), lambda: SecurityConfig(**settings), files)
 
 
 @asynccontextmanager
@@ -394,7 +394,7 @@ def test_clients_have_to_show_certificates_from_the_next_connection_on() -> None
 
     async def scenario() -> None:
         settings = SecurityConfig()
-        tls = ServerTls(SECRET, own_names(), lambda: settings, asks_clients=True)
+        tls = ServerTls(SECRET, certificate_names(), lambda: settings, uses_client_certificates=True)
         assert (await tls.context()).verify_mode == ssl.CERT_NONE
         settings = SecurityConfig(tls="required", client_certificates="required")
         assert (await tls.context()).verify_mode == ssl.CERT_REQUIRED

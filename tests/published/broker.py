@@ -22,7 +22,7 @@ from typing import Any
 import uvloop
 
 from raftlog.broker.bootstrap import open_files
-from raftlog.broker.bootstrap.garbage import collect_rarely
+from raftlog.broker.bootstrap.garbage import raise_gc_thresholds
 from raftlog.broker.broker import BrokerPlace
 from raftlog.broker.coordinators import transaction_coordinator
 from raftlog.broker.start import start_broker
@@ -65,8 +65,8 @@ def set_wall_clock(offset_file: Path) -> None:
 
 async def serve(data: Path, place: BrokerPlace, config: BrokerConfig) -> int:
     sys.setswitchinterval(0.0002)
-    open_files.raise_limit()
-    collect_rarely()
+    open_files.raise_open_file_limit()
+    raise_gc_thresholds()
     stopped = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
     broker = await start_broker(real_runtime(), RealDisk(data), config=config, place=place)

@@ -294,7 +294,7 @@ def test_a_majority_that_lost_power_waits_until_the_loss_is_accepted() -> None:
     cluster.advance(5000)
     assert cluster.leader() is cluster.nodes[1]
     assert not cluster.nodes[2].amnesiac, "the leader has cured it"
-    assert [node.was_cured for node in cluster.nodes.values()] == [False, True, False]
+    assert [node.has_caught_up_from_amnesia for node in cluster.nodes.values()] == [False, True, False]
 
 
 @pytest.mark.slow

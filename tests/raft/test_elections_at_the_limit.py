@@ -9,7 +9,7 @@ from typing import TypeAlias
 import pytest
 
 from raftlog.raft import election
-from raftlog.raft.election import _goes_first
+from raftlog.raft.election import _has_priority_over
 from raftlog.raft.node import Node
 from raftlog.raft.types import Role, TimeoutNow, VoteRequest, VoteResponse
 from tests.raft.raft_cluster import Cluster, chain
@@ -81,17 +81,17 @@ def test_an_election_at_the_limit_takes_no_longer_however_many_have_to_agree(
 
 def stays_loyal(node: Node, message: VoteRequest) -> bool:
     """It refuses all others for the sake of the one that it voted for."""
-    return _goes_first(node, message) or (
-        node.role is Role.FOLLOWER and node.awaited not in (0, message.sender)
+    return _has_priority_over(node, message) or (
+        node.role is Role.FOLLOWER and node.expected_winner not in (0, message.sender)
     )
 
 
 @pytest.mark.parametrize(
     ("rule", "bug", "fault", "voters", "seed"),
     [
-        ("_goes_first", stays_loyal, killed_twice, 5, 179),
+        ("_has_priority_over", stays_loyal, killed_twice, 5, 179),
         ("peer_restored", lambda *_: None, killed_twice, 5, 15),
-        ("_compete", lambda *_: None, restarted, 4, 38),
+        ("_hasten_campaign", lambda *_: None, restarted, 4, 38),
     ],
 )
 def test_without_one_of_these_rules_some_elections_take_longer(

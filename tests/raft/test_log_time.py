@@ -30,7 +30,7 @@ def test_it_begins_with_the_wall_clock_and_goes_on_without_it() -> None:
     assert time.at(60) == 0, "no entry has a time"
     assert time.begin(BEGIN_MS, 100) == BEGIN_MS
     assert time.begin(7, 130) == time.at(130) == BEGIN_MS + 30
-    time.entry_came(BEGIN_MS + 9, 200)
+    time.on_entry_received(BEGIN_MS + 9, 200)
     assert time.begin(7, 205) == BEGIN_MS + 14
 
 
@@ -62,5 +62,5 @@ def test_nothing_is_older_than_it_is_whoever_leads_and_restarts() -> None:
             made.append((now, time_ms))
             for other in range(3):
                 if other != leader:  # messages take their time
-                    known[other].entry_came(time_ms, now + rng.choice([0, 0, 5]))
+                    known[other].on_entry_received(time_ms, now + rng.choice([0, 0, 5]))
             now += 5

@@ -59,7 +59,7 @@ def test_after_the_loss_of_all_disks_a_start_says_what_it_waits_for(
     told: list[str] = []
     monkeypatch.setattr(waiting, "tell", told.append)
     monkeypatch.setattr(waiting, "FIRST_S", 0.5)
-    monkeypatch.setattr(waiting, "_NEXT_S", 0.5)
+    monkeypatch.setattr(waiting, "_REPEAT_INTERVAL_S", 0.5)
     with ThreadPoolExecutor() as pool:
         patient = pool.submit(launch.start, StartOptions(name="all-lost", **options))
         until("it names the way out", lambda: patient.done() or any("--take-over" in each for each in told))

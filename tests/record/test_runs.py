@@ -60,7 +60,7 @@ def test_two_sets_are_joined_and_subtracted(
 ) -> None:
     (runs, model), (other, other_model) = build(some), build(others)
     joined, rest = runs.copy(), runs.copy()
-    with patch.object(raftlog.record.runs, "_MANY", many):  # as a whole, and range after range
+    with patch.object(raftlog.record.runs, "_BULK_RANGES_MIN", many):  # as a whole, and range after range
         joined.update(other)
         rest.subtract(other)
     assert (joined.size, rest.size) == (len(model | other_model), len(model - other_model))

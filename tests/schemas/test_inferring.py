@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftlog.errors import ConfigError
-from raftlog.schemas.inferring import infer_schema, schema_for, settled, with_room
+from raftlog.schemas.inferring import disambiguating_type, infer_schema, schema_for, widen_new_integers
 from raftlog.schemas.shapes import Objects
 from tests.random_inputs import inputs
 
@@ -131,13 +131,13 @@ def shape_of(*values):
 )
 def test_numbers_that_are_new_in_a_table_may_get_fractions(name, value, present, kind) -> None:
     shape, given = shape_of(value)
-    assert with_room(name, given, shape, present) == kind
+    assert widen_new_integers(name, given, shape, present) == kind
 
 
 def test_a_table_settles_what_is_stray_within_a_field() -> None:
     shape, _ = shape_of({"zip": 1, "day": "1 May", "n": [2**60]}, {"zip": "n/a"})
     table = {"zip": pa.float64(), "day": pa.date32(), "n": pa.list_(pa.float64())}
-    assert settled(shape, pa.struct(table)) == pa.struct({"zip": table["zip"], "n": table["n"]})
+    assert disambiguating_type(shape, pa.struct(table)) == pa.struct({"zip": table["zip"], "n": table["n"]})
 
 
 NAMES = st.sampled_from(["a", "b", 'q"', "é"])
@@ -168,7 +168,7 @@ def test_neither_order_nor_portions_matter_and_everything_fits(values) -> None:
 
 
 def test_empty_values_are_not_searched_for(monkeypatch) -> None:
-    monkeypatch.delattr("raftlog.schemas.json_parsing.mark_refused")
+    monkeypatch.delattr("raftlog.schemas.json_parsing.mark_rejected_rows")
     given = [b'{"id":1}', b"", b'{"id":2}']
     assert infer_schema(given).decode(pa.array(given)).reasons == {1: "the value is empty"}
 

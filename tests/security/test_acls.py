@@ -27,7 +27,7 @@ def acl(
 
 def test_without_acls_everybody_may_do_everything():
     assert Authorizer().allows(BOB, Operation.DELETE, Resource.TOPIC, "orders")
-    assert Authorizer().allows_somewhere(BOB, Operation.WRITE, Resource.TOPIC)
+    assert Authorizer().allows_on_any_resource(BOB, Operation.WRITE, Resource.TOPIC)
 
 
 def test_with_any_acl_what_nothing_permits_is_denied():
@@ -79,13 +79,13 @@ def test_super_users_and_who_knows_the_secret_are_free():
 
 def test_permission_for_some_resource():
     nowhere = Authorizer([acl(Operation.WRITE), acl(Operation.WRITE, "*", permission=Permission.DENY)])
-    assert not nowhere.allows_somewhere(ANN, Operation.WRITE, Resource.TOPIC)
+    assert not nowhere.allows_on_any_resource(ANN, Operation.WRITE, Resource.TOPIC)
     for pattern in Pattern:
         rules = Authorizer([acl(Operation.WRITE, pattern=pattern)])
-        assert rules.allows_somewhere(ANN, Operation.WRITE, Resource.TOPIC)
-        assert not rules.allows_somewhere(BOB, Operation.WRITE, Resource.TOPIC)
+        assert rules.allows_on_any_resource(ANN, Operation.WRITE, Resource.TOPIC)
+        assert not rules.allows_on_any_resource(BOB, Operation.WRITE, Resource.TOPIC)
     everywhere = Authorizer([acl(Operation.WRITE, "*"), acl(Operation.WRITE, permission=Permission.DENY)])
-    assert everywhere.allows_somewhere(ANN, Operation.WRITE, Resource.TOPIC), "in every other topic"
+    assert everywhere.allows_on_any_resource(ANN, Operation.WRITE, Resource.TOPIC), "in every other topic"
 
 
 def test_permission_for_some_resource_is_one_for_any_name():
@@ -108,4 +108,4 @@ def test_permission_for_some_resource_is_one_for_any_name():
         )
         for operation in (Operation.WRITE, Operation.DESCRIBE):
             expected = any(rules.allows(ANN, operation, Resource.TOPIC, name) for name in names)
-            assert rules.allows_somewhere(ANN, operation, Resource.TOPIC) == expected
+            assert rules.allows_on_any_resource(ANN, operation, Resource.TOPIC) == expected

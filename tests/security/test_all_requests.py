@@ -360,9 +360,12 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
         Row(lambda ids: txn.OpenTransactionsRequest(ids.topic, 0), (on_topic(READ),))
     ],
     txn.OutcomesRequest: [Row(lambda ids: txn.OutcomesRequest(ids.topic, 0, [(1, 0)]), None)],
-    txn.FindNumberRequest: [
+    txn.FindTransactionNumberRequest: [
         Row(
-            lambda ids: txn.FindNumberRequest(ids.transactions, 0, ID, 1, 0, [(ids.topic, 0)], [], True), None
+            lambda ids: txn.FindTransactionNumberRequest(
+                ids.transactions, 0, ID, 1, 0, [(ids.topic, 0)], [], True
+            ),
+            None,
         )
     ],
 }

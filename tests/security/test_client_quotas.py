@@ -119,7 +119,7 @@ def test_clients_that_are_gone_are_forgotten() -> None:
     for number in range(50_000):
         clock.now += 0.00001
         quotas.use(ANN, f"client-{number}", PRODUCED, 0)
-    assert len(quotas._found) + len(quotas._buckets) <= 3000
+    assert len(quotas._bucket_by_client) + len(quotas._buckets) <= 3000
     assert quotas.use(ANN, "greedy", PRODUCED, 0) > 0, "who still owes something is remembered"
 
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from raftlog.security.failed_logins import (
-    ADDRESS_FREE,
+    ADDRESS_FREE_FAILURES,
     DELAY_MAX_S,
-    FORGOTTEN_S,
+    FORGET_AFTER_S,
     REMEMBERED_MAX,
-    USER_FREE,
+    USER_FREE_FAILURES,
     FailedLogins,
 )
 
@@ -31,8 +31,8 @@ def fail(failures: FailedLogins, host: str, user: str, times: int) -> list[float
 def test_a_few_mistakes_cost_nothing_and_more_cost_more_up_to_a_limit() -> None:
     failures = FailedLogins(Clock())
     delays = fail(failures, "a", "ann", 20)
-    assert delays[: USER_FREE + 1] == [0.0] * (USER_FREE + 1)
-    assert 0 < delays[USER_FREE + 1] < delays[USER_FREE + 2]
+    assert delays[: USER_FREE_FAILURES + 1] == [0.0] * (USER_FREE_FAILURES + 1)
+    assert 0 < delays[USER_FREE_FAILURES + 1] < delays[USER_FREE_FAILURES + 2]
     assert delays == sorted(delays)
     assert delays[-1] == DELAY_MAX_S
 
@@ -45,7 +45,7 @@ def test_nobody_is_slowed_down_at_another_address() -> None:
 
 def test_an_address_that_tries_many_users_waits_too() -> None:
     failures = FailedLogins(Clock())
-    for number in range(ADDRESS_FREE + 1):
+    for number in range(ADDRESS_FREE_FAILURES + 1):
         assert failures.delay_s("a", f"user-{number}") == 0
         failures.failed("a", f"user-{number}")
     assert failures.delay_s("a", "another") > 0
@@ -53,10 +53,10 @@ def test_an_address_that_tries_many_users_waits_too() -> None:
 
 def test_a_login_that_succeeds_clears_the_user_and_not_the_address() -> None:
     failures = FailedLogins(Clock())
-    fail(failures, "a", "ann", USER_FREE + 1)
+    fail(failures, "a", "ann", USER_FREE_FAILURES + 1)
     failures.succeeded("a", "ann")
     assert failures.delay_s("a", "ann") == 0
-    fail(failures, "a", "ann", ADDRESS_FREE)
+    fail(failures, "a", "ann", ADDRESS_FREE_FAILURES)
     failures.succeeded("a", "ann")
     assert failures.delay_s("a", "ann") > 0
 
@@ -65,7 +65,7 @@ def test_failures_are_forgotten_and_take_little_memory() -> None:
     clock = Clock()
     failures = FailedLogins(clock)
     fail(failures, "a", "ann", 10)
-    clock.now += FORGOTTEN_S
+    clock.now += FORGET_AFTER_S
     assert failures.delay_s("a", "ann") == 0
     for number in range(2 * REMEMBERED_MAX):
         failures.failed(str(number), "ann")

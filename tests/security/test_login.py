@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftlog.errors import AuthenticationFailed
-from raftlog.net.network import compute_here
+from raftlog.net.network import compute_inline
 from raftlog.security.audit import Audit
 from raftlog.security.failed_logins import DELAY_MAX_S
 from raftlog.security.login import CHECK_S, Attempt, Authenticator, Login, decode_plain
@@ -65,7 +65,7 @@ def users() -> Users:
 
 @pytest.fixture
 def logins(users: Users, loop: SimLoop) -> Authenticator:
-    return Authenticator(users, b"the cluster's", loop.wall_ms, compute_here, Audit())
+    return Authenticator(users, b"the cluster's", loop.wall_ms, compute_inline, Audit())
 
 
 async def log_in(
@@ -125,7 +125,7 @@ def test_a_password_is_derived_once(loop: SimLoop, logins: Authenticator, users:
     loop.run_until_complete(log_in(logins, "PLAIN", "ann", "secret"))
     logins.compute = None  # type: ignore[misc, assignment]
     loop.run_until_complete(log_in(logins, "PLAIN", "ann", "secret"))
-    logins.compute = compute_here  # type: ignore[misc]
+    logins.compute = compute_inline  # type: ignore[misc]
     users.put("ann", "other")
     with pytest.raises(AuthenticationFailed, match="wrong user or password"):
         loop.run_until_complete(log_in(logins, "PLAIN", "ann", "secret"))

@@ -19,11 +19,11 @@ from hypothesis import strategies as st
 from jwt.algorithms import ECAlgorithm, RSAAlgorithm
 
 from raftlog.errors import AuthenticationFailed, ConfigError
-from raftlog.net.network import compute_here
+from raftlog.net.network import compute_inline
 from raftlog.security.oauth import (
-    READ_AGAIN_MS,
-    UNKNOWN_KEY_MS,
-    Tokens,
+    KEYS_RELOAD_MS,
+    UNKNOWN_KEY_RELOAD_MS,
+    TokenVerifier,
     decode_token,
     encode_token,
     read_keys,
@@ -100,7 +100,7 @@ class Checker:
     def __init__(self, **settings: Any) -> None:
         self.settings = SecurityConfig(**{"oauth_audience": AUDIENCE} | settings)
         self.now_ms = 10**9
-        self.tokens = Tokens(lambda: self.now_ms, compute_here)
+        self.tokens = TokenVerifier(lambda: self.now_ms, compute_inline)
 
     def check(self, token: str) -> tuple[str, int]:
         return asyncio.run(self.tokens.check(token, self.settings))
@@ -157,17 +157,17 @@ def test_when_keys_are_read(provider: Provider) -> None:
     provider.keys = key_set("one", "two")
     with pytest.raises(AuthenticationFailed, match="unknown key"):
         checker.check(sign("two"))
-    checker.now_ms += UNKNOWN_KEY_MS + 1
+    checker.now_ms += UNKNOWN_KEY_RELOAD_MS + 1
     checker.check(sign("two"))
     for _ in range(3):
         with pytest.raises(AuthenticationFailed, match="unknown key"):
             checker.check(sign(kid="three"))
     assert provider.asked == 2
     provider.keys = b"broken"
-    checker.now_ms += READ_AGAIN_MS + 1
+    checker.now_ms += KEYS_RELOAD_MS + 1
     checker.check(sign("two"))
     provider.keys = key_set("two")
-    checker.now_ms += READ_AGAIN_MS + 1
+    checker.now_ms += KEYS_RELOAD_MS + 1
     with pytest.raises(AuthenticationFailed, match="unknown key"):
         checker.check(sign("one"))
     assert provider.asked == 4

@@ -223,7 +223,7 @@ def test_one_user_does_not_get_the_last_queues(world, monkeypatch):
 
 
 def test_groups_that_workers_only_name_are_forgotten(world, monkeypatch):
-    monkeypatch.setattr(task_queues, "_UNUSED_MIN", 5)
+    monkeypatch.setattr(task_queues, "_PRUNE_MARGIN", 5)
     world.call(world.ann, world.take(room=1, wait_ms=200))
     for number in range(50):
         world.call(world.ann, world.take(room=-1, group=f"ann-x{number}"))

@@ -29,7 +29,7 @@ def test_connections_of_the_former_never_have_the_permissions_of_the_next(passwo
                 await admin.add_user("ann", "first")
                 await admin.allow("ann", "describe", "topic", TOPIC)
                 await former.describe_topic(TOPIC)
-                (connection,) = former._cluster.connections.open_ones()
+                (connection,) = former._cluster.connections.open_connections()
                 await admin.remove_user("ann")
                 await admin.add_user("ann", password)
                 await admin.allow("ann", "all", "topic", OTHER)

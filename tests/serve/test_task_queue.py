@@ -51,8 +51,8 @@ def configure(login: dict[str, Any], request: pytest.FixtureRequest) -> Configur
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is tried again begins at once."""
     monkeypatch.setattr(consumer, "BACKOFF_S_MAX", 0.0)
-    monkeypatch.setattr(consumer, "UNKNOWN_S", 0.0)
-    monkeypatch.setattr(consumer, "LEAVE_S", 0.0)
+    monkeypatch.setattr(consumer, "UNKNOWN_HANDLER_BACKOFF_S", 0.0)
+    monkeypatch.setattr(consumer, "REDELIVERY_DELAY_S", 0.0)
 
 
 class Replica:
@@ -311,7 +311,7 @@ def test_a_status_does_not_wait_for_results_that_cannot_be_read_yet(
             producer.flush()
             plain.take()[0].done(b"7")
             plain.flush()
-            patch.setattr(adapter, "RESULT_S", 0.2)
+            patch.setattr(adapter, "RESULT_TIMEOUT_S", 0.2)
             assert queue.get_task_status_sync(task_id).status == "PENDING"
     assert ended(queue, task_id).result == 7
 

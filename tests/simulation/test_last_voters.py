@@ -33,7 +33,7 @@ def test_an_election_that_takes_too_long_is_noticed(monkeypatch: pytest.MonkeyPa
     check = LastVoters._check
 
     def check_with_bug(*arguments: Any) -> None:
-        monkeypatch.setattr(election, "_goes_first", lambda node, message: True)
+        monkeypatch.setattr(election, "_has_priority_over", lambda node, message: True)
         check(*arguments)
 
     monkeypatch.setattr(LastVoters, "_check", check_with_bug)

@@ -31,7 +31,7 @@ def test_missing_dead_letters_are_noticed(monkeypatch: pytest.MonkeyPatch) -> No
     async def write_none(*_: object) -> None:
         """A planted bug."""
 
-    monkeypatch.setattr(dead_letters, "write_letters", write_none)
+    monkeypatch.setattr(dead_letters, "write_dead_letters", write_none)
     result = run_once(PROFILE)
     assert result.verdict is Verdict.CORRECTNESS
     assert "nobody has done putter-0/" in result.text

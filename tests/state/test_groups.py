@@ -43,7 +43,7 @@ from raftlog.state.groups import (
     RemoveOffsets,
     StageOffsets,
     StaticMember,
-    assignment_of,
+    assignment_from_keys,
     keys_of,
 )
 
@@ -122,7 +122,7 @@ def change(epoch: int, *members: Member, removed: tuple[str, ...] = ()) -> Chang
 
 @given(st.sets(st.tuples(st.sampled_from([T, U]), st.integers(0, 9))))
 def test_an_assignment_is_the_sum_of_its_partitions_in_order(keys: set[tuple[bytes, int]]) -> None:
-    assignment = assignment_of(keys)
+    assignment = assignment_from_keys(keys)
     assert list(keys_of(assignment)) == sorted(keys)
     assert all(assignment.values())
 
@@ -269,23 +269,27 @@ def test_snapshots_have_the_layout_of_level_1_until_there_are_classic_groups() -
 def test_a_group_changes_its_protocol_and_back() -> None:
     groups = Groups()
     groups.do(classic(1, "a", "b"))
-    guests = {name: {"range": b"topics"} for name in ("a", "b")}
+    classic_members = {name: {"range": b"topics"} for name in ("a", "b")}
     native = msgspec.structs.replace(member("n", 2), target={})
-    others = tuple(msgspec.structs.replace(member(name, 1), target={}) for name in guests)
-    groups.do(ChangeMixedGroup(change(2, native, *others), guests, {"i": StaticMember("a")}))
+    others = tuple(msgspec.structs.replace(member(name, 1), target={}) for name in classic_members)
+    groups.do(ChangeMixedGroup(change(2, native, *others), classic_members, {"i": StaticMember("a")}))
     assert groups.state.members("g") == {"a", "b", "n"}
     assert (groups.state.classic, groups.state.static["g"]) == ({}, {"i": StaticMember("a")})
     assert msgspec.msgpack.decode(groups.state.snapshot())[0] == 3
     restored = GroupsState.restore(groups.state.snapshot())
-    assert (restored, restored.guests) == (groups.state, {"g": guests})
+    assert (restored, restored.classic_members) == (groups.state, {"g": classic_members})
     groups.do(change(3, removed=("a",)))
-    assert groups.state.guests == {"g": {"b": guests["b"]}}
+    assert groups.state.classic_members == {"g": {"b": classic_members["b"]}}
     with pytest.raises(ApplyMismatch, match="not classic"):
         groups.do(classic(3, "b"))
     command = classic(3, "b")
     groups.do(BecomeClassicGroup(command.group_id, command.generation, command.group))
     assert groups.state.members("g") == {"b"}
-    assert (groups.state.guests, groups.state.static, groups.state.groups["g"].members) == ({}, {}, {})
+    assert (groups.state.classic_members, groups.state.static, groups.state.groups["g"].members) == (
+        {},
+        {},
+        {},
+    )
     assert msgspec.msgpack.decode(groups.state.snapshot())[0] == 2
     assert groups.replay() == groups.state
 

@@ -44,6 +44,7 @@ from raftlog.state.metadata_commands import (
     AddPartitions,
     AllocateProducerIds,
     AlterPartition,
+    BootstrapCluster,
     ChangeAcls,
     ChangeGroupSettings,
     Command,
@@ -51,7 +52,6 @@ from raftlog.state.metadata_commands import (
     CreateTopic,
     DeleteTopic,
     DropUser,
-    FoundCluster,
     MoveArchive,
     PutUser,
     RegisterBroker,
@@ -123,7 +123,7 @@ def register(broker_id: int, disk_id: bytes | None = None, **changes: Any) -> Re
 def metadata() -> Metadata:
     """A founded cluster with brokers 1, 2 and 3."""
     made = Metadata()
-    made.do(FoundCluster("c1", FOUNDERS, 1))
+    made.do(BootstrapCluster("c1", FOUNDERS, 1))
     for broker_id in (1, 2, 3):
         made.do(register(broker_id))
     return made
@@ -134,9 +134,9 @@ def metadata() -> Metadata:
 
 def test_a_cluster_is_founded_once() -> None:
     metadata = Metadata()
-    assert metadata.do(FoundCluster("c1", FOUNDERS, 1)) == "c1"
-    assert metadata.do(FoundCluster("c1", FOUNDERS, 1)) == "c1", "its retry finds it founded"
-    refusal = metadata.do(FoundCluster("c2", FOUNDERS, 1))
+    assert metadata.do(BootstrapCluster("c1", FOUNDERS, 1)) == "c1"
+    assert metadata.do(BootstrapCluster("c1", FOUNDERS, 1)) == "c1", "its retry finds it founded"
+    refusal = metadata.do(BootstrapCluster("c2", FOUNDERS, 1))
     assert isinstance(refusal, ForeignDataDir)
     assert "c1" in refusal.message
     assert "c2" in refusal.message
@@ -391,7 +391,7 @@ def test_entries_that_are_not_commands_count_and_unknown_ones_halt(metadata: Met
 ANN = User("ann", {"SCRAM-SHA-256": Verifier(4096, b"salt", b"stored", b"server")})
 ANN_READS = Acl(Resource.TOPIC, "t", Pattern.LITERAL, "User:ann", "*", Operation.READ, Permission.ALLOW)
 EXAMPLES: list[Command] = [
-    FoundCluster("c", FOUNDERS, 1),
+    BootstrapCluster("c", FOUNDERS, 1),
     register(1),
     create(),
     DeleteTopic("t", ID_A),
@@ -567,7 +567,7 @@ disks = st.sampled_from([b"d1", b"d2", b"d3", b"d4"])
 replica_ids = st.integers(FIRST_REPLICA_ID, FIRST_REPLICA_ID + 6)
 settings_of_topics = st.dictionaries(st.sampled_from(["retention_ms", "flush"]), st.integers(0, 9))
 commands = st.one_of(
-    st.builds(FoundCluster, st.sampled_from(["c1", "c2"]), st.just(FOUNDERS), st.just(1)),
+    st.builds(BootstrapCluster, st.sampled_from(["c1", "c2"]), st.just(FOUNDERS), st.just(1)),
     st.builds(register, brokers, disks),
     st.builds(AddBroker, disks, st.just("n"), st.just("z"), st.just(1)),
     st.builds(
@@ -616,7 +616,7 @@ commands = st.one_of(
 @given(script=st.lists(commands, max_size=40), at=st.integers(0, 40))
 def test_replay_through_a_snapshot_gives_an_equal_state(script: list[Command], at: int) -> None:
     metadata = Metadata()
-    metadata.do(FoundCluster("c1", FOUNDERS, 1))
+    metadata.do(BootstrapCluster("c1", FOUNDERS, 1))
     for broker_id in (1, 2):
         metadata.do(register(broker_id, b"d%d" % broker_id, level=FEATURE_LEVEL_MAX))
     for command in script:
@@ -632,7 +632,7 @@ def test_replay_through_a_snapshot_gives_an_equal_state(script: list[Command], a
 
 def test_the_archive_is_named_once() -> None:
     metadata = Metadata()
-    metadata.do(FoundCluster("c1", FOUNDERS, FEATURE_LEVEL_MAX))
+    metadata.do(BootstrapCluster("c1", FOUNDERS, FEATURE_LEVEL_MAX))
     before = metadata.state.snapshot()
     assert metadata.do(SetArchive("s3://bucket/folder")) is None
     assert metadata.do(SetArchive("s3://bucket/folder")) is None

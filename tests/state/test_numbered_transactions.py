@@ -21,7 +21,7 @@ from raftlog.state import groups, transactions
 from raftlog.state.command import needs_upgrade
 from raftlog.state.partition import AdmitProducer, PartitionState, encode_command
 from raftlog.state.producers import Duplicate
-from raftlog.state.transactions import Identity, Phase, PutNumbered, PutTransaction, Transaction
+from raftlog.state.transactions import Identity, Phase, PutNumberedTransaction, PutTransaction, Transaction
 from tests.state.partition_group import Group
 
 A = 7
@@ -132,10 +132,10 @@ def test_older_releases_read_what_leaders_log_for_them() -> None:
     assert (number, version) == (1, 1)
     assert msgspec.convert(row, _OldTransaction).history == 0
     for command in (
-        PutNumbered(present),
+        PutNumberedTransaction(present),
         AdmitProducer(A, 0, 1),
-        groups.StageNumbered("g", A, 0, (), number=1),
-        groups.EndNumbered(A, 0, 1, commit=True, number=1),
+        groups.StageNumberedOffsets("g", A, 0, (), number=1),
+        groups.EndNumberedOffsets(A, 0, 1, commit=True, number=1),
     ):
         assert needs_upgrade(command, 1) is not None
         assert needs_upgrade(command, 2) is None
@@ -156,10 +156,10 @@ def test_offsets_belong_to_the_transaction_of_their_number() -> None:
 
     def stage(number: int, offset: int) -> object:
         new = (groups.NewOffset(b"t", 0, offset),)
-        return world.log(groups.StageNumbered("g", A, 0, new, number=number))
+        return world.log(groups.StageNumberedOffsets("g", A, 0, new, number=number))
 
     def end(number: int, *, commit: bool = True) -> object:
-        return world.log(groups.EndNumbered(A, 0, 1, commit, number))
+        return world.log(groups.EndNumberedOffsets(A, 0, 1, commit, number))
 
     assert stage(1, 10) is None
     assert isinstance(stage(2, 20), InvalidTransaction), "number 1 is open"

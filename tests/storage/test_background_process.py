@@ -72,7 +72,7 @@ async def end_of(pid: int) -> None:
 def test_it_is_another_process_of_the_lowest_priority_on_the_same_directory(tmp_path: Path) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
-        pid, priority = map(int, (await disk.run_apart(describe, b"x" * 1_000_000)).split())
+        pid, priority = map(int, (await disk.run_in_subprocess(describe, b"x" * 1_000_000)).split())
         assert pid != os.getpid()
         assert priority == 19
         assert await disk.read_file("written") == b"x" * 1_000_000
@@ -85,7 +85,7 @@ def test_it_is_another_process_of_the_lowest_priority_on_the_same_directory(tmp_
 def test_its_session_yields_to_that_of_the_broker(tmp_path: Path) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
-        answer = await disk.run_apart(describe_session, b"")
+        answer = await disk.run_in_subprocess(describe_session, b"")
         assert answer.endswith(b" nice 10\n")
         assert answer != own_session(), "the broker's session has kept its own"
         await disk.close()
@@ -98,12 +98,12 @@ def test_its_errors_are_raised_here(tmp_path: Path) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
         with pytest.raises(StorageFull, match="no room") as full:
-            await disk.run_apart(fail, b"")
+            await disk.run_in_subprocess(fail, b"")
         assert full.value.free == 7
         with pytest.raises(
             RaftlogError, match="die: the child process exited without a response: exit status -9"
         ):
-            await disk.run_apart(die, b"")
+            await disk.run_in_subprocess(die, b"")
         await disk.close()
 
     asyncio.run(main())
@@ -112,7 +112,7 @@ def test_its_errors_are_raised_here(tmp_path: Path) -> None:
 def test_it_has_ended_when_its_caller_is_cancelled(tmp_path: Path) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
-        waiting = asyncio.create_task(disk.run_apart(wait_forever, b""))
+        waiting = asyncio.create_task(disk.run_in_subprocess(wait_forever, b""))
         pid = await pid_in(tmp_path)
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -129,7 +129,7 @@ def test_it_ends_with_the_broker(tmp_path: Path) -> None:
         "from pathlib import Path\n"
         "from raftlog.storage.real_disk import RealDisk\n"
         "from tests.storage.test_background_process import wait_forever\n"
-        "asyncio.run(RealDisk(Path(sys.argv[1])).run_apart(wait_forever, b''))\n"
+        "asyncio.run(RealDisk(Path(sys.argv[1])).run_in_subprocess(wait_forever, b''))\n"
     )
 
     with subprocess.Popen([sys.executable, "-c", code, str(tmp_path)]) as broker:

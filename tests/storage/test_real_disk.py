@@ -53,7 +53,7 @@ def test_abort_leaves_what_a_kill_leaves(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What was acknowledged is there, nothing is logged or left running, and the directory is free."""
-    monkeypatch.setattr(real_disk, "_SMALL_BYTES", -1)  # so that there is something under way
+    monkeypatch.setattr(real_disk, "_SHORT_SYNCED_BYTES_MAX", -1)  # so that there is something under way
 
     async def main() -> None:
         store = await BrokerStore.open(RealDisk(tmp_path), SMALL, disk_id=DISK_ID)
@@ -423,7 +423,7 @@ def test_the_device_takes_what_was_copied_before_much_waits_for_the_next_sync(
         await write(3)
         await write(1, sync=True)
         await write(3)
-        assert disk._copied, "so it is under way to the next sync"
+        assert disk._awaiting_write_back, "so it is under way to the next sync"
         await write(1)
         file.close()
         await disk.close()  # waits for the threads

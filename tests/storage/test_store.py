@@ -530,5 +530,5 @@ def test_recovery_after_a_clean_stop_reads_little_again(monkeypatch: pytest.Monk
         assert len(await contents(log)) == 101
 
     run(main(1, 100))  # what is little stays in the journal
-    monkeypatch.setattr(store_module, "_READ_AGAIN_BYTES", 0)
+    monkeypatch.setattr(store_module, "_RECOVERY_READ_BYTES_MAX", 0)
     run(main(0, 0))

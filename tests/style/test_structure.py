@@ -25,10 +25,10 @@ def test_no_change_asks_one_to_know_more(name: str) -> None:
 
 def test_a_choice_between_brokers_is_found() -> None:
     choice = (
-        "def f(host):\n    if leader == host.broker_id:\n        return here()\n    return ask_broker(leader)"
+        "def f(host):\n    if leader == host.broker_id:\n        return here()\n    return send_to_broker(leader)"
     )
     assert structure.choices_in(ast.parse(choice)) == ["f"]
-    assert structure.choices_in(ast.parse(choice.replace("ask_broker(leader)", "leader"))) == []
+    assert structure.choices_in(ast.parse(choice.replace("send_to_broker(leader)", "leader"))) == []
 
 
 def test_a_notion_of_who_leads_is_found() -> None:

@@ -25,7 +25,7 @@ from raftlog.schemas import Registry
 from raftlog.schemas.given import schema_of
 from raftlog.security.settings import SecurityConfig
 from raftlog.serve.settings import TaskQueueConfig
-from raftlog.telemetry.visible import shell_command, shown_address, shown_error
+from raftlog.telemetry.visible import redact_address, redact_error, shell_command
 
 PASSWORDS = ["se/cret", "12/cret", "se#cret", "se?cret", "se,cret", "se[cret", "s@e/cret", "cret/se"]
 
@@ -71,15 +71,15 @@ def test_the_words_of_a_command() -> None:
     ],
 )
 def test_addresses(address, shown) -> None:
-    assert shown_address(address) == shown
+    assert redact_address(address) == shown
 
 
 @pytest.mark.parser
 @given(has_scheme=st.booleans(), around=st.text(":/?#@,%[ a", max_size=8))
 def test_no_sign_in_a_password_brings_it_out(has_scheme, around) -> None:
     address = f"{has_scheme * 's3://'}ann:{around[:4]}cret{around[4:]}@host/folder"
-    assert "cret" not in shown_address(address)
-    assert "cret" not in shown_error(f"cannot open '{address}': no", address)
+    assert "cret" not in redact_address(address)
+    assert "cret" not in redact_error(f"cannot open '{address}': no", address)
 
 
 @pytest.mark.parametrize(

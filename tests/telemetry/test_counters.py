@@ -6,7 +6,7 @@ import re
 
 from raftlog.telemetry import catalogue
 from raftlog.telemetry.catalogue import (
-    ALL_TOGETHER,
+    AGGREGATED_TAG,
     BROKER_METRICS,
     CLUSTER_METRICS,
     Kind,
@@ -78,13 +78,13 @@ def test_too_many_series_are_added_up_from_the_last_tag_on() -> None:
     ]
     by_topic = limit_series(samples, 59)
     assert len(by_topic) == 12
-    assert {sample.tags[2] for sample in by_topic} == {ALL_TOGETHER}
+    assert {sample.tags[2] for sample in by_topic} == {AGGREGATED_TAG}
     assert {sample.values for sample in by_topic} == {(5,)}
     by_group = limit_series(samples, 11)
     assert [(sample.tags, sample.values) for sample in by_group] == [
-        ((f"g{each}", ALL_TOGETHER, ALL_TOGETHER), (20,)) for each in range(3)
+        ((f"g{each}", AGGREGATED_TAG, AGGREGATED_TAG), (20,)) for each in range(3)
     ]
-    assert limit_series(samples, 2) == [Sample(LAG, (60,), (ALL_TOGETHER, ALL_TOGETHER, ALL_TOGETHER))]
+    assert limit_series(samples, 2) == [Sample(LAG, (60,), (AGGREGATED_TAG, AGGREGATED_TAG, AGGREGATED_TAG))]
 
 
 def test_the_catalogue_names_every_metric_once_by_the_conventions() -> None:

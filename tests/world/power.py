@@ -9,7 +9,7 @@ from raftlog.actors.broker import NodeProbe
 from raftlog.actors.broker_processes import ClusterSpec, RayNode
 from raftlog.actors.cluster_archive import now_ms
 from raftlog.actors.cluster_plan import plan_cluster
-from raftlog.archive.ownership import leave
+from raftlog.archive.ownership import record_archive_move
 from raftlog.broker.bootstrap.archive_claim import ArchiveClaim, Claim
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, read_metadata_log
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
@@ -83,7 +83,7 @@ async def _finish_move(bootstrap: Bootstrap, claim: Claim) -> None:
     finally:
         await client.close()
     if claim.left is not None:
-        await leave(claim.left, bootstrap.cluster_id, claim.move.url, now_ms())
+        await record_archive_move(claim.left, bootstrap.cluster_id, claim.move.url, now_ms())
 
 
 async def _probe(host: Host) -> tuple[NodeProbe, dict[int, MetadataLog]]:

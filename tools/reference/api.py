@@ -30,14 +30,14 @@ MODULES: Final = {
     "raftlog.testing": "api-testing.md",
 }
 """Maps each module that has an ``__all__`` to the page that documents it."""
-_MORE: Final = {
+_EXTRA_NAMES: Final = {
     "raftlog.serde": (_MAIN, ("json", "string", "pydantic", "msgspec", "Serde")),
     "raftlog.testing.pytest_plugin": (
         "api-testing.md",
         ("raftlog_cluster", "raftlog_log", "raftlog_connected", "raftlog_topic"),
     ),
 }
-_BEGINNINGS: Final = {
+_INTRODUCTIONS: Final = {
     _MAIN: "What `import raftlog` offers. [Settings](settings.md) and [errors](errors.md) are apart.",
     "api-serve.md": "What `raftlog.serve` offers. It needs the extra `serve`.",
     "api-testing.md": "A real cluster without Ray, and fixtures that pytest finds once raftlog is installed.",
@@ -50,7 +50,7 @@ _INTERNAL: Final = {
     "Registry": ("connection",),
 }
 """Members to leave out of the reference. They have no underscore, but only raftlog itself uses them."""
-_ELSEWHERE: Final = ("raftlog.errors", "raftlog.config", "raftlog.security.settings")
+_DOCUMENTED_ELSEWHERE: Final = ("raftlog.errors", "raftlog.config", "raftlog.security.settings")
 """Modules whose classes are documented on other reference pages."""
 _WIDTH: Final = 80
 _PROTOCOLS: Final = {
@@ -76,13 +76,13 @@ class Entry(NamedTuple):
 def pages() -> dict[str, str]:
     """Return the Markdown of each API page, by file name."""
     entries = list(_exported())
-    entries += _returned(entries)
+    entries += _returned_types(entries)
     shown = [each for entry in entries for each in (entry, *_methods(entry))]
     made = {}
     for page, title in _TITLES.items():
-        beginning = _BEGINNINGS.get(page) or prose(_module_docstring("raftlog.aio"))
+        introduction = _INTRODUCTIONS.get(page) or prose(_module_docstring("raftlog.aio"))
         sections = (text for entry in entries if entry.page == page for text in _section(entry, shown))
-        made[page] = joined([f"# {title}", beginning, *sections])
+        made[page] = joined([f"# {title}", introduction, *sections])
     return made
 
 
@@ -96,7 +96,9 @@ def _exported() -> Iterator[Entry]:
     """Yield the exported names of each module: functions in source order, then ``Log``, then other
     classes.
     """
-    named = {module: (page, tuple(source.exported(module))) for module, page in MODULES.items()} | _MORE
+    named = {
+        module: (page, tuple(source.exported(module))) for module, page in MODULES.items()
+    } | _EXTRA_NAMES
     for module, (page, names) in named.items():
         entries = []
         for name in names:
@@ -108,17 +110,17 @@ def _exported() -> Iterator[Entry]:
             if not found.module.endswith(".errors"):
                 prefix = "" if module.endswith("pytest_plugin") else f"{module}."
                 entries.append(Entry(page, prefix + name, found._replace(name=name)))
-        yield from sorted(entries, key=partial(_place, module))
+        yield from sorted(entries, key=partial(_sort_key, module))
 
 
-def _place(module: str, entry: Entry) -> tuple[int, int]:
+def _sort_key(module: str, entry: Entry) -> tuple[int, int]:
     found = entry.definition
     if isinstance(found.node, ast.ClassDef):
         return 2, found.name != "Log"
     return found.module != module, found.node.lineno
 
 
-def _returned(entries: list[Entry]) -> list[Entry]:
+def _returned_types(entries: list[Entry]) -> list[Entry]:
     """Return the unexported classes that users can reach from ``entries`` through return types and fields."""
     known = {each.definition.node for each in entries}
     waiting, found = [each.definition for each in entries], []
@@ -131,7 +133,7 @@ def _returned(entries: list[Entry]) -> list[Entry]:
             named = source.find(each.module, name)
             if named is not None and isinstance(named.node, ast.ClassDef) and named.node not in known:
                 known.add(named.node)
-                if named.module not in _ELSEWHERE:
+                if named.module not in _DOCUMENTED_ELSEWHERE:
                     found.append(Entry(_TYPES, named.name, named))
                     waiting.append(named)
     return sorted(found, key=lambda each: (each.title, each.definition.module))
@@ -198,8 +200,8 @@ def _fields(members: dict[str, Definition], find: FindLink) -> Iterator[str]:
     for name, each in members.items():
         if isinstance(each.node, ast.AnnAssign | ast.Assign):
             kind = f" (`{ast.unparse(each.node.annotation)}`)" if isinstance(each.node, ast.AnnAssign) else ""
-            said = f": {inline(each.docstring, find)}" if each.docstring else ""
-            yield f"- `{name}`{kind}{said}"
+            description = f": {inline(each.docstring, find)}" if each.docstring else ""
+            yield f"- `{name}`{kind}{description}"
 
 
 def _signature(found: Definition) -> str:

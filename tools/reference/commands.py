@@ -64,7 +64,7 @@ def _section(name: str, command: Any) -> Iterator[str]:
     own = [each for each in shown if each.opts[0] not in _COMMON]
     if not hasattr(command, "commands"):
         arguments = [each for each in own if each.param_type_name == "argument"]
-        words = [_typed(each) if each.required else f"[{_typed(each)}]" for each in arguments]
+        words = [_usage_text(each) if each.required else f"[{_usage_text(each)}]" for each in arguments]
         words += ["[OPTIONS]"] * (len(own) > len(arguments))
         words += [f"[{each.opts[0]} {_value(each)}]" for each in shown if each not in own]
         yield code(" ".join([name, *words]), "text")
@@ -75,13 +75,13 @@ def _section(name: str, command: Any) -> Iterator[str]:
 
 def _table(parameters: list[Any]) -> str:
     rows = (
-        ["`" + "`, `".join(_typed(each).split(", ")) + "`", " ".join(filter(None, _explain(each)))]
+        ["`" + "`, `".join(_usage_text(each).split(", ")) + "`", " ".join(filter(None, _explain(each)))]
         for each in parameters
     )
     return table(["argument or option", "meaning"], rows)
 
 
-def _typed(parameter: Any) -> str:
+def _usage_text(parameter: Any) -> str:
     if parameter.param_type_name == "argument":
         value = str(parameter.metavar or parameter.name.upper()).strip("[]")
         return value + "..." * (parameter.nargs == -1 and not value.endswith(("...", "…")))

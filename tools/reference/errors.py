@@ -23,7 +23,7 @@ _ATTRIBUTES: Final = {
     "fatal": "This producer, consumer or Log cannot be used any more: close it.",
     "indeterminate": "The call may or may not have taken effect. If this is false, it has certainly not.",
 }
-_BEGINNING: Final = """\
+_INTRODUCTION: Final = """\
 # Errors
 
 All errors are in `raftlog.errors`. An error's message says what has happened, and its `hint`, if it has one,
@@ -53,7 +53,7 @@ def cause_and_remedy(cls: type[RaftlogError]) -> tuple[str, str]:
 def page() -> str:
     attributes = table(["attribute", "if it is true"], ([f"`{n}`", text] for n, text in _ATTRIBUTES.items()))
     others = (cls for _, cls in sorted(classes().items()) if cls is not RaftlogError)
-    return joined([_BEGINNING, attributes, *(text for cls in others for text in _section(cls))])
+    return joined([_INTRODUCTION, attributes, *(text for cls in others for text in _section(cls))])
 
 
 def _section(cls: type[RaftlogError]) -> Iterator[str]:

@@ -22,19 +22,25 @@ from typing import Any, Final
 
 from tools.manual import FENCE, ROOT
 
-_SHORT: Final = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1000, "ms": 1}
-_LONG: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1000, "millisecond": 1}
+_SHORT_TIME_UNITS: Final = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1000, "ms": 1}
+_LONG_TIME_UNITS: Final = {
+    "day": 86_400_000,
+    "hour": 3_600_000,
+    "minute": 60_000,
+    "second": 1000,
+    "millisecond": 1,
+}
 _SIZES: Final = {"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10, "byte": 1}
 _PERCENT: Final = {"%": Fraction(1, 100)}
 _FAMILIES: Final[dict[str, tuple[dict[str, Any], ...]]] = {
-    "ms": (_LONG, _SHORT),
-    "s": (_LONG, _SHORT),
+    "ms": (_LONG_TIME_UNITS, _SHORT_TIME_UNITS),
+    "s": (_LONG_TIME_UNITS, _SHORT_TIME_UNITS),
     "bytes": (_SIZES,),
     "": ({"": 1}, _PERCENT),
 }
 """Maps the unit of a value in the source code to the sets of units in which a page may state it."""
-_WORDS: Final = (*_LONG, "byte")
-_UNITS: Final = "|".join([*(f"{word}s?" for word in _WORDS), *_SHORT, *_SIZES, *_PERCENT])
+_WORDS: Final = (*_LONG_TIME_UNITS, "byte")
+_UNITS: Final = "|".join([*(f"{word}s?" for word in _WORDS), *_SHORT_TIME_UNITS, *_SIZES, *_PERCENT])
 _FIGURE: Final = re.compile(
     rf"(?P<figure>\d[\d,]*(?:\.\d+)?(?:\s(?P<unit>{_UNITS}))?)?(?P<comment><!-- = (?P<name>.*?) -->)"
 )
@@ -44,39 +50,43 @@ class WrongFigure(Exception):
     """A page refers to a value that is not in the source code, or states it in an incompatible unit."""
 
 
-def written(text: str) -> str:
+def update_figures(text: str) -> str:
     """Return the text of a page with each annotated number updated from the source code."""
     code = [each.span() for each in FENCE.finditer(text)]
 
-    def anew(found: re.Match[str]) -> str:
+    def replace(found: re.Match[str]) -> str:
         if any(start <= found.start() < end for start, end in code):
             return found[0]
         if found["figure"] is None:
             raise WrongFigure(f"no figure found directly before {found['comment']}: put a number there")
-        said = figure(found["name"], found["unit"] or "")
-        return (found["figure"] if said.split() == found["figure"].split() else said) + found["comment"]
+        formatted = figure(found["name"], found["unit"] or "")
+        return (found["figure"] if formatted.split() == found["figure"].split() else formatted) + found[
+            "comment"
+        ]
 
-    return _FIGURE.sub(anew, text)
+    return _FIGURE.sub(replace, text)
 
 
-def figure(name: str, like: str | None = None) -> str:
+def figure(name: str, preferred_unit: str | None = None) -> str:
     """Format the value that ``name`` refers to, with a unit.
 
-    The unit is ``like`` if the value is an integer in that unit, and otherwise a related unit. If ``like`` is
+    The unit is ``preferred_unit`` if the value is an integer in that unit, and otherwise a related unit. If ``preferred_unit`` is
     None, the largest unit that gives an integer is used.
     """
     name, _, stated = name.partition(" in ")
     words = name.rpartition(".")[2].lower().split("_")
     unit = stated or next((each for each in ("ms", "s", "bytes") if each in words), "")
     number = Fraction(str(_value(name))) * (1000 if unit == "s" else 1)
-    if like is not None and like.removesuffix("s") in _WORDS:
-        like = like.removesuffix("s")
-    family = next((each for each in _FAMILIES.get(unit, ()) if like is None or like in each), None)
+    if preferred_unit is not None and preferred_unit.removesuffix("s") in _WORDS:
+        preferred_unit = preferred_unit.removesuffix("s")
+    family = next(
+        (each for each in _FAMILIES.get(unit, ()) if preferred_unit is None or preferred_unit in each), None
+    )
     if family is None:
         raise WrongFigure(
-            f"{name} {f'is in {unit}' if unit else 'has no unit'}, but the page uses {like or 'none'}"
+            f"{name} {f'is in {unit}' if unit else 'has no unit'}, but the page uses {preferred_unit or 'none'}"
         )
-    choices = [*([] if like is None else [like]), *family]
+    choices = [*([] if preferred_unit is None else [preferred_unit]), *family]
     chosen = next((each for each in choices if number % family[each] == 0), choices[-1])
     count = number / family[chosen]
     plural = "s" if chosen in _WORDS and count != 1 else ""
@@ -90,7 +100,7 @@ def _value(name: str) -> float:
             if f".{module}".endswith("." + ".".join(words[:cut])):
                 value: Any = importlib.import_module(module)
                 for word in words[cut:]:
-                    value = _part(value, word)
+                    value = _member_value(value, word)
                 found += [(module, value)] if type(value) in (int, float) else []
     if len({value for _, value in found}) != 1:
         raise WrongFigure(
@@ -101,7 +111,7 @@ def _value(name: str) -> float:
     return number
 
 
-def _part(whole: Any, name: str) -> Any:
+def _member_value(whole: Any, name: str) -> Any:
     """Return the attribute ``name`` of an object, or the default of its field or argument with that name.
 
     Return None if there is no such attribute, field or argument.

@@ -40,7 +40,7 @@ def _settings() -> Iterator[str]:
     for name, default in group_settings.DEFAULTS.items():
         allowed = group_settings.RANGES.get(name)
         yield f"### `{name}`"
-        yield inline(group_settings.MEANINGS[name])
+        yield inline(group_settings.DESCRIPTIONS[name])
         yield f"Default: {default or 'none'}." + (
             f" From {allowed.lowest} to {allowed.highest}." if allowed else ""
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-KAFKAS: Final[dict[str, dict[str, str]]] = {
+KAFKA_DEFAULTS: Final[dict[str, dict[str, str]]] = {
     "producer": {
         "acks": "all",
         "batch_bytes": "16 KiB",
@@ -57,7 +57,7 @@ KAFKAS: Final[dict[str, dict[str, str]]] = {
 }
 """The settings that Kafka also has, by section, with Kafka's default. An empty default is not shown."""
 
-SIMILAR: Final[dict[str, tuple[str, str]]] = {
+SIMILAR_KAFKA_SETTINGS: Final[dict[str, tuple[str, str]]] = {
     "append_bytes_max": ("replica.fetch.max.bytes", "1 MiB"),
     "broker_bytes_max": ("queued.max.request.bytes", "none"),
     "election_timeout_ms": ("controller.quorum.election.timeout.ms", "1 s"),

@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from raftlog.telemetry.catalogue import ALL_TOGETHER, BROKER_METRICS, CLUSTER_METRICS, Metric
+from raftlog.telemetry.catalogue import AGGREGATED_TAG, BROKER_METRICS, CLUSTER_METRICS, Metric
 from tools.reference.markdown import inline, joined, table
 
-_BEGINNING: Final = f"""\
+_INTRODUCTION: Final = f"""\
 # Metrics
 
 Ray exports these metrics to Prometheus, and puts `ray_` before each name. A counter only grows while its
 process runs, a gauge is the present value, and a histogram has a sample of all events. Where a metric would
-have too many series, `{ALL_TOGETHER}` stands for all topics, groups or partitions together.
+have too many series, `{AGGREGATED_TAG}` stands for all topics, groups or partitions together.
 """
 
 
 def page() -> str:
     return joined(
         [
-            _BEGINNING,
+            _INTRODUCTION,
             "## Metrics of the cluster",
             "The controller reports them, with the label `cluster`.",
             _table(CLUSTER_METRICS),

@@ -37,7 +37,7 @@ ALLOWS: Final[dict[Pair, str]] = {
     (Resource.CLUSTER, Operation.IDEMPOTENT_WRITE): "get a producer id, without `write` for any topic",
 }
 """Describes what each permission allows a user to do."""
-_BEGINNING: Final = """\
+_INTRODUCTION: Final = """\
 # Permissions
 
 An access control list (ACL) allows or denies a user an operation on a resource; `raftlog acls` changes them.
@@ -61,7 +61,7 @@ _EXCEPTIONS: Final = """\
 def page() -> str:
     *some, last = (_request(name) for name, needs in NEEDS.items() if not needs)
     notes = f"- Nothing is needed for {', '.join(some)} and {last}.\n{_EXCEPTIONS}"
-    return joined([_BEGINNING, table(["permission", "its user may", "requests"], _rows()), notes])
+    return joined([_INTRODUCTION, table(["permission", "its user may", "requests"], _rows()), notes])
 
 
 def _request(name: str) -> str:

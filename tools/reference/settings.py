@@ -19,7 +19,7 @@ from raftlog.config import (
 from raftlog.kafka.setting_texts import docstrings
 from raftlog.security.settings import SecurityConfig
 from raftlog.serve.settings import TaskQueueConfig
-from tools.reference.kafka_defaults import KAFKAS, SIMILAR
+from tools.reference.kafka_defaults import KAFKA_DEFAULTS, SIMILAR_KAFKA_SETTINGS
 from tools.reference.markdown import inline, joined, sentence, table
 
 MODELS: Final[dict[str, type[Settings]]] = {
@@ -33,7 +33,7 @@ MODELS: Final[dict[str, type[Settings]]] = {
     "serve": TaskQueueConfig,
 }
 """Maps each placeholder in the page template to the settings class that is documented there."""
-WORKING: Final = (
+EFFECTIVE_STORED_SETTINGS: Final = (
     "local.retention.bytes",
     "local.retention.ms",
     "errors.deadletterqueue.group.enable",
@@ -138,7 +138,7 @@ def as_text(unit_of_number: str | None, value: object) -> str:
     return f"{value} {unit_of_number}" if unit_of_number in ("ms", "s") else str(value)
 
 
-def kafkas_name(model: type[Settings], name: str) -> str:
+def kafka_name_of(model: type[Settings], name: str) -> str:
     """Return Kafka's name for a setting that both raftlog and Kafka have."""
     return {ours: theirs for theirs, ours in model.kafka_names.items()}.get(name, name.replace("_", "."))
 
@@ -149,19 +149,19 @@ def _entries(place: str) -> Iterator[str]:
         default = as_text(
             model.unit_of(name), None if field.is_required() or field.default_factory else field.default
         )
-        if name in KAFKAS[place]:
-            theirs, other = kafkas_name(model, name), KAFKAS[place][name]
+        if name in KAFKA_DEFAULTS[place]:
+            theirs, other = kafka_name_of(model, name), KAFKA_DEFAULTS[place][name]
         else:
-            theirs, other = SIMILAR.get(name, ("", "")) if place == "broker" else ("", "")
+            theirs, other = SIMILAR_KAFKA_SETTINGS.get(name, ("", "")) if place == "broker" else ("", "")
         differs = f" (default: {other})" if other and other != default else ""
         yield _entry(name, inline(docstrings(model)[name]), default, theirs and f"`{theirs}`{differs}")
-    for name in WORKING if place == "topic" else ():
+    for name in EFFECTIVE_STORED_SETTINGS if place == "topic" else ():
         stored = kafka_settings.STORED[name]
         yield _entry(name.replace(".", "_"), sentence(inline(stored.meaning)), stored.default, f"`{name}`")
 
 
-def _entry(name: str, text: str, default: str, kafkas: str) -> str:
-    return f"### `{name}`\n\n{text}\n\nDefault: {default}." + (kafkas and f" In Kafka: {kafkas}.")
+def _entry(name: str, text: str, default: str, in_kafka: str) -> str:
+    return f"### `{name}`\n\n{text}\n\nDefault: {default}." + (in_kafka and f" In Kafka: {in_kafka}.")
 
 
 def _missing() -> Iterator[list[str]]:
@@ -173,10 +173,12 @@ def _missing() -> Iterator[list[str]]:
         for name, reason in refused.items():
             names.setdefault(reason, []).append(f"`{name}`")
     for name, each in kafka_settings.STORED.items():
-        if name in WORKING:
+        if name in EFFECTIVE_STORED_SETTINGS:
             continue
         only = "never" if each.default.isdigit() else each.default or "nothing"
-        reason = f"of topics: {each.meaning}" + (f"; only `{only}` is accepted" if each.why else "")
+        reason = f"of topics: {each.meaning}" + (
+            f"; only `{only}` is accepted" if each.rejection_reason else ""
+        )
         names.setdefault(reason, []).append(f"`{name}`")
     for reason, same in names.items():
         yield [", ".join(dict.fromkeys(same)), reason]

@@ -7,7 +7,7 @@ import signal
 import sys
 
 from tools.release import installs, packages, platforms, tagging
-from tools.release.checkout import Refused
+from tools.release.checkout import ReleaseError
 from tools.release.description import repository_of
 
 
@@ -47,7 +47,7 @@ def main() -> None:
             "installs": lambda: installs.try_rows(given.rows),
             "tag": tagging.tag,
         }[given.step]()
-    except Refused as error:
+    except ReleaseError as error:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
         sys.exit(130)

@@ -15,11 +15,11 @@ from typing import Any, Final
 ROOT: Final = Path(__file__).resolve().parents[2]
 DIST: Final = ROOT / "dist"
 UV: Final = (sys.executable, "-m", "uv", "--quiet")
-FOR_DEVELOPERS: Final = ("test", "lint", "docs", "release", "examples", "bench")
+DEVELOPER_EXTRAS: Final = ("test", "lint", "docs", "release", "examples", "bench")
 """The package extras that only developers need. All other extras are for users."""
 
 
-class Refused(Exception):
+class ReleaseError(Exception):
     """A release step has failed. The message explains why, so no traceback is printed."""
 
 
@@ -37,7 +37,7 @@ def changes() -> str:
     pattern = rf"(?ms)^## {re.escape(version())}$(.*?)(?=^## |\Z)"
     if found := re.search(pattern, (ROOT / "CHANGELOG.md").read_text()):
         return found[1]
-    raise Refused(f"CHANGELOG.md has no heading '## {version()}'")
+    raise ReleaseError(f"CHANGELOG.md has no heading '## {version()}'")
 
 
 def pythons() -> list[str]:
@@ -50,7 +50,7 @@ def run(*command: str | Path, given: str | None = None, cwd: Path = ROOT) -> str
     """Run a command and return its standard output. Raise Refused if it fails."""
     done = subprocess.run(command, cwd=cwd, input=given, capture_output=True, text=True, check=False)
     if done.returncode:
-        raise Refused(f"`{shlex.join(map(str, command))}` failed:\n{done.stdout}{done.stderr}")
+        raise ReleaseError(f"`{shlex.join(map(str, command))}` failed:\n{done.stdout}{done.stderr}")
     return done.stdout.strip()
 
 

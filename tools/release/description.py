@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from tools.release.checkout import Refused
+from tools.release.checkout import ReleaseError
 
 _LINK: Final = re.compile(r"(?P<image>!?)\[(?P<text>[^\]]*)\]\((?!https?://)(?P<path>[^)\s]+)\)")
 _URL: Final = re.compile(r"https://[\w.-]+(:\d+)?(/[\w.~-]+)+")
@@ -16,15 +16,15 @@ def repository_of(url: str) -> str:
     """Validate and normalise the URL of the repository's web page.
 
     Raises:
-        Refused: The URL is not an HTTPS URL of a repository, or it contains credentials.
+        ReleaseError: The URL is not an HTTPS URL of a repository, or it contains credentials.
     """
     page = url.removesuffix("/").removesuffix(".git")
     if not _URL.fullmatch(page):
-        raise Refused("the URL must point to the repository's page, in the form https://HOST/OWNER/NAME")
+        raise ReleaseError("the URL must point to the repository's page, in the form https://HOST/OWNER/NAME")
     return page
 
 
-def described(readme: str, repository: str | None, tag: str) -> str:
+def rewrite_links(readme: str, repository: str | None, tag: str) -> str:
     """Return the README with its relative links rewritten.
 
     If ``repository`` is given, links point to its files at ``tag``, using GitHub's URL layout. Otherwise

@@ -20,10 +20,13 @@ def lacking() -> list[str]:
     """
     found = []
     for page in PAGES:
-        before, now = _counted(run("git", "show", f"HEAD:{page}")), _counted((ROOT / page).read_text())
+        before, now = (
+            _count_figures(run("git", "show", f"HEAD:{page}")),
+            _count_figures((ROOT / page).read_text()),
+        )
         found += [f"{name} in {page}" for name, count in before.items() if now.get(name, 0) < count]
     return found
 
 
-def _counted(page: str) -> dict[str, int]:
+def _count_figures(page: str) -> dict[str, int]:
     return {name: len(_FIGURE.findall(text)) for name, text in _MARKED.findall(page)}

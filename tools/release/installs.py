@@ -22,19 +22,19 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from tools.release.checkout import ROOT, UV, Refused, changes, export, project, pythons, run, version
+from tools.release.checkout import ROOT, UV, ReleaseError, changes, export, project, pythons, run, version
 from tools.release.earlier import LAST_RELEASE, RELEASES
 from tools.release.packages import sdist, wheel
 
 _PYTHONS: Final = ROOT / ".venv" / "pythons"
 _RESOLUTIONS: Final = {"oldest": "lowest-direct", "newest": "highest"}
-_PATIENCE_S: Final = 900
+_COMMAND_TIMEOUT_S: Final = 900
 _README_RECORD: Final = """b'customer-7' b'{"amount": 12}'"""
 _OLD_PROGRAM: Final = ROOT / "tests" / "compat" / "programs" / "for_0_1_0.py"
-_ONE_AFTER_ANOTHER: Final = (
+_RUN_SCRIPTS_PROGRAM: Final = (
     "import runpy, sys\nfor each in sys.argv[1:]: runpy.run_path(each, None, '__main__')"
 )
-_HEAD: Final = """
+_RAY_HEAD_PROGRAM: Final = """
 import ray, sys
 print(ray.init("local", include_dashboard=False).address_info["gcs_address"], flush=True)
 sys.stdin.read()
@@ -56,8 +56,8 @@ def check_needs() -> None:
     for name, commit in RELEASES.items():
         try:
             run("git", "cat-file", "-e", f"{commit}^{{commit}}")
-        except Refused:
-            raise Refused(
+        except ReleaseError:
+            raise ReleaseError(
                 f"this clone does not contain release {name} ({commit}): run `git fetch --unshallow --tags`"
             ) from None
 
@@ -66,42 +66,42 @@ def try_rows(patterns: Sequence[str]) -> None:
     """Run the matrix rows that match any pattern, or all rows if none is given. Continue after failures."""
     for pattern in patterns:
         if not fnmatch.filter(rows(), pattern):
-            raise Refused(f"no row matches {pattern!r}; the rows are {', '.join(rows())}")
+            raise ReleaseError(f"no row matches {pattern!r}; the rows are {', '.join(rows())}")
     if not (wheel().exists() and sdist().exists()):
-        raise Refused("the wheel or the sdist is missing: build them with `make packages`")
+        raise ReleaseError("the wheel or the sdist is missing: build them with `make packages`")
     failed = []
     for row in rows():
         if not patterns or any(fnmatch.fnmatch(row, pattern) for pattern in patterns):
             began = time.monotonic()
             try:
-                print(f"{row}: {_try(*row.split('-'))}, {time.monotonic() - began:.0f} s", flush=True)
-            except Refused as error:
+                print(f"{row}: {_run_row(*row.split('-'))}, {time.monotonic() - began:.0f} s", flush=True)
+            except ReleaseError as error:
                 print(f"{row}: FAILED: {error}", flush=True)
                 failed.append(row)
     if failed:
-        raise Refused(f"these rows failed: {', '.join(failed)}")
+        raise ReleaseError(f"these rows failed: {', '.join(failed)}")
 
 
 def _check_no_ray() -> None:
     if subprocess.run(["pgrep", "-x", "raylet"], capture_output=True, check=False).returncode == 0:
-        raise Refused(
+        raise ReleaseError(
             "Ray is running on this machine, and the README's program would write to it: stop Ray first"
         )
 
 
-def _try(python: str, age: str, source: str) -> str:
+def _run_row(python: str, age: str, source: str) -> str:
     _check_no_ray()
     ray = _ray_for(python, age)
     commit = run("git", "rev-parse", f"{LAST_RELEASE}^{{commit}}" if source == "upgrade" else "HEAD")
     given = {"wheel": str(wheel()), "sdist": str(sdist())}.get(source, f"git+{ROOT.as_uri()}@{commit}")
     # The prefix is short because the length of Unix socket paths is limited.
     with tempfile.TemporaryDirectory(prefix="rl-", ignore_cleanup_errors=True) as name:
-        user = _User(Path(name), python, given, ray)
+        user = _UserEnvironment(Path(name), python, given, ray)
         if source == "upgrade":
             _upgrade(user)
         else:
             user.expect(
-                ["python", "-c", _ONE_AFTER_ANOTHER, "readme.py", _OLD_PROGRAM], _README_RECORD, "0.1.0"
+                ["python", "-c", _RUN_SCRIPTS_PROGRAM, "readme.py", _OLD_PROGRAM], _README_RECORD, "0.1.0"
             )
         user.expect(["raftlog", "--version"], version())
     return f"passed with {ray}"
@@ -110,25 +110,25 @@ def _try(python: str, age: str, source: str) -> str:
 def _upgrade_commands() -> list[str]:
     steps = re.search(r"(?ms)^### Upgrade.*?^```console\n(.*?)^```", changes())
     if steps is None:
-        raise Refused(f"CHANGELOG.md has no commands under '### Upgrade' of {version()}")
+        raise ReleaseError(f"CHANGELOG.md has no commands under '### Upgrade' of {version()}")
     return re.findall(r"(?m)^\$ (.*)$", steps[1])
 
 
-def _upgrade(user: _User) -> None:
+def _upgrade(user: _UserEnvironment) -> None:
     """Write with the previous release, upgrade its cluster, and read the data back with this release."""
     export(user.folder / "clone")
-    with user.process(["python", "-c", _HEAD]) as head:
+    with user.process(["python", "-c", _RAY_HEAD_PROGRAM]) as head:
         assert head.stdout is not None
         user.environment["RAY_ADDRESS"] = head.stdout.readline().strip()
         user.expect(["python", "readme.py"], f"0 {_README_RECORD}")
         for line in _upgrade_commands():
             user.expect(["sh", "-c", f"cd clone && {line}"])
         both = (f"0 {_README_RECORD}", f"1 {_README_RECORD}")
-        user.expect(["python", "-c", _ONE_AFTER_ANOTHER, "readme.py", _OLD_PROGRAM], *both, "0.1.0")
+        user.expect(["python", "-c", _RUN_SCRIPTS_PROGRAM, "readme.py", _OLD_PROGRAM], *both, "0.1.0")
         user.expect(["raftlog", "shutdown"])
 
 
-class _User:
+class _UserEnvironment:
     """A simulated user with an empty home directory, and a fresh virtual environment that contains
     raftlog.
     """
@@ -142,7 +142,7 @@ class _User:
         (folder / "readme.py").write_text(program)
         ours = ("RAY_", "RAFTLOG_", "PYTHON", "XDG_", "VIRTUAL_ENV")
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith(ours)}
-        self.environment |= _ray_for_itself(folder / "home")
+        self.environment |= _isolated_ray_environment(folder / "home")
         self.environment |= {"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}", "RAY_TMPDIR": str(folder)}
 
     @contextlib.contextmanager
@@ -171,14 +171,14 @@ class _User:
         """Run a command, and raise Refused unless it succeeds and prints all of ``texts``."""
         with self.process(command) as process:
             try:
-                printed = process.communicate(timeout=_PATIENCE_S)[0]
+                printed = process.communicate(timeout=_COMMAND_TIMEOUT_S)[0]
             except subprocess.TimeoutExpired:
-                printed = f"timed out after {_PATIENCE_S} s\n"
+                printed = f"timed out after {_COMMAND_TIMEOUT_S} s\n"
         if process.returncode or not all(text in printed for text in texts):
-            raise Refused(f"{command[-1]}:\n{printed}{(self.folder / 'errors.txt').read_text()}")
+            raise ReleaseError(f"{command[-1]}:\n{printed}{(self.folder / 'errors.txt').read_text()}")
 
 
-def _ray_for_itself(home: Path) -> dict[str, str]:
+def _isolated_ray_environment(home: Path) -> dict[str, str]:
     """Return the environment variables with which the tests keep Ray from contacting other machines."""
     sys.path.append(str(ROOT / "tests" / "ray"))
     nodes = importlib.import_module("ray_nodes")
@@ -201,11 +201,11 @@ def _interpreter(python: str) -> str:
     """
     kept = _PYTHONS / python / "bin" / "python"
     if not kept.exists():
-        with contextlib.suppress(Refused):
+        with contextlib.suppress(ReleaseError):
             return run(*UV[:-1], "python", "find", "--no-project", "--no-python-downloads", python)
         conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
         if conda is None:
-            raise Refused(
+            raise ReleaseError(
                 f"python{python} was not found: put it on the PATH, or install micromamba so it can be "
                 "downloaded"
             )

@@ -10,8 +10,8 @@ import zipfile
 from pathlib import Path
 from typing import Final
 
-from tools.release.checkout import DIST, UV, Refused, export, run, version
-from tools.release.description import described
+from tools.release.checkout import DIST, UV, ReleaseError, export, run, version
+from tools.release.description import rewrite_links
 
 _NOT_SHIPPED: Final = {".gitignore", "actors"}
 """Tracked files that are not included in the sdist. ``actors`` is a symbolic link."""
@@ -36,7 +36,7 @@ def build(repository: str | None) -> None:
         run(*UV, "build", "--python", sys.executable, "--out-dir", built, source)
         made = [built / each.name for each in (wheel(), sdist())]
         if not all(each.exists() for each in made):
-            raise Refused(
+            raise ReleaseError(
                 f"the version in the last commit is not {version()}: commit the version change first"
             )
         run(sys.executable, "-m", "twine", "check", "--strict", *made)
@@ -49,7 +49,7 @@ def build(repository: str | None) -> None:
 def _describe(source: Path, repository: str | None) -> None:
     """Write the package description to its own file. The README stays unchanged, because tests check it."""
     tag = f"v{version()}"
-    (source / "DESCRIPTION.md").write_text(described((source / "README.md").read_text(), repository, tag))
+    (source / "DESCRIPTION.md").write_text(rewrite_links((source / "README.md").read_text(), repository, tag))
     settings = source / "pyproject.toml"
     text = settings.read_text().replace('readme = "README.md"', 'readme = "DESCRIPTION.md"')
     if repository is not None:
@@ -74,10 +74,10 @@ def _check_files(wheel: Path, sdist: Path) -> None:
     with tarfile.open(sdist) as archive:
         lacking = committed - {name.partition("/")[2] for name in archive.getnames()}
     if lacking:
-        raise Refused(f"the sdist is missing {', '.join(sorted(lacking))}: see MANIFEST.in")
+        raise ReleaseError(f"the sdist is missing {', '.join(sorted(lacking))}: see MANIFEST.in")
     with zipfile.ZipFile(wheel) as packed:
         lacking = {name for name in committed if name.startswith("raftlog/")} - set(packed.namelist())
     if lacking:
-        raise Refused(
+        raise ReleaseError(
             f"the wheel is missing {', '.join(sorted(lacking))}: see package-data in pyproject.toml"
         )

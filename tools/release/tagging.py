@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from tools.release import figures
-from tools.release.checkout import ROOT, Refused, changes, run, version
+from tools.release.checkout import ROOT, ReleaseError, changes, run, version
 from tools.release.earlier import RELEASES
 from tools.release.packages import sdist, wheel
 
@@ -15,9 +15,9 @@ def begin() -> None:
     """Check for problems that would otherwise surface only after hours of tests, and record the commit."""
     tags = run("git", "tag", "--list", "v[0-9]*").split()
     if f"v{version()}" in tags or version() in RELEASES:
-        raise Refused(f"{version()} has already been released: increase the version in pyproject.toml")
+        raise ReleaseError(f"{version()} has already been released: increase the version in pyproject.toml")
     if unknown := [tag for tag in tags if tag[1:] not in RELEASES]:
-        raise Refused(
+        raise ReleaseError(
             f"add {', '.join(unknown)} to tools/release/earlier.py, so that upgrades from it are tested"
         )
     changes()
@@ -26,21 +26,21 @@ def begin() -> None:
     if _has_key():  # check a trial signature, because git can fail to sign and still exit with status 0
         trial = run("git", "commit-tree", "--gpg-sign", "-m", "Try the key", "HEAD^{tree}")
         _check_signed(trial)
-    _note_commit()
+    _record_commit()
 
 
 def commit_figures() -> None:
     """Commit the benchmark results, so that the packages and the tag include them."""
     _check_commit()
-    _check_clean(but=figures.PATHS)
+    _check_clean(ignored=figures.PATHS)
     if lacking := figures.lacking():
-        raise Refused(
+        raise ReleaseError(
             f"benchmark results are missing in {', '.join(lacking)}: check what the benchmarks skipped"
         )
     if run("git", "status", "--short"):
         run("git", "add", "--all", *figures.PATHS)
         run("git", "commit", "--message", f"Measure the figures of {version()}")
-        _note_commit()
+        _record_commit()
 
 
 def tag() -> None:
@@ -48,14 +48,18 @@ def tag() -> None:
     _check_commit()
     _check_clean()
     packages = wheel(), sdist()
-    if not all(each.exists() and each.stat().st_mtime >= _note().stat().st_mtime for each in packages):
-        raise Refused("no packages were built from this commit: run `make installs` to build and test them")
+    if not all(
+        each.exists() and each.stat().st_mtime >= _commit_record_path().stat().st_mtime for each in packages
+    ):
+        raise ReleaseError(
+            "no packages were built from this commit: run `make installs` to build and test them"
+        )
     name, signs = f"v{version()}", _has_key()
     run("git", "tag", "--sign" if signs else "--annotate", "--message", f"raftlog {version()}", name)
     try:
         if signs:
             _check_signed(name)
-    except Refused:
+    except ReleaseError:
         run("git", "tag", "--delete", name)
         raise
     print(f"The tag {name} is", "signed." if signs else "NOT signed, because git has no user.signingkey.")
@@ -64,10 +68,10 @@ def tag() -> None:
     print("    twine upload", *(each.relative_to(ROOT) for each in packages))
 
 
-def _check_clean(but: tuple[str, ...] = ()) -> None:
-    spared = [f":(exclude){path}" for path in but]
+def _check_clean(ignored: tuple[str, ...] = ()) -> None:
+    spared = [f":(exclude){path}" for path in ignored]
     if changed := run("git", "status", "--short", "--untracked-files=all", "--", ".", *spared):
-        raise Refused(f"the working tree must be clean for a release, so commit these first:\n{changed}")
+        raise ReleaseError(f"the working tree must be clean for a release, so commit these first:\n{changed}")
 
 
 def _has_key() -> bool:
@@ -76,18 +80,20 @@ def _has_key() -> bool:
 
 def _check_signed(name: str) -> None:
     if not re.search(r"-----BEGIN .*SIGN(ATURE|ED MESSAGE)-----", run("git", "cat-file", "-p", name)):
-        raise Refused("git failed to sign with the configured user.signingkey")
+        raise ReleaseError("git failed to sign with the configured user.signingkey")
 
 
-def _note() -> Path:
+def _commit_record_path() -> Path:
     """Return the path of the file that records which commit is being released."""
     return ROOT / run("git", "rev-parse", "--git-path", "RAFTLOG_RELEASE")
 
 
-def _note_commit() -> None:
-    _note().write_text(run("git", "rev-parse", "HEAD"))
+def _record_commit() -> None:
+    _commit_record_path().write_text(run("git", "rev-parse", "HEAD"))
 
 
 def _check_commit() -> None:
-    if not _note().exists() or _note().read_text() != run("git", "rev-parse", "HEAD"):
-        raise Refused("`make release` has not tested the last commit")
+    if not _commit_record_path().exists() or _commit_record_path().read_text() != run(
+        "git", "rev-parse", "HEAD"
+    ):
+        raise ReleaseError("`make release` has not tested the last commit")

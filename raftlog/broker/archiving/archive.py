@@ -11,7 +11,7 @@ from raftlog.archive.bucket import Bucket
 from raftlog.archive.ownership import check_owner
 from raftlog.archive.volumes import VOLUMES, volume_name
 from raftlog.broker.archiving.chunks import ArchivedFile, ChunkCache
-from raftlog.broker.archiving.losses import Losses
+from raftlog.broker.archiving.losses import MissingObjects
 from raftlog.errors import ArchiveRefused, ArchiveTaken, ArchiveUnavailable, DamagedData
 from raftlog.record.frame import Buffer
 from raftlog.record.volume import Volume
@@ -34,7 +34,7 @@ class Archive:
     def __init__(self, bucket: Bucket, cluster_id: str, cache_bytes: int) -> None:
         self.bucket = bucket
         self._cluster_id = cluster_id
-        self._is_mine_until_s = 0.0
+        self._next_owner_check_s = 0.0
         self._faults: dict[str, str] = {}
         """Maps each kind of operation (VOLUMES, CUTS or REMOVALS) whose last attempt failed to the error
         message.
@@ -44,7 +44,7 @@ class Archive:
         self.bytes_written = 0
         self.errors = 0
         self.chunks: Final = ChunkCache(bucket, cache_bytes)
-        self.losses: Final = Losses(asyncio.get_running_loop().time)
+        self.losses: Final = MissingObjects(asyncio.get_running_loop().time)
 
     def open_volume(self, spec: ReplicaSpec, volume: Volume) -> ArchivedFile:
         """Return a file object for reading a volume from the archive. No request is sent yet."""
@@ -67,10 +67,10 @@ class Archive:
                 position=0,
             )
         now = asyncio.get_running_loop().time()
-        with self.noting_faults(VOLUMES):
-            if now >= self._is_mine_until_s:
+        with self.tracking_faults(VOLUMES):
+            if now >= self._next_owner_check_s:
                 await self._check_owner()
-                self._is_mine_until_s = now + OWNER_CHECK_S
+                self._next_owner_check_s = now + OWNER_CHECK_S
             await self.bucket.put(volume_name(spec.topic_id, spec.partition, volume), *data)
         self.bytes_written += volume.length
 
@@ -89,7 +89,7 @@ class Archive:
         return self._faults.get(REMOVALS, "")
 
     @contextmanager
-    def noting_faults(self, what: str) -> Iterator[None]:
+    def tracking_faults(self, what: str) -> Iterator[None]:
         """Record a store error raised inside the ``with`` block, or clear the recorded error if the block
         succeeds.
 
@@ -104,9 +104,9 @@ class Archive:
             self._faults[what] = error.message
             self.errors += what != REMOVALS
             raise
-        self.forget_fault(what)
+        self.clear_fault(what)
 
-    def forget_fault(self, what: str) -> None:
+    def clear_fault(self, what: str) -> None:
         """Clear the recorded error for one kind of operation (such as VOLUMES or CUTS), once the archive is
         up to date.
         """
@@ -120,7 +120,7 @@ class Archive:
                 over the archive and may need the objects.
         """
         if names:
-            with self.noting_faults(REMOVALS):
+            with self.tracking_faults(REMOVALS):
                 await self._check_owner()
                 await self.bucket.remove(names)
 

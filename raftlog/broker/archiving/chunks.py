@@ -16,9 +16,9 @@ from raftlog.errors import DamagedData
 from raftlog.record.frame import Buffer
 
 CHUNK_BYTES: Final = 4 << 20
-AHEAD: Final = 3
+PREFETCH_CHUNKS: Final = 3
 """The number of chunks to prefetch for a sequential reader."""
-_COMING_PART: Final = 4
+_PREFETCH_CACHE_DIVISOR: Final = 4
 """Prefetching pauses while the downloads in flight add up to the cache size divided by this number."""
 
 Chunk: TypeAlias = tuple[str, int]
@@ -44,7 +44,7 @@ class ChunkCache:
         self._bytes_max = bytes_max
         self._bytes = 0
         self._chunks: OrderedDict[Chunk, memoryview] = OrderedDict()
-        self._coming: dict[Chunk, asyncio.Task[memoryview]] = {}
+        self._in_flight: dict[Chunk, asyncio.Task[memoryview]] = {}
 
     def get(self, chunk: Chunk) -> memoryview | None:
         """Return the chunk if it is cached, and None otherwise."""
@@ -64,15 +64,18 @@ class ChunkCache:
 
     def fetch(self, chunk: Chunk) -> asyncio.Task[memoryview]:
         """Start downloading a chunk that is not cached, or return the download that is already in flight."""
-        task = self._coming.get(chunk)
+        task = self._in_flight.get(chunk)
         if task is None:
-            task = self._coming[chunk] = asyncio.get_running_loop().create_task(self._fetch(chunk))
-            task.add_done_callback(_seen)
+            task = self._in_flight[chunk] = asyncio.get_running_loop().create_task(self._fetch(chunk))
+            task.add_done_callback(_consume_exception)
         return task
 
     def fetch_ahead(self, chunk: Chunk) -> None:
         """Prefetch a chunk, unless it is cached or too many downloads are already in flight."""
-        if chunk not in self._chunks and len(self._coming) < self._bytes_max // CHUNK_BYTES // _COMING_PART:
+        if (
+            chunk not in self._chunks
+            and len(self._in_flight) < self._bytes_max // CHUNK_BYTES // _PREFETCH_CACHE_DIVISOR
+        ):
             self.fetch(chunk)
 
     def forget(self, name: str) -> None:
@@ -90,7 +93,7 @@ class ChunkCache:
             self.requests += 1
             data = memoryview(await self._bucket.read(name, number * CHUNK_BYTES, CHUNK_BYTES))
         finally:
-            del self._coming[chunk]
+            del self._in_flight[chunk]
         self.bytes_read += len(data)
         self._chunks[chunk] = data
         self._bytes += len(data)
@@ -100,13 +103,13 @@ class ChunkCache:
 
     async def close(self) -> None:
         """Cancel all downloads."""
-        tasks = list(self._coming.values())
+        tasks = list(self._in_flight.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _seen(task: asyncio.Task[memoryview]) -> None:
+def _consume_exception(task: asyncio.Task[memoryview]) -> None:
     """Retrieve a failed download's exception so that asyncio does not log it. The download may have no
     waiters, and the next reader of the chunk retries it.
     """
@@ -129,13 +132,13 @@ class ArchivedFile:
     def try_read(self, position: int, size: int) -> Buffer | None:
         """Return the bytes if they are all cached, and None otherwise."""
         parts = []
-        for number in self._numbers(position, size):
+        for number in self._chunk_numbers(position, size):
             data = self._cache.get((self.path, number))
             if data is None:
                 return None
             parts.append(data)
         self._read_ahead(position + size)
-        return _cut(parts, position, size)
+        return _slice_chunks(parts, position, size)
 
     async def read(self, position: int, size: int) -> Buffer:
         """Read up to ``size`` bytes. Fewer are returned at the end of the object.
@@ -144,31 +147,31 @@ class ArchivedFile:
             DamagedData: The object does not exist.
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
-        loads = [self._cache.load((self.path, number)) for number in self._numbers(position, size)]
+        loads = [self._cache.load((self.path, number)) for number in self._chunk_numbers(position, size)]
         try:
             parts = await asyncio.gather(*loads)
         except FileNotFoundError as error:
             raise DamagedData(f"{error} is missing", path=self.path, position=0) from error
         self._read_ahead(position + size)
-        return _cut(parts, position, size)
+        return _slice_chunks(parts, position, size)
 
     def close(self) -> None:
         """Do nothing, because this file holds no resources."""
 
-    def _numbers(self, position: int, size: int) -> range:
+    def _chunk_numbers(self, position: int, size: int) -> range:
         end = min(position + size, self._size)
         return range(position // CHUNK_BYTES, -(-end // CHUNK_BYTES) if end > position else 0)
 
     def _read_ahead(self, end: int) -> None:
         number, rest = divmod(end, CHUNK_BYTES)
-        goes_on = number > 0 and self._cache.has((self.path, number - 1))
-        count = AHEAD if goes_on else int(rest > CHUNK_BYTES // 2)
+        is_sequential = number > 0 and self._cache.has((self.path, number - 1))
+        count = PREFETCH_CHUNKS if is_sequential else int(rest > CHUNK_BYTES // 2)
         last = -(-self._size // CHUNK_BYTES) - 1
         for following in range(number + 1, min(number + count, last) + 1):
             self._cache.fetch_ahead((self.path, following))
 
 
-def _cut(parts: list[memoryview], position: int, size: int) -> Buffer:
+def _slice_chunks(parts: list[memoryview], position: int, size: int) -> Buffer:
     """Extract a byte range from consecutive chunks. A range within a single chunk is not copied."""
     start = position % CHUNK_BYTES
     if len(parts) <= 1:

@@ -11,12 +11,12 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
-REMEMBERED_S: Final = 3600.0
+REPORT_REWRITES_FOR_S: Final = 3600.0
 """For how many seconds a rewritten object is still reported."""
 _NAMED_MAX: Final = 100
 
 
-class Losses:
+class MissingObjects:
     """Tracks missing and recently rewritten archive objects.
 
     Args:
@@ -63,6 +63,6 @@ class Losses:
 
     def recent(self) -> list[str]:
         """Return descriptions of the objects that were rewritten recently."""
-        while self._recent and self._recent[0][0] < self._clock_s() - REMEMBERED_S:
+        while self._recent and self._recent[0][0] < self._clock_s() - REPORT_REWRITES_FOR_S:
             self._recent.popleft()
         return [what for _, what in self._recent]

@@ -26,8 +26,8 @@ from raftlog.broker.archiving.archive import Archive
 
 _UNNEEDED: Final = ".unneeded-"
 _MARKER: Final = re.compile(f"(.+){re.escape(_UNNEEDED)}([0-9a-f]{{16}})")
-_AT_ONCE: Final = 1000
-_WRITES_AT_ONCE: Final = 16
+_DELETE_BATCH_SIZE: Final = 1000
+_CONCURRENT_WRITES: Final = 16
 
 
 class KnownCuts(NamedTuple):
@@ -55,14 +55,14 @@ def split_marker(name: str) -> tuple[str, int]:
 
 
 @dataclass(slots=True)
-class _Thing:
+class _Item:
     since_s: float
     """When the item was first found to be unneeded, by the event loop's clock."""
     markers: set[int]
     """The cut numbers in the names of this item's marker objects."""
 
 
-class Unneeded:
+class UnneededObjects:
     """Tracks unneeded items in the archive (one partition's volume files, or deleted topics) until they can
     be removed.
 
@@ -72,30 +72,31 @@ class Unneeded:
 
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
-        self._things: dict[str, _Thing] = {}
+        self._items: dict[str, _Item] = {}
 
-    def note(self, things: Mapping[str, set[int]]) -> None:
-        """Replace the set of unneeded items. ``things`` maps each item's name to the cut numbers in its
+    def note(self, unneeded_items: Mapping[str, set[int]]) -> None:
+        """Replace the set of unneeded items. ``unneeded_items`` maps each item's name to the cut numbers in its
         existing markers.
         """
         now_s = asyncio.get_running_loop().time()
-        self._things = {
-            name: self._things.get(name) or _Thing(now_s, set(markers)) for name, markers in things.items()
+        self._items = {
+            name: self._items.get(name) or _Item(now_s, set(markers))
+            for name, markers in unneeded_items.items()
         }
 
     def keep(self, names: Iterable[str]) -> None:
         """Stop tracking these items, for example because they turn out to be needed."""
         for name in names:
-            self._things.pop(name, None)
+            self._items.pop(name, None)
 
     def has_news(self, cuts: KnownCuts) -> bool:
         """Return whether any item is ready to be marked by :meth:`mark` or removed according to
         :meth:`due`.
         """
-        return any(self._is_unmarked(each, cuts) or _is_due(each, cuts) for each in self._things.values())
+        return any(self._is_unmarked(each, cuts) or _is_due(each, cuts) for each in self._items.values())
 
-    def _is_unmarked(self, thing: _Thing, cuts: KnownCuts) -> bool:
-        return cuts.taken >= 0 and thing.since_s < cuts.marked_s and not _number(thing, cuts)
+    def _is_unmarked(self, item: _Item, cuts: KnownCuts) -> bool:
+        return cuts.taken >= 0 and item.since_s < cuts.marked_s and not _unneeded_from_cut(item, cuts)
 
     async def mark(self, cuts: KnownCuts) -> None:
         """Write a marker for each unmarked item, to record that it is unneeded from the newest cut (cluster
@@ -104,21 +105,21 @@ class Unneeded:
         Raises:
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
-        names = [name for name, thing in self._things.items() if self._is_unmarked(thing, cuts)]
+        names = [name for name, item in self._items.items() if self._is_unmarked(item, cuts)]
 
         async def mark(name: str) -> None:
             await self._archive.bucket.put(f"{name}{_UNNEEDED}{cuts.newest:016x}", b"")
-            if name in self._things:
-                self._things[name].markers.add(cuts.newest)
+            if name in self._items:
+                self._items[name].markers.add(cuts.newest)
 
-        for start in range(0, len(names), _WRITES_AT_ONCE):
-            await asyncio.gather(*map(mark, names[start : start + _WRITES_AT_ONCE]))
+        for start in range(0, len(names), _CONCURRENT_WRITES):
+            await asyncio.gather(*map(mark, names[start : start + _CONCURRENT_WRITES]))
 
     def due(self, cuts: KnownCuts) -> list[str]:
         """Return the names of the items that can be removed, because no retained cut (cluster snapshot)
         references them.
         """
-        return [name for name, thing in self._things.items() if _is_due(thing, cuts)]
+        return [name for name, item in self._items.items() if _is_due(item, cuts)]
 
     async def remove(self, names: Iterable[str], objects: Iterable[str] | None = None) -> None:
         """Remove these items from the archive, and then their markers.
@@ -133,20 +134,20 @@ class Unneeded:
         markers = [
             f"{name}{_UNNEEDED}{number:016x}"
             for name in names
-            for number in sorted(self._things[name].markers)
+            for number in sorted(self._items[name].markers)
         ]
         for some in (list(names if objects is None else objects), markers):
-            for start in range(0, len(some), _AT_ONCE):
-                await self._archive.remove(some[start : start + _AT_ONCE])
+            for start in range(0, len(some), _DELETE_BATCH_SIZE):
+                await self._archive.remove(some[start : start + _DELETE_BATCH_SIZE])
         self.keep(names)
 
 
-def _number(thing: _Thing, cuts: KnownCuts) -> int:
+def _unneeded_from_cut(item: _Item, cuts: KnownCuts) -> int:
     """Return the number of the first cut (cluster snapshot) that does not need the item, or 0 if that is
     unknown.
     """
-    return min((number for number in thing.markers if number > cuts.taken), default=0)
+    return min((number for number in item.markers if number > cuts.taken), default=0)
 
 
-def _is_due(thing: _Thing, cuts: KnownCuts) -> bool:
-    return cuts.taken >= 0 and 0 < _number(thing, cuts) <= cuts.oldest
+def _is_due(item: _Item, cuts: KnownCuts) -> bool:
+    return cuts.taken >= 0 and 0 < _unneeded_from_cut(item, cuts) <= cuts.oldest

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import list_cuts
-from raftlog.archive.ownership import check_new, find_cut, take
+from raftlog.archive.ownership import check_archive_unused, find_cut, take
 from raftlog.archive.volumes import VOLUMES, parse_volume_name
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog
 from raftlog.errors import ArchiveInUse, ArchiveRefused, ArchiveUnavailable, ConfigError, NeedsUpgrade
@@ -59,38 +59,38 @@ class ArchiveClaim:
         self._log = log or MetadataLog(0)
         self._take_over = take_over
 
-    async def keep(self, named: str, now_ms: int) -> Claim:
-        """Keep using the cluster's archive, or start using ``named`` if the cluster has none yet.
+    async def keep(self, requested_url: str, now_ms: int) -> Claim:
+        """Keep using the cluster's archive, or start using ``requested_url`` if the cluster has none yet.
 
         Args:
-            named: The archive URL that the user passed, or an empty string.
+            requested_url: The archive URL that the user passed, or an empty string.
 
         Raises:
             ConfigError: The cluster already has a different archive.
             ArchiveTaken: Another cluster has been restored from the archive.
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
-        had = self._log.archive
-        if not (named or had):
+        current_url = self._log.archive
+        if not (requested_url or current_url):
             return Claim()
-        bucket = self._open_folder(had or named)
-        if named and self._open_folder(named).url != bucket.url:
+        bucket = self._open_folder(current_url or requested_url)
+        if requested_url and self._open_folder(requested_url).url != bucket.url:
             raise ConfigError(
-                f"the cluster's archive is {had}, but {named} was given",
-                hint=f"to switch to that archive, pass move_archive={named!r} (--move-archive "
-                f"{shell_word(named)})",
+                f"the cluster's archive is {current_url}, but {requested_url} was given",
+                hint=f"to switch to that archive, pass move_archive={requested_url!r} (--move-archive "
+                f"{shell_word(requested_url)})",
             )
         try:
             # An empty folder may be an unmounted mount point. Archive cuts (cluster snapshots) written there
             # would get lower numbers than the ones that appear once the file system is mounted.
-            if had and not await list_cuts(bucket):
+            if current_url and not await list_cuts(bucket):
                 raise ArchiveUnavailable(
                     f"{bucket.url} is empty, but the cluster had its archive there: is the file system "
                     "mounted on this node?"
                 )
-            await self._take(bucket, now_ms, take_over=self._take_over)
+            await self._claim(bucket, now_ms, take_over=self._take_over)
         except (ArchiveUnavailable, ArchiveRefused) as error:
-            if isinstance(error, ArchiveInUse) or not had:
+            if isinstance(error, ArchiveInUse) or not current_url:
                 raise
             if self._take_over:
                 why = (
@@ -115,11 +115,11 @@ class ArchiveClaim:
             DataNotNew: Another cluster has used the new folder.
             ArchiveUnavailable, ArchiveRefused: A request to the new archive's store failed.
         """
-        had, level, command = self._log.archive, self._log.level, MoveArchive(url)
-        if had in ("", url):
+        current_url, level, command = self._log.archive, self._log.level, MoveArchive(url)
+        if current_url in ("", url):
             # The archive's contents are gone, so initialise it again.
-            if had and not await list_cuts(self._open_folder(had)):
-                await self._take(self._open_folder(had), now_ms, take_over=False)
+            if current_url and not await list_cuts(self._open_folder(current_url)):
+                await self._claim(self._open_folder(current_url), now_ms, take_over=False)
             return await self.keep(url, now_ms)
         if level < command.needs_level:
             raise NeedsUpgrade(
@@ -129,26 +129,26 @@ class ArchiveClaim:
                 hint="start the cluster without moving the archive (with take_over=True or --take-over "
                 "if the archive is gone), and run `raftlog upgrade` first",
             )
-        if refusal := command.refusal(self._log.saved_topics):
+        if refusal := command.refusal(self._log.archive_flush_topics):
             raise refusal
         new = self._open_folder(url) if url else None
-        there = set[tuple[str, int]]()
+        new_volumes = set[tuple[str, int]]()
         if new is not None:
-            await check_new(new, self._cluster_id)
-            there = await _list_volumes(new)
-        old, warning = await self._compare(self._open_folder(had), there, new)
+            await check_archive_unused(new, self._cluster_id)
+            new_volumes = await _list_volumes(new)
+        old, warning = await self._compare(self._open_folder(current_url), new_volumes, new)
         if new is not None:
-            await self._take(new, now_ms, take_over=False)
+            await self._claim(new, now_ms, take_over=False)
         is_elsewhere = old is not None and (new is None or new.url != old.url)
         return Claim(command, old if is_elsewhere else None, (warning,) if warning else ())
 
     async def _compare(
-        self, old: Bucket, there: set[tuple[str, int]], new: Bucket | None
+        self, old: Bucket, new_volumes: set[tuple[str, int]], new: Bucket | None
     ) -> tuple[Bucket | None, str]:
         """Check that the new archive folder has all volume files of the old one.
 
         Args:
-            there: (name, size) of each volume file in the new folder.
+            new_volumes: (name, size) of each volume file in the new folder.
 
         Returns:
             The old folder (None if it is empty or unreachable), and a warning for the user (empty if there is
@@ -158,7 +158,7 @@ class ArchiveClaim:
         try:
             if not await list_cuts(old):
                 return None, f"{old.url} is empty: {lost}"
-            lacking = len(await _list_volumes(old) - there)
+            lacking = len(await _list_volumes(old) - new_volumes)
         except (ArchiveUnavailable, ArchiveRefused) as error:
             return None, f"{error.message}: {lost}"
         if not lacking:
@@ -171,7 +171,7 @@ class ArchiveClaim:
         hint = f"{copy}take_over=True (--take-over) gives up the records that are not on any broker's disk"
         raise ConfigError(what, hint=hint)
 
-    async def _take(self, bucket: Bucket, now_ms: int, *, take_over: bool) -> None:
+    async def _claim(self, bucket: Bucket, now_ms: int, *, take_over: bool) -> None:
         await find_cut(bucket, self._cluster_id, has_data=True, take_over=take_over)
         await take(bucket, self._cluster_id, None, now_ms, take_over=take_over)
 

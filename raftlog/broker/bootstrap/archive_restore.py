@@ -16,16 +16,21 @@ from typing import Final
 import msgspec
 
 from raftlog.archive.bucket import Bucket
-from raftlog.archive.cuts import CLEAN_STOP, Contents, Cut, Pieces, Tail
-from raftlog.archive.ownership import count_beginnings
+from raftlog.archive.cuts import CLEAN_STOP, Cut, CutIndex, GroupContents, Tail
+from raftlog.archive.ownership import count_restores
 from raftlog.archive.volumes import volume_name
 from raftlog.broker.archiving.chunks import ArchivedFile, ChunkCache
-from raftlog.broker.bootstrap.cut_check import check_level, portions
+from raftlog.broker.bootstrap.cut_check import batch_groups_by_size, check_level
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
-from raftlog.broker.bootstrap.new_history import LogEnd, first_entries, gap_entries, history_after
+from raftlog.broker.bootstrap.new_history import (
+    LogEnd,
+    gap_entries,
+    timeline_first_entries,
+    timeline_first_term,
+)
 from raftlog.broker.metadata.metadata_replica import metadata_spec
 from raftlog.broker.partitions.replica_spec import replica_spec
-from raftlog.broker.replication.history_terms import HISTORY_TERMS
+from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
 from raftlog.config import TopicConfig
 from raftlog.ensure import ensure
 from raftlog.errors import DamagedData, DataDirError
@@ -48,7 +53,7 @@ from raftlog.storage.volumes.volume_file import UNFINISHED_SUFFIX, is_volume_nam
 from raftlog.storage.volumes.volume_list import store_volume_list
 
 _CACHE_BYTES: Final = 16 << 20
-_ENTRIES_AT_ONCE: Final = 1000
+_ENTRIES_PER_APPEND: Final = 1000
 
 
 async def restore_broker(
@@ -76,8 +81,8 @@ async def restore_broker(
         raise DataDirError(
             f"cannot restore broker {broker_id}: its directory already has data that is not from the archive"
         )
-    await _remove_begun(disk)
-    pieces = await Pieces.read(bucket, cut)
+    await _remove_partial_restore(disk)
+    pieces = await CutIndex.read(bucket, cut)
     before = await read_metadata(pieces)
     metadata = restored_metadata(MetadataState.restore(before.data), plan.cluster_id, plan.metadata_members)
     is_copy = archive not in (None, metadata.archive)
@@ -87,10 +92,10 @@ async def restore_broker(
     is_last = cut.kind == CLEAN_STOP or (cut.follows_stop and cut.cluster_id == plan.cluster_id)
     # After a clean stop no records are lost, so no new timeline is needed. A copy of the archive is the
     # exception: it may not show that the cluster was restarted after that stop.
-    histories = 0 if is_last and not is_copy else await count_beginnings(bucket, cut, plan.cluster_id)
-    if histories and metadata.feature_level >= GAPS_LEVEL:
+    timelines = 0 if is_last and not is_copy else await count_restores(bucket, cut, plan.cluster_id)
+    if timelines and metadata.feature_level >= GAPS_LEVEL:
         metadata.gaps = {
-            each.topic_id: cut.gaps + histories for each in metadata.topics.values() if not each.internal
+            each.topic_id: cut.gaps + timelines for each in metadata.topics.values() if not each.internal
         }
     store = await BrokerStore.open(disk, disk_id=identity.disk_id)
     try:
@@ -101,24 +106,26 @@ async def restore_broker(
             for topic, index, replica_id in metadata.replicas_on(broker_id)
         ]
         first, *logs = await store.create_many([spec, *others])
-        await _fill(store, first, Contents(snapshot, []))
+        await _write_contents(store, first, GroupContents(snapshot, []))
 
         async def restore(log: ReplicaLog) -> None:
-            spec, contents = log.spec, Contents(None, [])
+            spec, contents = log.spec, GroupContents(None, [])
             if pieces.has(spec.topic_id, spec.partition):
                 contents = await pieces.contents(spec.topic_id, spec.partition)
             state = None
             if not spec.internal:
                 state = restored_state(PartitionState, contents.snapshot, contents.entries)
-            if histories:
+            if timelines:
                 offset = None if state is None else state.next_offset
-                contents = _begin_history(spec, contents, histories, cut.gaps, offset, before.leader_time_ms)
-            await _fill(store, log, contents)
+                contents = _begin_timeline(spec, contents, timelines, cut.gaps, offset, before.leader_time_ms)
+            await _write_contents(store, log, contents)
             if state is not None:
-                await _get_volumes(disk, bucket, spec, state.volumes)
+                await _download_volumes(disk, bucket, spec, state.volumes)
 
         by_group = {(log.spec.topic_id, log.spec.partition): log for log in logs}
-        for some in portions(pieces, [group for group in by_group if histories or pieces.has(*group)]):
+        for some in batch_groups_by_size(
+            pieces, [group for group in by_group if timelines or pieces.has(*group)]
+        ):
             tasks = [asyncio.create_task(restore(by_group[group])) for group in some]
             try:
                 await asyncio.gather(*tasks)
@@ -130,7 +137,7 @@ async def restore_broker(
         await store.close()
 
 
-async def _remove_begun(disk: Disk) -> None:
+async def _remove_partial_restore(disk: Disk) -> None:
     """Remove what an interrupted restore has written, except complete volume files, which are named by their
     content and can be reused.
     """
@@ -143,7 +150,7 @@ async def _remove_begun(disk: Disk) -> None:
                 await disk.remove(f"{folder}/{name}")
 
 
-async def read_metadata(pieces: Pieces) -> LogSnapshot:
+async def read_metadata(pieces: CutIndex) -> LogSnapshot:
     """Return the cluster metadata stored in an archive cut (cluster snapshot), as a single log snapshot.
 
     Raises:
@@ -167,7 +174,7 @@ async def is_complete(bucket: Bucket, tails: Sequence[Tail]) -> bool:
     cluster.
     """
     cut = Cut(0, b"", "", 0, 0, 0, tuple(tails))
-    pieces = await Pieces.read(bucket, cut)
+    pieces = await CutIndex.read(bucket, cut)
     if not pieces.has(METADATA_TOPIC_ID, 0):
         return False
     image = MetadataState.restore((await read_metadata(pieces)).data)
@@ -178,7 +185,7 @@ async def is_complete(bucket: Bucket, tails: Sequence[Tail]) -> bool:
     )
 
 
-async def _fill(store: BrokerStore, log: ReplicaLog, contents: Contents) -> None:
+async def _write_contents(store: BrokerStore, log: ReplicaLog, contents: GroupContents) -> None:
     """Write these contents to the empty log of a replica."""
     spec, snapshot, entries = log.spec, contents.snapshot, contents.entries
     term = 0 if snapshot is None else snapshot.term
@@ -188,8 +195,8 @@ async def _fill(store: BrokerStore, log: ReplicaLog, contents: Contents) -> None
         saved = await log.save_received_snapshot(restored.index, restored.encode())
         is_installed = await log.install_snapshot(saved, lambda: True)
         ensure(is_installed, spec)
-    for start in range(0, len(entries), _ENTRIES_AT_ONCE):
-        some = entries[start : start + _ENTRIES_AT_ONCE]
+    for start in range(0, len(entries), _ENTRIES_PER_APPEND):
+        some = entries[start : start + _ENTRIES_PER_APPEND]
         term = max(term, some[-1].term)
         await _append(store, log, HardState(term, 0, 0), some)
     if entries:
@@ -215,16 +222,16 @@ async def _append(
     await durable
 
 
-def _begin_history(
-    spec: ReplicaSpec, contents: Contents, histories: int, gaps: int, offset: int | None, now_ms: int
-) -> Contents:
+def _begin_timeline(
+    spec: ReplicaSpec, contents: GroupContents, timelines: int, gaps: int, offset: int | None, now_ms: int
+) -> GroupContents:
     """Return ``contents`` extended with the first entries of a new timeline.
 
     Records written after the archive cut (cluster snapshot) are lost. Consumers detect this by the jump in
     the term.
 
     Args:
-        histories: The number of clusters that have been restored from these contents, including this one.
+        timelines: The number of clusters that have been restored from these contents, including this one.
         gaps: The number of offset gaps in the abandoned data (see :attr:`Cut.gaps`). Each came with a new
             timeline.
         offset: The end offset of the partition, or None for an internal Raft group, which has no records.
@@ -235,14 +242,18 @@ def _begin_history(
     term, end = 0, LogEnd(0, spec.origin_crc, now_ms)
     if last is not None:
         term, end = last.term, LogEnd(last.index, last.crc, last.leader_time_ms)
-    had = term // HISTORY_TERMS if offset is None else offset // GAP_OFFSETS
-    histories += max(gaps - had, 0)
-    begun = first_entries(history_after(term, histories), end, ConfState(voters=spec.conf.voters))
-    empty = () if offset is None else gap_entries(begun[-1], offset, histories)
-    return Contents(snapshot, [*entries, *begun, *empty])
+    had = term // TERMS_PER_TIMELINE if offset is None else offset // GAP_OFFSETS
+    timelines += max(gaps - had, 0)
+    begun = timeline_first_entries(
+        timeline_first_term(term, timelines), end, ConfState(voters=spec.conf.voters)
+    )
+    empty = () if offset is None else gap_entries(begun[-1], offset, timelines)
+    return GroupContents(snapshot, [*entries, *begun, *empty])
 
 
-async def _get_volumes(disk: Disk, bucket: Bucket, spec: ReplicaSpec, volumes: tuple[Volume, ...]) -> None:
+async def _download_volumes(
+    disk: Disk, bucket: Bucket, spec: ReplicaSpec, volumes: tuple[Volume, ...]
+) -> None:
     """Write the partition's list of volume files, and download those that replicas must keep on disk."""
     for volume in volumes:
         if not volume.is_archived and not await has_volume(disk, spec.replica_id, volume):

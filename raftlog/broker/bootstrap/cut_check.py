@@ -14,17 +14,17 @@ from typing import Final
 
 import msgspec
 
-from raftlog.archive.bucket import Bucket, Found
+from raftlog.archive.bucket import Bucket, ListedObject
 from raftlog.archive.cuts import (
     CLEAN_STOP,
     RUNNING,
     TAKEOVER,
-    Contents,
     Cut,
+    CutIndex,
     Group,
-    Part,
+    GroupContents,
+    GroupToArchive,
     Piece,
-    Pieces,
     Tail,
     cut_number,
     list_cuts,
@@ -32,9 +32,9 @@ from raftlog.archive.cuts import (
     read_indexes,
     write_tail,
 )
-from raftlog.archive.remains import Remains, ancestors, read_spare
+from raftlog.archive.remains import LogSalvager, cut_lineage, read_spare
 from raftlog.archive.volumes import VOLUMES, volume_name, volumes_folder
-from raftlog.broker.bootstrap.partition_salvage import PartitionSalvage, has_holes, is_sound
+from raftlog.broker.bootstrap.partition_salvage import PartitionSalvage, has_holes, is_volume_usable
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC
 from raftlog.config import TopicConfig
 from raftlog.errors import DamagedData, IncompatibleVersion
@@ -49,21 +49,21 @@ from raftlog.state.transactions import TransactionsState
 from raftlog.storage.snapshot_file import LogSnapshot
 
 _METADATA: Final = METADATA_TOPIC_ID, 0
-_AT_ONCE: Final = 64
+_GROUPS_PER_BATCH: Final = 64
 """The maximum number of Raft groups that are read concurrently."""
-_BYTES_AT_ONCE: Final = 64 << 20
-_SENTENCES_MAX: Final = 100
-_NAMED_MAX: Final = 10
+_BYTES_PER_BATCH: Final = 64 << 20
+_LOSS_MESSAGES_MAX: Final = 100
+_LISTED_NAMES_MAX: Final = 10
 
 
-def portions(pieces: Pieces, groups: Iterable[Group]) -> Iterable[list[Group]]:
+def batch_groups_by_size(pieces: CutIndex, groups: Iterable[Group]) -> Iterable[list[Group]]:
     """Yield the Raft groups in batches that are small enough to hold in memory together."""
     some: list[Group] = []
     size = 0
     for group in groups:
         some.append(group)
         size += pieces.size(*group)
-        if len(some) >= _AT_ONCE or size >= _BYTES_AT_ONCE:
+        if len(some) >= _GROUPS_PER_BATCH or size >= _BYTES_PER_BATCH:
             yield some
             some, size = [], 0
     yield some
@@ -78,11 +78,11 @@ def check_level(bucket: Bucket, cut: Cut) -> None:
         )
 
 
-async def check_cut(bucket: Bucket, cut: Cut, *, mends: bool) -> Cut:
+async def check_cut(bucket: Bucket, cut: Cut, *, repair: bool) -> Cut:
     """Read and verify all data that a restore from this archive cut (cluster snapshot) needs.
 
     Args:
-        mends: If True, write the salvaged data of damaged Raft groups to the archive. If False, nothing is
+        repair: If True, write the salvaged data of damaged Raft groups to the archive. If False, nothing is
             written, so the result cannot be restored from if anything is missing.
 
     Returns:
@@ -94,25 +94,25 @@ async def check_cut(bucket: Bucket, cut: Cut, *, mends: bool) -> Cut:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     check_level(bucket, cut)
-    return await _CutCheck(bucket, cut, await read_indexes(bucket, cut.tails), mends).run()
+    return await _CutCheck(bucket, cut, await read_indexes(bucket, cut.tails), repair).run()
 
 
-def gaps_left_behind(cuts: Mapping[int, Cut | None], checked: Cut) -> int:
+def max_abandoned_gaps(cuts: Mapping[int, Cut | None], checked: Cut) -> int:
     """Return an upper bound on the number of offset gaps that any partition may have had.
 
     The bound starts from the gaps recorded in the takeover cuts (cluster snapshots) and in ``checked``. It
     adds one for each damaged cut, and one for a possible forced recovery or power failure.
     """
-    most, begun = _gaps_in(checked), set[str]()
+    max_gaps, begun = _gaps_in(checked), set[str]()
     for number, cut in cuts.items():
         if cut is None or cut.kind != TAKEOVER or number - 1 not in cuts:
             begun.clear()
         if cut is None:
-            most += 1
+            max_gaps += 1
         elif cut.kind == TAKEOVER:
             begun.add(cut.cluster_id)
-            most = max(most, _gaps_in(cut) + len(begun))
-    return most + 1
+            max_gaps = max(max_gaps, _gaps_in(cut) + len(begun))
+    return max_gaps + 1
 
 
 def _gaps_in(cut: Cut) -> int:
@@ -128,36 +128,36 @@ class _CutCheck:
     """
 
     def __init__(
-        self, bucket: Bucket, cut: Cut, indexes: Mapping[Tail, list[Piece] | None], mends: bool
+        self, bucket: Bucket, cut: Cut, indexes: Mapping[Tail, list[Piece] | None], repair: bool
     ) -> None:
         self._bucket = bucket
         self._cut = cut
-        self._mends = mends
-        self._pieces = Pieces(bucket)
+        self._repair = repair
+        self._pieces = CutIndex(bucket)
         self._lost = [tail for tail, pieces in indexes.items() if pieces is None]
-        self._behind_loss: set[Tail] = set()
+        self._tails_after_loss: set[Tail] = set()
         """Log segments (tails) that no lost segment can have continued. A Raft group whose last piece is in
         one of them has not lost the end of its log.
         """
         for tail, pieces in indexes.items():
             if pieces is not None:
                 self._pieces.add(tail, pieces)
-                self._behind_loss.add(tail)
+                self._tails_after_loss.add(tail)
             # A clean stop stores each group in only one segment, so a lost segment cannot continue another
             # one.
             elif not (cut.kind == CLEAN_STOP or cut.follows_stop):
-                self._behind_loss.clear()
+                self._tails_after_loss.clear()
         self._damaged = {tail.name for tail in self._lost}
         self._cuts: dict[int, Cut | None] = {}
         self._created_ms = 0
-        self._remains: Remains | None = None
+        self._salvager: LogSalvager | None = None
         self._reading = asyncio.Lock()
-        self._volumes: dict[str, list[Found]] = defaultdict(list)
-        self._parts: list[Part] = []
-        self._is_mended = False
+        self._volumes: dict[str, list[ListedObject]] = defaultdict(list)
+        self._parts: list[GroupToArchive] = []
+        self._is_repaired = False
         self._ends: list[tuple[bytes, int, int]] = []
         self._missing: list[str] = []
-        self._doubtful: list[str] = []
+        self._suspect: list[str] = []
 
     async def run(self) -> Cut:
         metadata = await self._check_metadata()
@@ -167,51 +167,55 @@ class _CutCheck:
         topics = {
             (t.topic_id, index): t for t in metadata.topics.values() for index in range(len(t.partitions))
         }
-        for some in portions(self._pieces, topics):
+        for some in batch_groups_by_size(self._pieces, topics):
             await asyncio.gather(*(self._check_group(topics[group], group) for group in some))
-            if sum(part.size for part in self._parts) >= _BYTES_AT_ONCE // 2:
+            if sum(part.size for part in self._parts) >= _BYTES_PER_BATCH // 2:
                 await self._write()
         await self._write()
-        cut = msgspec.structs.replace(self._cut, ends=tuple(sorted(self._ends)), missing=self._sentences())
-        if not (self._is_mended or self._lost or self._cut.missing):
+        cut = msgspec.structs.replace(
+            self._cut, ends=tuple(sorted(self._ends)), missing=self._loss_messages()
+        )
+        if not (self._is_repaired or self._lost or self._cut.missing):
             return cut
         return msgspec.structs.replace(
             cut,
             tails=self._pieces.tails,
             kind=RUNNING if cut.kind == CLEAN_STOP else cut.kind,
             follows_stop=False,
-            gaps=gaps_left_behind(self._cuts or await read_cuts(self._bucket), cut),
+            gaps=max_abandoned_gaps(self._cuts or await read_cuts(self._bucket), cut),
         )
 
-    def _sentences(self) -> tuple[str, ...]:
-        said = [f"{name} is damaged or gone" for name in sorted(self._damaged)] + sorted(self._missing)
-        if self._doubtful:
-            names, more = sorted(self._doubtful)[:_NAMED_MAX], len(self._doubtful) - _NAMED_MAX
-            said.append(f"it may have had more of {', '.join(names)}" + f" and {more} others" * (more > 0))
-        if len(self._cut.missing) > _SENTENCES_MAX and not (self._is_mended or self._lost):
+    def _loss_messages(self) -> tuple[str, ...]:
+        messages = [f"{name} is damaged or gone" for name in sorted(self._damaged)] + sorted(self._missing)
+        if self._suspect:
+            names, more = sorted(self._suspect)[:_LISTED_NAMES_MAX], len(self._suspect) - _LISTED_NAMES_MAX
+            messages.append(
+                f"it may have had more of {', '.join(names)}" + f" and {more} others" * (more > 0)
+            )
+        if len(self._cut.missing) > _LOSS_MESSAGES_MAX and not (self._is_repaired or self._lost):
             return self._cut.missing
-        said = list(dict.fromkeys([*self._cut.missing, *said]))
-        more = len(said) - _SENTENCES_MAX
-        return (*said[:_SENTENCES_MAX], *[f"and {more} more"] * (more > 0))
+        messages = list(dict.fromkeys([*self._cut.missing, *messages]))
+        more = len(messages) - _LOSS_MESSAGES_MAX
+        return (*messages[:_LOSS_MESSAGES_MAX], *[f"and {more} more"] * (more > 0))
 
     async def _write(self) -> None:
         parts, self._parts = self._parts, []
-        if parts and self._mends:
+        if parts and self._repair:
             self._pieces.add(*await write_tail(self._bucket, parts))
 
-    def _replace(self, group: Group, contents: Contents) -> None:
-        self._parts.append(Part(*group, *contents))
-        self._is_mended = True
+    def _replace(self, group: Group, contents: GroupContents) -> None:
+        self._parts.append(GroupToArchive(*group, *contents))
+        self._is_repaired = True
 
     # -- what there is of a group ----------------------------------------------------------------------------
 
-    async def _read(self, group: Group) -> Contents | None:
+    async def _read(self, group: Group) -> GroupContents | None:
         """Return the group's snapshot and entries from the archive, or None if they are damaged or
         incomplete.
         """
         if not self._pieces.has(*group):
             # The group had no leader yet, or all of its data was in a lost segment.
-            return Contents(None, [])
+            return GroupContents(None, [])
         try:
             return await self._pieces.contents(*group)
         except DamagedData as error:
@@ -219,39 +223,41 @@ class _CutCheck:
                 self._damaged.add(error.details["path"])
             return None
 
-    def _is_doubtful(self, group: Group) -> bool:
+    def _may_lack_end(self, group: Group) -> bool:
         """Return whether the end of the group's log may have been in a lost archived log segment (tail)."""
         chain = self._pieces.chain(group)
-        return bool(self._lost) and not (chain and chain[-1][0] in self._behind_loss)
+        return bool(self._lost) and not (chain and chain[-1][0] in self._tails_after_loss)
 
-    async def _read_remains(self, group: Group) -> Contents:
+    async def _salvage(self, group: Group) -> GroupContents:
         async with self._reading:
-            if self._remains is None:
+            if self._salvager is None:
                 self._cuts = await read_cuts(self._bucket)
                 times = {cut_number(each.name): each.modified_ms for each in await list_cuts(self._bucket)}
                 self._created_ms = times.get(self._cut.number, 0)
-                self._remains = await Remains.read(self._bucket, ancestors(self._cut, self._cuts))
-        return await self._remains.contents(group)
+                self._salvager = await LogSalvager.read(self._bucket, cut_lineage(self._cut, self._cuts))
+        return await self._salvager.contents(group)
 
-    def _is_short(self, group: Group, contents: Contents) -> bool:
+    def _is_truncated(self, group: Group, contents: GroupContents) -> bool:
         """Return whether the archive's index shows that the group had more entries than ``contents`` has."""
         chain = self._pieces.chain(group)
-        return bool(chain) and _end_of(contents) < chain[-1][1].end
+        return bool(chain) and _last_index(contents) < chain[-1][1].end
 
     # -- each kind of group ----------------------------------------------------------------------------------
 
     async def _check_metadata(self) -> MetadataState:
         whole = await self._read(_METADATA)
-        if whole is not None and _end_of(whole) and not self._is_doubtful(_METADATA):
+        if whole is not None and _last_index(whole) and not self._may_lack_end(_METADATA):
             return restored_state(MetadataState, *whole)
-        left, spare = await self._read_remains(_METADATA), await read_spare(self._bucket)
-        first = ancestors(self._cut, self._cuts)[-1]
-        is_of_these = spare is not None and (first.kind != TAKEOVER or spare.cut >= first.number)
-        if spare is not None and is_of_these and spare.cut <= self._cut.number:
+        salvaged, spare = await self._salvage(_METADATA), await read_spare(self._bucket)
+        first = cut_lineage(self._cut, self._cuts)[-1]
+        is_same_lineage = spare is not None and (first.kind != TAKEOVER or spare.cut >= first.number)
+        if spare is not None and is_same_lineage and spare.cut <= self._cut.number:
             index = spare.snapshot.index
-            if left.snapshot is None or left.snapshot.index < index:
-                left = Contents(spare.snapshot, [each for each in left.entries if each.index > index])
-        elif left.snapshot is None and (not left.entries or left.entries[0].index != 1):
+            if salvaged.snapshot is None or salvaged.snapshot.index < index:
+                salvaged = GroupContents(
+                    spare.snapshot, [each for each in salvaged.entries if each.index > index]
+                )
+        elif salvaged.snapshot is None and (not salvaged.entries or salvaged.entries[0].index != 1):
             raise DamagedData(
                 f"{self._bucket.url} has lost the names and settings of all topics "
                 f"({', '.join(sorted(self._damaged))}), so no cluster can be restored from cut "
@@ -266,83 +272,87 @@ class _CutCheck:
         what = "changes of topics, users and permissions"
         # A clean stop does not update the spare copy of the metadata.
         is_current = spare is not None and self._cut.kind == RUNNING
-        if not is_current or has_holes(left) or self._is_short(_METADATA, left):
-            self._note(_METADATA, left, "the metadata", what)
-        if whole is None or _end_of(left) > _end_of(whole):
-            left = _joined(MetadataState, left)
-            self._replace(_METADATA, left)
-        return restored_state(MetadataState, *left)
+        if not is_current or has_holes(salvaged) or self._is_truncated(_METADATA, salvaged):
+            self._report_loss(_METADATA, salvaged, "the metadata", what)
+        if whole is None or _last_index(salvaged) > _last_index(whole):
+            salvaged = _without_holes(MetadataState, salvaged)
+            self._replace(_METADATA, salvaged)
+        return restored_state(MetadataState, *salvaged)
 
     async def _check_group(self, topic: Topic, group: Group) -> None:
         whole, name = await self._read(group), f"{topic.name}[{group[1]}]"
-        is_sure = whole is not None and not self._is_doubtful(group)
-        left = whole if whole is not None and is_sure else await self._read_remains(group)
+        is_sure = whole is not None and not self._may_lack_end(group)
+        salvaged = whole if whole is not None and is_sure else await self._salvage(group)
         if not topic.internal:
-            await self._check_partition(topic, group, name, left, whole)
+            await self._check_partition(topic, group, name, salvaged, whole)
         elif not is_sure:
             is_groups = topic.name == GROUPS_TOPIC
-            self._note(group, left, name, "positions of groups" if is_groups else "transactions")
-            if whole is None or _end_of(left) > _end_of(whole):
-                self._replace(group, _joined(GroupsState if is_groups else TransactionsState, left))
+            self._report_loss(group, salvaged, name, "positions of groups" if is_groups else "transactions")
+            if whole is None or _last_index(salvaged) > _last_index(whole):
+                self._replace(
+                    group, _without_holes(GroupsState if is_groups else TransactionsState, salvaged)
+                )
 
-    def _note(self, group: Group, left: Contents, name: str, what: str) -> None:
-        if has_holes(left) or self._is_short(group, left):
+    def _report_loss(self, group: Group, salvaged: GroupContents, name: str, what: str) -> None:
+        if has_holes(salvaged) or self._is_truncated(group, salvaged):
             self._missing.append(f"{name} may lack {what}")
-        elif self._is_doubtful(group):
-            self._doubtful.append(name)
+        elif self._may_lack_end(group):
+            self._suspect.append(name)
 
     async def _check_partition(
-        self, topic: Topic, group: Group, name: str, left: Contents, whole: Contents | None
+        self, topic: Topic, group: Group, name: str, salvaged: GroupContents, whole: GroupContents | None
     ) -> None:
         listed = self._volumes.get(volumes_folder(*group), [])
-        is_sure = left is whole
+        is_sure = salvaged is whole
         is_compacted = TopicConfig.model_validate(topic.config).is_compacted
-        unnamed = [] if is_sure else self._written_before(listed)
-        salvage = PartitionSalvage(self._bucket, group, left, unnamed, is_compacted=is_compacted)
+        unnamed = [] if is_sure else self._volumes_at_cut(listed)
+        salvage = PartitionSalvage(self._bucket, group, salvaged, unnamed, is_compacted=is_compacted)
         volumes, sizes = salvage.state.volumes, {each.name: each.size for each in listed}
         stable = salvage.state.last_stable_offset
-        damaged = [each for each in volumes if not await is_sound(self._bucket, group, each)]
+        damaged = [each for each in volumes if not await is_volume_usable(self._bucket, group, each)]
         gone = [v for v in volumes if v.is_archived and sizes.get(volume_name(*group, v)) != v.length]
         found = await salvage.run(damaged)
-        self._ends.append((*group, stable if found.contents is left else found.end))
+        self._ends.append((*group, stable if found.contents is salvaged else found.end))
         for start, end in [*found.lost, *((each.base_offset, each.end_offset) for each in gone)]:
             self._missing.append(f"{name} lacks the records at offsets {start} to {end - 1}")
-        if found.may_lack_end or group in self._cut.left_out or self._is_short(group, found.contents):
+        if found.may_lack_end or group in self._cut.left_out or self._is_truncated(group, found.contents):
             self._missing.append(f"{name} may lack records from offset {found.end} on")
-        elif self._is_doubtful(group):
-            self._doubtful.append(f"{name} from offset {found.end} on")
-        if whole is None or found.contents is not left or _end_of(left) > _end_of(whole):
-            for path, content in found.made.items() if self._mends else ():
+        elif self._may_lack_end(group):
+            self._suspect.append(f"{name} from offset {found.end} on")
+        if whole is None or found.contents is not salvaged or _last_index(salvaged) > _last_index(whole):
+            for path, content in found.made.items() if self._repair else ():
                 await self._bucket.put(path, *content)
             self._replace(group, found.contents)
 
-    def _written_before(self, listed: list[Found]) -> list[Found]:
+    def _volumes_at_cut(self, listed: list[ListedObject]) -> list[ListedObject]:
         """Return the listed volume files that already existed when the cut (cluster snapshot) was created."""
         if self._cut.number >= max(self._cuts, default=0):
             return listed
         return [each for each in listed if each.modified_ms <= self._created_ms]
 
 
-def _end_of(contents: Contents) -> int:
+def _last_index(contents: GroupContents) -> int:
     """Return the index of the last log entry in ``contents``, or 0 if it is empty."""
     last = contents.entries[-1] if contents.entries else contents.snapshot
     return 0 if last is None else last.index
 
 
-def _joined(kind: type[MetadataState | GroupsState | TransactionsState], left: Contents) -> Contents:
+def _without_holes(
+    kind: type[MetadataState | GroupsState | TransactionsState], salvaged: GroupContents
+) -> GroupContents:
     """Return a log without holes. If entries are missing, apply the remaining ones to a new snapshot, and
     skip any that no longer apply.
     """
-    if not has_holes(left):
-        return left
-    state = kind() if left.snapshot is None else kind.restore(left.snapshot.data)
-    for entry in left.entries:
+    if not has_holes(salvaged):
+        return salvaged
+    state = kind() if salvaged.snapshot is None else kind.restore(salvaged.snapshot.data)
+    for entry in salvaged.entries:
         state.applied_index = entry.index - 1
         with suppress(ApplyMismatch):
             state.apply(entry)
         state.applied_index = entry.index
-    last = left.entries[-1]
-    return Contents(
+    last = salvaged.entries[-1]
+    return GroupContents(
         LogSnapshot(last.index, last.term, last.crc, ConfState(), state.snapshot(), 0, last.leader_time_ms),
         [],
     )

@@ -30,9 +30,9 @@ from raftlog.broker.bootstrap.loss_assessment import (
     assess,
     metadata_source,
 )
-from raftlog.broker.bootstrap.new_history import LogEnd, first_entries, gap_entries
+from raftlog.broker.bootstrap.new_history import LogEnd, gap_entries, timeline_first_entries
 from raftlog.broker.partitions.replica_spec import replica_spec
-from raftlog.broker.replication.history_terms import HISTORY_TERMS
+from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
 from raftlog.config import TopicConfig
 from raftlog.ensure import ensure
 from raftlog.errors import RaftlogError, RecoveryRefused
@@ -59,7 +59,7 @@ from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.store import BrokerStore
 
 Report = Callable[[str], None]
-_ANSWER_TIMEOUT_S: Final = 2.0
+_PROBE_TIMEOUT_S: Final = 2.0
 
 
 async def examine(
@@ -88,7 +88,7 @@ async def examine(
             )
         stores[broker_id], by_broker[broker_id] = store, disk
     check_same_cluster({broker_id: store.identity for broker_id, store in stores.items()})
-    image = await _image(stores, by_broker)
+    image = await _newest_metadata(stores, by_broker)
     return stores, by_broker, assess(stores, image)
 
 
@@ -114,33 +114,33 @@ async def check_stopped(runtime: Runtime, identities: Mapping[int, Identity]) ->
     """Raise RecoveryRefused if any broker of the cluster responds, because that broker is neither lost nor
     stopped.
     """
-    book: dict[int, tuple[int, str, int]] = {}
+    addresses_by_broker: dict[int, tuple[int, str, int]] = {}
     for identity in identities.values():
         for broker_id, address in identity.addresses.items():
-            book[broker_id] = max(book.get(broker_id, address), address)
+            addresses_by_broker[broker_id] = max(addresses_by_broker.get(broker_id, address), address)
     known = next(iter(identities.values()))
     local = LocalIdentity(known.cluster_id, "client", client_id="recover")
 
     async def is_running(host: str, port: int) -> bool:
         try:
             connection = await RpcConnection.open(
-                runtime, host, port, local, known.secret, timeout=_ANSWER_TIMEOUT_S
+                runtime, host, port, local, known.secret, timeout=_PROBE_TIMEOUT_S
             )
         except RaftlogError:
             return False  # Nothing listens on that port, or another program has taken it.
         connection.close()
         return True
 
-    found = await asyncio.gather(*(is_running(host, port) for _, host, port in book.values()))
-    running = [broker_id for broker_id, is_there in zip(book, found, strict=True) if is_there]
+    found = await asyncio.gather(*(is_running(host, port) for _, host, port in addresses_by_broker.values()))
+    running = [broker_id for broker_id, is_there in zip(addresses_by_broker, found, strict=True) if is_there]
     if running:
         raise RecoveryRefused(
-            f"brokers {_listed(running)} are running and not lost. Stop them (`raftlog shutdown`), and "
+            f"brokers {_join_ids(running)} are running and not lost. Stop them (`raftlog shutdown`), and "
             "pass their directories too"
         )
 
 
-async def _image(stores: Mapping[int, OfflineStore], disks: Mapping[int, Disk]) -> MetadataState:
+async def _newest_metadata(stores: Mapping[int, OfflineStore], disks: Mapping[int, Disk]) -> MetadataState:
     """Return the metadata state after applying all entries of the most recent log, committed or not."""
     source = metadata_source(stores)
     replica = stores[source].replicas[stores[source].identity.metadata_replica]
@@ -177,7 +177,7 @@ async def force_recovery(
     for broker_id in loss.survivors:
         await _mark_identity(disks[broker_id], stores[broker_id].identity, loss.survivors, recovering=True)
     report(
-        f"brokers {_listed(loss.survivors)} are marked as recovering, and cannot start until the recovery "
+        f"brokers {_join_ids(loss.survivors)} are marked as recovering, and cannot start until the recovery "
         "has finished"
     )
     opened: dict[int, BrokerStore] = {}
@@ -185,7 +185,7 @@ async def force_recovery(
         for broker_id in loss.survivors:
             identity = stores[broker_id].identity
             opened[broker_id] = await BrokerStore.open(disks[broker_id], disk_id=identity.disk_id)
-        await _HistoryWriter(loss, opened, now_ms, report).run()
+        await _TimelineWriter(loss, opened, now_ms, report).run()
         for broker_id in loss.survivors:  # All writes are synced by now, so the mark can be cleared.
             await _mark_identity(
                 disks[broker_id], stores[broker_id].identity, loss.survivors, recovering=False
@@ -203,7 +203,7 @@ async def _mark_identity(
     await store_identity(disk, changed)
 
 
-class _HistoryWriter:
+class _TimelineWriter:
     """Starts a new timeline in the logs of the surviving replicas of each affected Raft group."""
 
     def __init__(
@@ -215,7 +215,7 @@ class _HistoryWriter:
         self._report = report
 
     @property
-    def _gaps_before(self) -> int:
+    def _gaps_for_lost_partition(self) -> int:
         """The number of offset gaps that a completely lost partition starts with: one more than any surviving
         partition has.
         """
@@ -225,14 +225,14 @@ class _HistoryWriter:
     async def run(self) -> None:
         for group in self._loss.groups:
             if group.copies:
-                await self._begin_new_history(group, [])
+                await self._begin_new_timeline(group, [])
         changes, metadata = MetadataChanges(self._loss), self._loss.metadata
         if changes.commands or metadata.missing or metadata.data_loss is not DataLoss.KEPT:
-            await self._begin_new_history(metadata, changes.commands)
+            await self._begin_new_timeline(metadata, changes.commands)
         for topic_id, index, replica_id, broker_id in changes.created:
             await self._create_empty(changes.image, topic_id, index, replica_id, broker_id)
 
-    async def _begin_new_history(self, group: GroupAssessment, commands: list[Command]) -> None:
+    async def _begin_new_timeline(self, group: GroupAssessment, commands: list[Command]) -> None:
         """Start a new timeline for the group. Its first entries are a configuration of the survivors, with a
         single voter, followed by ``commands``.
         """
@@ -246,14 +246,14 @@ class _HistoryWriter:
         log = self._stores[best.broker_id].logs[best.replica_id]
         ensure(log.last_index == best.index, "the log changed since it was assessed")
         state = HardState(group.term, best.replica_id, log.hard_state.commit)
-        gaps = 0 if log.spec.internal else _gaps_behind(group)
+        gaps = 0 if log.spec.internal else _gaps_needed(group)
         entries = self._entries(group, log, commands, gaps)
         await self._append_committed(best.broker_id, log, state, entries)
         for copy in group.copies:
             # Clear the lost-writes (amnesiac) mark: any forgotten votes and entries belong to the old
             # timeline.
             await self._stores[copy.broker_id].logs[copy.replica_id].clear_amnesia()
-        members = _listed(copy.broker_id for copy in group.copies)
+        members = _join_ids(copy.broker_id for copy in group.copies)
         self._report(f"{group.name}: continues on brokers {members}, with the log of broker {best.broker_id}")
 
     def _entries(
@@ -263,7 +263,7 @@ class _HistoryWriter:
         # Log time does not advance while the brokers are stopped.
         time_ms = log.last_leader_time_ms or self._now_ms
         end = LogEnd(log.last_index, log.last_crc, time_ms)
-        begun = first_entries(
+        begun = timeline_first_entries(
             group.term, end, group.conf, [MetadataState.codec.encode(each) for each in commands]
         )
         return (*begun, *gap_entries(begun[-1], log.end_offset, gaps))
@@ -278,10 +278,17 @@ class _HistoryWriter:
         spec = replica_spec(topic, index, replica_id, TopicConfig.model_validate(topic.config))
         log = await store.create(spec)
         group = GroupAssessment(
-            topic.name, topic_id, index, DataLoss.LOST, (), (), ConfState(voters=(replica_id,)), HISTORY_TERMS
+            topic.name,
+            topic_id,
+            index,
+            DataLoss.LOST,
+            (),
+            (),
+            ConfState(voters=(replica_id,)),
+            TERMS_PER_TIMELINE,
         )
         state = HardState(group.term, replica_id, 0)
-        gaps = 0 if topic.internal else self._gaps_before
+        gaps = 0 if topic.internal else self._gaps_for_lost_partition
         await self._append_committed(broker_id, log, state, self._entries(group, log, [], gaps))
         self._report(f"{group.name}: recreated empty on broker {broker_id}")
 
@@ -312,13 +319,13 @@ class _HistoryWriter:
         await durable
 
 
-def _gaps_behind(group: GroupAssessment) -> int:
+def _gaps_needed(group: GroupAssessment) -> int:
     """Return how many offset gaps the partition needs so that lost offsets are not reused, or 0 if nothing
     was lost.
     """
     if group.data_loss is DataLoss.KEPT:
         return 0
-    return group.term // HISTORY_TERMS - group.copies[0].term // HISTORY_TERMS
+    return group.term // TERMS_PER_TIMELINE - group.copies[0].term // TERMS_PER_TIMELINE
 
 
 class MetadataChanges:
@@ -393,5 +400,5 @@ class MetadataChanges:
             self._apply(CompletePartition(group.topic_id, group.partition, partition.version))
 
 
-def _listed(numbers: Iterable[int]) -> str:
+def _join_ids(numbers: Iterable[int]) -> str:
     return ", ".join(map(str, numbers))

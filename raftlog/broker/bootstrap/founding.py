@@ -14,13 +14,13 @@ from dataclasses import dataclass, field
 from random import Random, SystemRandom
 
 from raftlog.errors import ConfigError, ForeignDataDir
-from raftlog.former_paths import add_first_path, keeps_path
+from raftlog.former_paths import pickled_under_original_path, register_original_path
 from raftlog.state.metadata import FIRST_REPLICA_ID
 from raftlog.storage.disk import Disk
 from raftlog.storage.identity import Identity, find_identity, store_identity
 
 
-@keeps_path
+@pickled_under_original_path
 @dataclass(frozen=True, slots=True)
 class FoundingPlan:
     """The values that all initial brokers share when a cluster is bootstrapped.
@@ -67,22 +67,24 @@ def _source(random: Random | None) -> Random:
     return SystemRandom() if random is None else random
 
 
-def decide(name: str, found: Mapping[int, Identity | None], random: Random | None = None) -> FoundingPlan:
+def choose_plan(
+    name: str, identities: Mapping[int, Identity | None], random: Random | None = None
+) -> FoundingPlan:
     """Return the plan with which the directories were bootstrapped, or a new plan if none of them has an
     identity.
 
     Args:
         name: The cluster's name.
-        found: Maps each broker id to the identity in its directory, or to None if there is none.
+        identities: Maps each broker id to the identity in its directory, or to None if there is none.
 
     Raises:
         ForeignDataDir: The directories belong to different clusters, to a cluster with another name, or to
             other brokers.
         DataDirError: ``raftlog recover`` was started in one of the directories and has not finished.
     """
-    known = {broker_id: identity for broker_id, identity in found.items() if identity is not None}
+    known = {broker_id: identity for broker_id, identity in identities.items() if identity is not None}
     if not known:
-        return FoundingPlan.new(name, sorted(found), random)
+        return FoundingPlan.new(name, sorted(identities), random)
     first = next(iter(known.values()))
     for broker_id, identity in known.items():
         if identity.cluster_id != first.cluster_id:
@@ -109,19 +111,19 @@ def decide(name: str, found: Mapping[int, Identity | None], random: Random | Non
     return FoundingPlan(first.cluster_id, name, first.secret, members)
 
 
-def half_restored(found: Mapping[int, Identity | None]) -> FoundingPlan | None:
+def interrupted_restore_plan(identities: Mapping[int, Identity | None]) -> FoundingPlan | None:
     """Return the plan of an interrupted restore from an archive, or None if there is no such restore.
 
     No broker has run yet in that case, so the restore can start over.
     """
-    known = [identity for identity in found.values() if identity is not None]
+    known = [identity for identity in identities.values() if identity is not None]
     begun = next((each for each in known if each.recovering), None)
     if begun is None or any(identity.incarnation for identity in known):
         return None
     return FoundingPlan(begun.cluster_id, begun.cluster_name, begun.secret, begun.survivors)
 
 
-def may_run(plan: FoundingPlan, found: Mapping[int, Identity | None]) -> list[int]:
+def startable_brokers(plan: FoundingPlan, identities: Mapping[int, Identity | None]) -> list[int]:
     """Return the ids of the brokers that may be started, which normally are those whose directory has an
     identity.
 
@@ -132,7 +134,7 @@ def may_run(plan: FoundingPlan, found: Mapping[int, Identity | None]) -> list[in
     has never run. In that case no leader was ever elected and nothing was acknowledged, so it is safe to
     complete the interrupted bootstrap.
     """
-    known = {broker_id: identity for broker_id, identity in found.items() if identity is not None}
+    known = {broker_id: identity for broker_id, identity in identities.items() if identity is not None}
     never_ran = sum(known[each].incarnation == 0 for each in plan.brokers if each in known)
     if not known or never_ran > len(plan.brokers) // 2:
         return list(plan.brokers)
@@ -182,4 +184,4 @@ async def found(
     return identity
 
 
-add_first_path(__name__)
+register_original_path(__name__)

@@ -8,7 +8,7 @@ from typing import Final
 _THRESHOLDS: Final = 10_000, 20, 50
 
 
-def collect_rarely() -> None:
+def raise_gc_thresholds() -> None:
     """Make the cyclic garbage collector run less often than by default.
 
     A broker creates few reference cycles, but keeps many objects per partition, and each collection traverses

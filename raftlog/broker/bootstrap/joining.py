@@ -19,7 +19,7 @@ from random import Random, SystemRandom
 from typing import Final
 
 from raftlog.errors import ForeignDataDir, RaftlogError, RequestTimeout
-from raftlog.former_paths import add_first_path, keeps_path
+from raftlog.former_paths import pickled_under_original_path, register_original_path
 from raftlog.net.dialer import Dialer
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import Runtime
@@ -39,7 +39,7 @@ _CALL_TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 0.2
 
 
-@keeps_path
+@pickled_under_original_path
 @dataclass(frozen=True, slots=True)
 class JoiningPlan:
     """Describes the cluster that a new broker joins.
@@ -88,22 +88,22 @@ async def join(
         return known
     disk_id = await _disk_id(disk, SystemRandom() if random is None else random)
     dialer = Dialer(runtime, plan.secret)
-    answer = await _ask_brokers(dialer, plan, JoinRequest(disk_id, node_id, zone, level), timeout)
+    response = await _request_join(dialer, plan, JoinRequest(disk_id, node_id, zone, level), timeout)
     identity = Identity(
         cluster_id=plan.cluster_id,
         cluster_name=plan.cluster_name,
-        broker_id=answer.broker_id,
+        broker_id=response.broker_id,
         disk_id=disk_id,
         incarnation=0,
         secret=plan.secret,
-        metadata_replica=answer.metadata_replica,
-        metadata_voters=answer.founders,
-        addresses=answer.addresses,
+        metadata_replica=response.metadata_replica,
+        metadata_voters=response.initial_members,
+        addresses=response.addresses,
         needs_tls=dialer.uses_tls,
     )
     await store_identity(disk, identity)
     await disk.remove(JOINING_PATH)
-    logger.info("joined cluster %s as broker %d", plan.cluster_name, answer.broker_id)
+    logger.info("joined cluster %s as broker %d", plan.cluster_name, response.broker_id)
     return identity
 
 
@@ -118,7 +118,7 @@ async def _disk_id(disk: Disk, random: Random) -> bytes:
     return disk_id
 
 
-async def _ask_brokers(
+async def _request_join(
     dialer: Dialer, plan: JoiningPlan, request: JoinRequest, timeout: float
 ) -> JoinResponse:
     """Send the join request to each broker in turn until one accepts it."""
@@ -128,16 +128,16 @@ async def _ask_brokers(
     while loop.time() < deadline:
         for host, port in plan.addresses:
             try:
-                return await _ask_broker(dialer, plan, host, port, request)
-            except RaftlogError as refusal:
-                if not refusal.retriable:
+                return await _request_join_from(dialer, plan, host, port, request)
+            except RaftlogError as failure:
+                if not failure.retriable:
                     raise
-                error = refusal
+                error = failure
         await asyncio.sleep(_RETRY_S)
     raise error
 
 
-async def _ask_broker(
+async def _request_join_from(
     dialer: Dialer, plan: JoiningPlan, host: str, port: int, request: JoinRequest
 ) -> JoinResponse:
     local = LocalIdentity(plan.cluster_id, "client", client_id="joining")
@@ -149,4 +149,4 @@ async def _ask_broker(
     return response
 
 
-add_first_path(__name__)
+register_original_path(__name__)

@@ -11,7 +11,7 @@ The group continues with one more entry in the most recent log: a configuration 
 only voter. The entry's term is far above any that the lost replicas can have reached, and starts a new
 *timeline* (compare etcd's ``--force-new-cluster``). The other survivors become learners. They keep their
 logs, and become voters again as they catch up. Until they have the first entry of the new timeline, they
-neither vote nor campaign (``history_terms.lacks_beginning``), because they still use the old configuration,
+neither vote nor campaign (``history_terms.lacks_timeline_start``), because they still use the old configuration,
 in which they may form a majority.
 
 The most recent surviving log has every entry that any survivor knows to be committed. The entries of its last
@@ -31,7 +31,7 @@ from enum import Enum
 from typing import Final
 
 from raftlog.broker.metadata.internal_topics import METADATA_TOPIC
-from raftlog.broker.replication.history_terms import HISTORY_TERMS, lacks_beginning
+from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE, lacks_timeline_start
 from raftlog.errors import DamagedData, RecoveryRefused
 from raftlog.raft.confchange import leave
 from raftlog.raft.confstack import ConfStack
@@ -140,7 +140,7 @@ class LossAssessment:
     unusable: tuple[str, ...]
 
     @property
-    def is_due(self) -> bool:
+    def needs_recovery(self) -> bool:
         """True if at least one Raft group cannot continue without a forced recovery."""
         fine = DataLoss.KEPT, DataLoss.DAMAGED
         return any(group.data_loss not in fine for group in (self.metadata, *self.groups))
@@ -160,7 +160,7 @@ def metadata_source(stores: Mapping[int, OfflineStore]) -> int:
     if not found:
         reasons = "; ".join(what for store in stores.values() for _, what in store.unusable.values())
         raise DamagedData(f"no directory has usable metadata: {reasons or 'the brokers never ran'}")
-    return max(found, key=lambda broker_id: _recency(found[broker_id]))
+    return max(found, key=lambda broker_id: _last_term_and_index(found[broker_id]))
 
 
 def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAssessment:
@@ -188,13 +188,13 @@ def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAsse
         for store in stores.values()
         if store.identity.metadata_replica in store.replicas
     )
-    metadata = _group(spec.topic, spec.topic_id, spec.partition, members, stores, spec.conf)
+    metadata = _assess_group(spec.topic, spec.topic_id, spec.partition, members, stores, spec.conf)
     groups, unaffected = [], 0
     for topic in image.topics.values():
         for index, partition in enumerate(topic.partitions):
-            founders = ConfState(voters=partition.founders)
-            here = members_here(partition, stores)
-            group = _group(topic.name, topic.topic_id, index, here, stores, founders)
+            initial_members = ConfState(voters=partition.initial_members)
+            here = surviving_members(partition, stores)
+            group = _assess_group(topic.name, topic.topic_id, index, here, stores, initial_members)
             is_whole = all(broker_id in stores for _, broker_id in partition.members)
             if group.data_loss is not DataLoss.KEPT or group.missing or not is_whole:
                 groups.append(group)
@@ -211,38 +211,38 @@ def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAsse
     )
 
 
-def members_here(partition: Partition, stores: Mapping[int, OfflineStore]) -> dict[int, int]:
+def surviving_members(partition: Partition, stores: Mapping[int, OfflineStore]) -> dict[int, int]:
     """Map replica id to broker id for the partition's members that are on surviving brokers."""
     return {member: broker_id for member, broker_id in partition.members if broker_id in stores}
 
 
-def _group(
+def _assess_group(
     topic: str,
     topic_id: bytes,
     partition: int,
     members: Mapping[int, int],
     stores: Mapping[int, OfflineStore],
-    founders: ConfState,
+    initial_members: ConfState,
 ) -> GroupAssessment:
     """Assess what is left of one Raft group.
 
     Args:
         members: Maps replica id to broker id for the members on surviving brokers.
-        founders: The group's initial configuration.
+        initial_members: The group's initial configuration.
     """
     found = {
         replica_id: (broker_id, stores[broker_id].replicas[replica_id])
         for replica_id, broker_id in members.items()
         if replica_id in stores[broker_id].replicas
     }
-    ranked = sorted(found, key=lambda each: (*(-part for part in _recency(found[each][1])), each))
+    ranked = sorted(found, key=lambda each: (*(-part for part in _last_term_and_index(found[each][1])), each))
     copies: dict[int, SurvivingReplica] = {}
     for replica_id in ranked:
         broker_id, replica = found[replica_id]
-        amnesiac = replica_id in stores[broker_id].amnesiac or lacks_beginning(replica.recovered)
-        copies.setdefault(broker_id, _copy(broker_id, replica, amnesiac))
+        amnesiac = replica_id in stores[broker_id].amnesiac or lacks_timeline_start(replica.recovered)
+        copies.setdefault(broker_id, _describe_replica(broker_id, replica, amnesiac))
     if not copies:
-        missing = tuple(sorted(founders.members))
+        missing = tuple(sorted(initial_members.members))
         damaged = tuple(
             (broker_id, replica_id)
             for replica_id, broker_id in members.items()
@@ -251,14 +251,14 @@ def _group(
         )
         data_loss = DataLoss.DAMAGED if damaged else DataLoss.LOST
         return GroupAssessment(
-            topic, topic_id, partition, data_loss, (), missing, ConfState(), HISTORY_TERMS, damaged
+            topic, topic_id, partition, data_loss, (), missing, ConfState(), TERMS_PER_TIMELINE, damaged
         )
     best = found[ranked[0]][1].recovered
     confs = ConfStack(best.confs)
     certain = {copy.replica_id for copy in copies.values() if not copy.amnesiac}
     kept = all(
         len(certain.intersection(half)) >= majority(len(half))
-        for conf in _possible(confs, min(best.hard_state.commit, best.last_index))
+        for conf in _possible_confs(confs, min(best.hard_state.commit, best.last_index))
         for half in (conf.voters, conf.outgoing)
         if half
     )
@@ -268,12 +268,12 @@ def _group(
     usable = {copy.replica_id for copy in copies.values()}
     conf = ConfState((best_id,), tuple(sorted(usable - {best_id})))
     missing = tuple(sorted(confs.current.members - usable))
-    term = _next_history(copies.values())
+    term = _next_timeline_term(copies.values())
     data_loss = DataLoss.KEPT if kept else DataLoss.CUT
     return GroupAssessment(topic, topic_id, partition, data_loss, tuple(copies.values()), missing, conf, term)
 
 
-def _possible(confs: ConfStack, commit: int) -> Iterator[ConfState]:
+def _possible_confs(confs: ConfStack, commit: int) -> Iterator[ConfState]:
     """Yield the configurations in the log that may be in effect, newest first.
 
     The entry that ends a joint phase is appended only after the joint configuration is committed. If that
@@ -288,25 +288,25 @@ def _possible(confs: ConfStack, commit: int) -> Iterator[ConfState]:
         later = conf
 
 
-def _next_history(copies: Iterable[SurvivingReplica]) -> int:
+def _next_timeline_term(copies: Iterable[SurvivingReplica]) -> int:
     newest = max(copy.newest_term for copy in copies)
-    term = (newest // HISTORY_TERMS + 1) * HISTORY_TERMS
-    if term + HISTORY_TERMS > TERM_MAX:
+    term = (newest // TERMS_PER_TIMELINE + 1) * TERMS_PER_TIMELINE
+    if term + TERMS_PER_TIMELINE > TERM_MAX:
         raise RecoveryRefused(
             f"a Raft group has reached term {newest}, which leaves too few terms to start a new timeline"
         )
     return term
 
 
-def _recency(replica: RecoveredReplica) -> tuple[int, int]:
+def _last_term_and_index(replica: RecoveredReplica) -> tuple[int, int]:
     """Return (term, index) of the last entry, by which Raft compares logs (section 5.4.1)."""
     recovered = replica.recovered
     return recovered.terms[-1][1] if recovered.terms else recovered.prev_term, recovered.last_index
 
 
-def _copy(broker_id: int, replica: RecoveredReplica, amnesiac: bool) -> SurvivingReplica:
+def _describe_replica(broker_id: int, replica: RecoveredReplica, amnesiac: bool) -> SurvivingReplica:
     recovered = replica.recovered
-    term, index = _recency(replica)
+    term, index = _last_term_and_index(replica)
     committed = min(recovered.hard_state.commit, index)
     end = committed_offset = replica.flushed.offset
     for entry in recovered.tail:

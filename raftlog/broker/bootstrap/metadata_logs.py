@@ -21,7 +21,7 @@ from collections.abc import Collection
 import msgspec
 
 from raftlog.broker.metadata.metadata_replica import metadata_spec
-from raftlog.broker.replication.history_terms import lacks_beginning
+from raftlog.broker.replication.history_terms import lacks_timeline_start
 from raftlog.errors import RaftlogError
 from raftlog.raft.confstack import ConfStack
 from raftlog.raft.quorum import VoteResult, is_voter, vote_result, voter_ids
@@ -58,7 +58,7 @@ class MetadataLog(msgspec.Struct, frozen=True):
     """The cluster's feature level."""
     archive: str = ""
     """The URL of the cluster's archive."""
-    saved_topics: tuple[str, ...] = ()
+    archive_flush_topics: tuple[str, ...] = ()
     """The names of the topics that have ``flush="archive"``."""
 
     @property
@@ -102,7 +102,7 @@ async def _describe(disk: Disk, identity: Identity, replica: RecoveredReplica | 
     hosts |= {member: broker_id for broker_id, member in image.removed.items()}
     hosts |= {broker.metadata_replica: broker.broker_id for broker in image.brokers.values()}
     found = replica.recovered
-    confs, votes = ConfStack(found.confs), not lacks_beginning(found)
+    confs, votes = ConfStack(found.confs), not lacks_timeline_start(found)
     possible = confs.possible(min(found.hard_state.commit, found.last_index))
     return MetadataLog(
         own,
@@ -115,7 +115,7 @@ async def _describe(disk: Disk, identity: Identity, replica: RecoveredReplica | 
         tuple(each for each, member in image.removed.items() if member not in confs.current.members),
         image.feature_level,
         image.archive,
-        image.saved_topics(),
+        image.archive_flush_topics(),
     )
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from raftlog.broker.replication.history_terms import HISTORY_TERMS
+from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
 from raftlog.raft.confstack import encode_conf
 from raftlog.raft.types import ConfState, Entry
 from raftlog.record.batch import stamped
@@ -28,12 +28,14 @@ class LogEnd(NamedTuple):
     """The leader time of the last entry."""
 
 
-def history_after(last_term: int, number: int = 1) -> int:
+def timeline_first_term(last_term: int, number: int = 1) -> int:
     """Return the first term of the ``number``-th timeline after the one that contains ``last_term``."""
-    return (last_term // HISTORY_TERMS + number) * HISTORY_TERMS
+    return (last_term // TERMS_PER_TIMELINE + number) * TERMS_PER_TIMELINE
 
 
-def first_entries(term: int, end: LogEnd, conf: ConfState, commands: Sequence[bytes] = ()) -> list[Entry]:
+def timeline_first_entries(
+    term: int, end: LogEnd, conf: ConfState, commands: Sequence[bytes] = ()
+) -> list[Entry]:
     """Return the first entries of a new timeline: its configuration, followed by the given state machine
     commands.
     """

@@ -16,7 +16,7 @@ _OPEN_MAX: Final = 10_240
 """
 
 
-def raise_limit() -> None:
+def raise_open_file_limit() -> None:
     """Raise this process's soft limit on open files to the hard limit, which the administrator sets."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     for wanted in (hard, max(soft, _OPEN_MAX)):

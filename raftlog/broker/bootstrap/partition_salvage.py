@@ -21,15 +21,15 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftlog.archive.bucket import Bucket, Found
-from raftlog.archive.cuts import Contents, Group
-from raftlog.archive.volumes import has_content, parse_volume_name, volume_name
+from raftlog.archive.bucket import Bucket, ListedObject
+from raftlog.archive.cuts import Group, GroupContents
+from raftlog.archive.volumes import is_volume_intact, parse_volume_name, volume_name
 from raftlog.errors import DamagedData
 from raftlog.raft.types import ConfState, Entry
 from raftlog.record.batch import TRANSACTIONAL, BatchHeader
 from raftlog.record.control import decode_marker
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, encode_frame
-from raftlog.record.gap import BATCH_OFFSETS
+from raftlog.record.gap import BATCH_OFFSETS_MAX
 from raftlog.record.subset import batch_without_records
 from raftlog.record.volume import Volume
 from raftlog.state.partition import PartitionState
@@ -44,7 +44,7 @@ _GRANULE_BYTES: Final = StorageConfig().volume_index_interval_bytes
 class Salvaged(NamedTuple):
     """The result of salvaging a partition."""
 
-    contents: Contents
+    contents: GroupContents
     end: int
     """The record offset after the partition's last record."""
     lost: list[tuple[int, int]]
@@ -63,7 +63,7 @@ class _Batch(NamedTuple):
     is_aborted: bool = False
 
 
-def has_holes(contents: Contents) -> bool:
+def has_holes(contents: GroupContents) -> bool:
     """Return whether any entry fails to follow its predecessor, by index or by checksum chain."""
     before: Entry | LogSnapshot | None = contents.snapshot
     for entry in contents.entries:
@@ -85,13 +85,19 @@ class PartitionSalvage:
     """
 
     def __init__(
-        self, bucket: Bucket, group: Group, contents: Contents, listed: Sequence[Found], *, is_compacted: bool
+        self,
+        bucket: Bucket,
+        group: Group,
+        contents: GroupContents,
+        listed: Sequence[ListedObject],
+        *,
+        is_compacted: bool,
     ) -> None:
         self._bucket = bucket
         self._group = group
         self._contents = contents
         self._listed = listed
-        self._made: dict[str, list[Buffer]] = {}
+        self._new_volumes: dict[str, list[Buffer]] = {}
         self.state, self._batches = _replay(contents)
         """The partition's state and batches, as far as they can be replayed from the remaining log."""
         volumes = self.state.volumes
@@ -113,7 +119,7 @@ class PartitionSalvage:
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         state, contents = self.state, self._contents
-        volumes = [self._stand_for(each) if each in damaged else each for each in state.volumes]
+        volumes = [self._placeholder_for(each) if each in damaged else each for each in state.volumes]
         at = volumes[-1].end_offset if volumes else 0
         # For a compacted topic, search from offset 0, because compaction replaces older volumes.
         found = await self._find_volumes(at if self._is_archived else 0)
@@ -129,8 +135,10 @@ class PartitionSalvage:
         state.volumes = tuple(each for each in volumes if each.end_offset > state.log_start)
         lost = [(each.base_offset, each.end_offset) for each in volumes if self._is_newly_lost(each)]
         names = {volume_name(*self._group, each) for each in volumes}
-        made = {name: content for name, content in self._made.items() if name in names}
-        return Salvaged(Contents(self._snapshot(volumes, end), []), end, lost, made, self._lacks_end(found))
+        made = {name: content for name, content in self._new_volumes.items() if name in names}
+        return Salvaged(
+            GroupContents(self._snapshot(volumes, end), []), end, lost, made, self._lacks_end(found)
+        )
 
     def _lacks_end(self, found: Sequence[Volume]) -> bool:
         snapshot, entries = self._contents
@@ -143,11 +151,11 @@ class PartitionSalvage:
         return any(entry.index == 1 for entry in self._contents.entries[:1])
 
     def _is_newly_lost(self, volume: Volume) -> bool:
-        return volume.is_lost and volume_name(*self._group, volume) in self._made
+        return volume.is_lost and volume_name(*self._group, volume) in self._new_volumes
 
     def _snapshot(self, volumes: Sequence[Volume], end: int) -> LogSnapshot:
         state = self.state
-        index, term, crc = max([self._last, *map(_last_of, volumes)])
+        index, term, crc = max([self._last, *map(_last_entry_of, volumes)])
         state.skip(index, end)  # Records of open transactions are dropped: no volume contains them.
         return LogSnapshot(index, term, crc, ConfState(), state.snapshot(), state.next_offset, self._time_ms)
 
@@ -165,21 +173,21 @@ class PartitionSalvage:
             at = max(each.size - TRAILER_BYTES, 0)
             with suppress(DamagedData, FileNotFoundError):
                 trailer, crc = decode_trailer(await self._bucket.read(each.name, at), each.name, at)
-                volume = self._as_here(trailer.volume(each.size, digest, crc))
-                is_wanted = volume.record_count and not self._is_left_behind(volume)
-                if is_wanted and await is_sound(self._bucket, self._group, volume):
+                volume = self._with_archived_flag(trailer.volume(each.size, digest, crc))
+                is_wanted = volume.record_count and not self._is_abandoned(volume)
+                if is_wanted and await is_volume_usable(self._bucket, self._group, volume):
                     found.append(volume)
                     start = volume.end_offset
         return found
 
-    def _is_left_behind(self, volume: Volume) -> bool:
+    def _is_abandoned(self, volume: Volume) -> bool:
         """Return whether the volume file holds abandoned records, which an earlier cluster wrote after the
         snapshot from which its successor was restored. In that case a later term starts before the volume's
         end.
         """
         return any(term > volume.last_term and at <= volume.last_index for term, at in self._terms.items())
 
-    def _as_here(self, volume: Volume) -> Volume:
+    def _with_archived_flag(self, volume: Volume) -> Volume:
         return msgspec.structs.replace(volume, is_archived=self._is_archived)
 
     def _fill(self, volumes: list[Volume], found: deque[Volume], end: int) -> None:
@@ -196,33 +204,37 @@ class PartitionSalvage:
             stop = found[0].base_offset if found else end
             if stop <= at:
                 volumes.append(found.popleft())
-            elif run := list(_run_of(batches, at, stop, is_first=not volumes)):
-                volumes.append(self._copy(run))
+            elif run := list(_consecutive_batches(batches, at, stop, is_first=not volumes)):
+                volumes.append(self._volume_from_batches(run))
             else:
                 starts = (each.header.base_offset for each in batches if each.header.base_offset > at)
                 stop = min(stop, next(starts, stop))
-                volumes.append(self._lost(at, stop, _last_of(volumes[-1]) if volumes else (0, 0, 0)))
+                volumes.append(
+                    self._lost_volume(at, stop, _last_entry_of(volumes[-1]) if volumes else (0, 0, 0))
+                )
             at = volumes[-1].end_offset
 
-    def _copy(self, run: Sequence[_Batch]) -> Volume:
+    def _volume_from_batches(self, run: Sequence[_Batch]) -> Volume:
         frames: list[tuple[Buffer, int]] = []
         for entry, header, is_aborted in run:
             if is_aborted or header.is_control:
-                frames += _no_records(header.base_offset, header.next_offset, entry.index, entry.term)
+                frames += _empty_frames(header.base_offset, header.next_offset, entry.index, entry.term)
             else:
                 frames.append((entry.frame, header.record_count))
         last = run[-1].entry
-        made = self._make(run[0].header.base_offset, frames, (last.index, last.term, last.crc))
+        made = self._build_volume(run[0].header.base_offset, frames, (last.index, last.term, last.crc))
         return msgspec.structs.replace(made, last_batch_ms=last.leader_time_ms)
 
-    def _stand_for(self, volume: Volume) -> Volume:
-        return self._lost(volume.base_offset, volume.end_offset, _last_of(volume))
+    def _placeholder_for(self, volume: Volume) -> Volume:
+        return self._lost_volume(volume.base_offset, volume.end_offset, _last_entry_of(volume))
 
-    def _lost(self, start: int, end: int, last: tuple[int, int, int]) -> Volume:
-        made = self._make(start, _no_records(start, end, *last[:2]), last)
+    def _lost_volume(self, start: int, end: int, last: tuple[int, int, int]) -> Volume:
+        made = self._build_volume(start, _empty_frames(start, end, *last[:2]), last)
         return msgspec.structs.replace(made, last_batch_ms=self._time_ms, is_lost=True)
 
-    def _make(self, start: int, frames: Iterable[tuple[Buffer, int]], last: tuple[int, int, int]) -> Volume:
+    def _build_volume(
+        self, start: int, frames: Iterable[tuple[Buffer, int]], last: tuple[int, int, int]
+    ) -> Volume:
         """Build a volume file from (frame, record count) pairs, and remember its content for upload."""
         layout, content = VolumeLayout(start, _GRANULE_BYTES), list[Buffer]([encode_header(*self._group)])
         for frame, count in frames:
@@ -233,19 +245,19 @@ class PartitionSalvage:
         digest = sha256()
         for each in content:
             digest.update(each)
-        volume = self._as_here(msgspec.structs.replace(volume, sha256=digest.digest()))
-        self._made[volume_name(*self._group, volume)] = content
+        volume = self._with_archived_flag(msgspec.structs.replace(volume, sha256=digest.digest()))
+        self._new_volumes[volume_name(*self._group, volume)] = content
         return volume
 
 
-async def is_sound(bucket: Bucket, group: Group, volume: Volume) -> bool:
+async def is_volume_usable(bucket: Bucket, group: Group, volume: Volume) -> bool:
     """Return whether a volume file is intact. Only volumes that replicas copy to their disks are verified
     here. The others are verified when they are read, and count as intact.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
-    return volume.is_archived or await has_content(bucket, *group, volume)
+    return volume.is_archived or await is_volume_intact(bucket, *group, volume)
 
 
 def _first_replaced(named: Sequence[Volume], found: Sequence[Volume], log_start: int) -> int:
@@ -262,11 +274,13 @@ def _first_replaced(named: Sequence[Volume], found: Sequence[Volume], log_start:
     return next((number for number, each in enumerate(named) if each.base_offset in starts), len(named))
 
 
-def _last_of(volume: Volume) -> tuple[int, int, int]:
+def _last_entry_of(volume: Volume) -> tuple[int, int, int]:
     return volume.last_index, volume.last_term, volume.last_crc
 
 
-def _run_of(batches: Iterable[_Batch], start: int, stop: int, *, is_first: bool) -> Iterator[_Batch]:
+def _consecutive_batches(
+    batches: Iterable[_Batch], start: int, stop: int, *, is_first: bool
+) -> Iterator[_Batch]:
     """Yield the consecutive batches that begin at offset ``start`` and end at or below ``stop``.
 
     For the first volume file (``is_first``), ``start`` may lie inside the first batch, because the log can
@@ -281,14 +295,14 @@ def _run_of(batches: Iterable[_Batch], start: int, stop: int, *, is_first: bool)
         start, is_first = header.next_offset, False
 
 
-def _no_records(start: int, end: int, index: int, term: int) -> Iterator[tuple[Buffer, int]]:
+def _empty_frames(start: int, end: int, index: int, term: int) -> Iterator[tuple[Buffer, int]]:
     """Yield frames of empty batches that cover the offsets [start, end), each with a record count of 0."""
-    for first in range(start, end, BATCH_OFFSETS):
-        batch = batch_without_records(first, min(first + BATCH_OFFSETS, end), term)
+    for first in range(start, end, BATCH_OFFSETS_MAX):
+        batch = batch_without_records(first, min(first + BATCH_OFFSETS_MAX, end), term)
         yield encode_frame(0, BATCH, term, index, 0, batch), 0
 
 
-def _replay(contents: Contents) -> tuple[PartitionState, list[_Batch]]:
+def _replay(contents: GroupContents) -> tuple[PartitionState, list[_Batch]]:
     """Replay the log, and return the resulting state and the batches. Batches of transactions whose outcome
     is unknown are left out.
     """
@@ -308,7 +322,7 @@ def _replay(contents: Contents) -> tuple[PartitionState, list[_Batch]]:
                 state.skip(entry.index - 1, offset)
                 undecided.clear()
             state.applied_index = entry.index - 1
-        state.apply_behind_loss(entry)
+        state.apply_after_lost_entries(entry)
         header = headers.get(entry.index)
         if header is None:
             continue

@@ -29,18 +29,18 @@ from collections.abc import Callable, Iterable, Mapping
 from heapq import heapify, heapreplace
 from typing import Final, TypeAlias
 
-from raftlog.state.groups import Assignment, Key, assignment_of, keys_of
+from raftlog.state.groups import Assignment, Key, assignment_from_keys, keys_of
 
 Subscriptions: TypeAlias = Mapping[str, tuple[str, ...]]
 """The names of the topics that each member subscribes to, by member id."""
 Topics: TypeAlias = Mapping[str, tuple[bytes, int]]
 """The existing topics, as name -> (topic id, number of partitions)."""
-Held: TypeAlias = Mapping[str, Assignment]
+PreviousAssignments: TypeAlias = Mapping[str, Assignment]
 """Each member's previous assignment, by member id."""
-Assignor: TypeAlias = Callable[[Subscriptions, Topics, Held], dict[str, Assignment]]
+Assignor: TypeAlias = Callable[[Subscriptions, Topics, PreviousAssignments], dict[str, Assignment]]
 
 
-def uniform(members: Subscriptions, topics: Topics, held: Held) -> dict[str, Assignment]:
+def uniform(members: Subscriptions, topics: Topics, held: PreviousAssignments) -> dict[str, Assignment]:
     """Compute the balanced assignment that moves the fewest partitions.
 
     Args:
@@ -50,36 +50,36 @@ def uniform(members: Subscriptions, topics: Topics, held: Held) -> dict[str, Ass
             or whose owner no longer subscribes to them, are ignored.
     """
     builder = _AssignmentBuilder(members, topics, held)
-    if builder.is_equal:
+    if builder.has_equal_subscriptions:
         builder.trim_to_quotas()
-        builder.assign_free()
+        builder.assign_unowned()
     else:
-        builder.assign_free()
+        builder.assign_unowned()
         builder.reduce_differences()
         builder.cancel_cycles()
     return builder.result()
 
 
-def sticky(members: Subscriptions, topics: Topics, held: Held) -> dict[str, Assignment]:
+def sticky(members: Subscriptions, topics: Topics, held: PreviousAssignments) -> dict[str, Assignment]:
     """Compute an assignment that moves a partition only if a member would otherwise have none.
 
     The arguments are as for :func:`uniform`.
     """
     builder = _AssignmentBuilder(members, topics, held)
-    builder.assign_free()
+    builder.assign_unowned()
     builder.supply_idle_members()
     return builder.result()
 
 
-def consecutive(members: Subscriptions, topics: Topics, held: Held) -> dict[str, Assignment]:
+def consecutive(members: Subscriptions, topics: Topics, held: PreviousAssignments) -> dict[str, Assignment]:
     """Compute the "range" assignment. The arguments are as for :func:`uniform`, but ``held`` is ignored."""
     found: dict[str, Assignment] = {name: {} for name in members}
     for name, (topic_id, count) in sorted(topics.items(), key=lambda each: each[1]):
         subscribers = sorted(member for member, subscribed in members.items() if name in subscribed)
         start = 0
         for rank, member in enumerate(subscribers):
-            share, bigger = divmod(count, len(subscribers))
-            end = start + share + (rank < bigger)
+            share, remainder = divmod(count, len(subscribers))
+            end = start + share + (rank < remainder)
             if end > start:
                 found[member][topic_id] = tuple(range(start, end))
             start = end
@@ -95,14 +95,16 @@ class _AssignmentBuilder:
     Members are numbered in the order of their ids, which makes the result deterministic.
     """
 
-    def __init__(self, members: Subscriptions, topics: Topics, held: Held) -> None:
+    def __init__(self, members: Subscriptions, topics: Topics, held: PreviousAssignments) -> None:
         self._names = sorted(members)
         self._topics = sorted((topic_id, count) for topic_id, count in topics.values())
         by_name = {name: topic_id for name, (topic_id, _) in topics.items()}
         self._subscribed = [
             {by_name[topic] for topic in members[name] if topic in by_name} for name in self._names
         ]
-        self.is_equal = all(subscribed == self._subscribed[0] for subscribed in self._subscribed)
+        self.has_equal_subscriptions = all(
+            subscribed == self._subscribed[0] for subscribed in self._subscribed
+        )
         self._previous_owner: dict[Key, int] = {}
         """The number of each partition's previous owner, if that member still subscribes to the topic."""
         self._assigned: list[dict[bytes, set[int]]] = []
@@ -118,7 +120,7 @@ class _AssignmentBuilder:
 
     def result(self) -> dict[str, Assignment]:
         return {
-            name: assignment_of((topic, part) for topic, parts in assigned.items() for part in parts)
+            name: assignment_from_keys((topic, part) for topic, parts in assigned.items() for part in parts)
             for name, assigned in zip(self._names, self._assigned, strict=True)
         }
 
@@ -126,9 +128,9 @@ class _AssignmentBuilder:
         self._assigned[to].setdefault(key[0], set()).add(key[1])
         self._load[to] += 1
 
-    def _unassign(self, key: Key, of: int) -> None:
-        self._assigned[of][key[0]].remove(key[1])
-        self._load[of] -= 1
+    def _unassign(self, key: Key, member: int) -> None:
+        self._assigned[member][key[0]].remove(key[1])
+        self._load[member] -= 1
 
     # -- equal subscriptions ---------------------------------------------------------------------------------
 
@@ -141,15 +143,15 @@ class _AssignmentBuilder:
         if not self._names:
             return
         wanted = sum(count for topic_id, count in self._topics if topic_id in self._subscribed[0])
-        share, bigger = divmod(wanted, len(self._names))
+        share, remainder = divmod(wanted, len(self._names))
         for rank, number in enumerate(sorted(range(len(self._names)), key=lambda each: -self._load[each])):
-            quota = share + (rank < bigger)
+            quota = share + (rank < remainder)
             while self._load[number] > quota:
                 assigned = self._assigned[number]
                 topic = max(assigned, key=lambda each: (len(assigned[each]), each))
                 self._unassign((topic, max(assigned[topic])), number)
 
-    def assign_free(self) -> None:
+    def assign_unowned(self) -> None:
         """Assign each unowned partition to the least loaded subscriber, starting with the least subscribed
         topics.
         """
@@ -181,31 +183,33 @@ class _AssignmentBuilder:
         for number, subscribed in enumerate(self._subscribed):
             if self._load[number]:
                 continue
-            givers = [
-                giver
-                for giver, assigned in enumerate(self._assigned)
-                if self._load[giver] > 1 and any(assigned.get(topic) for topic in subscribed)
+            sources = [
+                source
+                for source, assigned in enumerate(self._assigned)
+                if self._load[source] > 1 and any(assigned.get(topic) for topic in subscribed)
             ]
-            if givers:
-                giver = max(givers, key=lambda each: (self._load[each], -each))
-                key = self._cheapest_to_move(giver, number)
-                self._unassign(key, giver)
+            if sources:
+                source = max(sources, key=lambda each: (self._load[each], -each))
+                key = self._cheapest_to_move(source, number)
+                self._unassign(key, source)
                 self._assign(key, number)
 
     # -- unequal subscriptions -------------------------------------------------------------------------------
 
-    def _movable(self, giver: int, taker: int) -> Iterable[Key]:
-        subscribed, assigned = self._subscribed[taker], self._assigned[giver]
+    def _movable(self, source: int, recipient: int) -> Iterable[Key]:
+        subscribed, assigned = self._subscribed[recipient], self._assigned[source]
         for topic in sorted(subscribed.intersection(assigned)):
             for partition in assigned[topic]:
                 yield topic, partition
 
-    def _move_cost(self, key: Key, giver: int, taker: int) -> int:
+    def _move_cost(self, key: Key, source: int, recipient: int) -> int:
         owner = self._previous_owner.get(key)
-        return (owner == giver) - (owner == taker)
+        return (owner == source) - (owner == recipient)
 
-    def _cheapest_to_move(self, giver: int, taker: int) -> Key:
-        return min(self._movable(giver, taker), key=lambda key: (self._move_cost(key, giver, taker), key))
+    def _cheapest_to_move(self, source: int, recipient: int) -> Key:
+        return min(
+            self._movable(source, recipient), key=lambda key: (self._move_cost(key, source, recipient), key)
+        )
 
     def reduce_differences(self) -> None:
         """Move partitions one by one from any member to an eligible member that has at least two fewer.
@@ -217,14 +221,14 @@ class _AssignmentBuilder:
         while moved:
             moved = False
             by_load = sorted(range(count), key=lambda each: (self._load[each], each))
-            for giver in reversed(by_load):
-                for taker in by_load:
-                    if self._load[giver] < self._load[taker] + 2:
+            for source in reversed(by_load):
+                for recipient in by_load:
+                    if self._load[source] < self._load[recipient] + 2:
                         break
-                    if any(self._assigned[giver].get(topic) for topic in self._subscribed[taker]):
-                        key = self._cheapest_to_move(giver, taker)
-                        self._unassign(key, giver)
-                        self._assign(key, taker)
+                    if any(self._assigned[source].get(topic) for topic in self._subscribed[recipient]):
+                        key = self._cheapest_to_move(source, recipient)
+                        self._unassign(key, source)
+                        self._assign(key, recipient)
                         moved = True
                         break
 
@@ -232,50 +236,50 @@ class _AssignmentBuilder:
         """Cancel negative cycles until the flow has the least cost."""
         count = len(self._names)
         scale = 1 + 2 * (sum(self._load) + 1)
-        move_costs = [self._move_costs(giver) for giver in range(count)]
+        move_costs = [self._move_costs(source) for source in range(count)]
         while True:
             cycle = self._negative_cycle(move_costs, scale)
             if cycle is None:
                 return
             # Choose all partitions before moving any, because the edge costs refer to the current flow.
             moves = [
-                (self._cheapest_to_move(giver, taker), giver, taker)
-                for giver, taker in cycle
-                if giver < count and taker < count
+                (self._cheapest_to_move(source, recipient), source, recipient)
+                for source, recipient in cycle
+                if source < count and recipient < count
             ]
-            for key, giver, taker in moves:
-                self._unassign(key, giver)
-                self._assign(key, taker)
-            for member in {member for _, giver, taker in moves for member in (giver, taker)}:
+            for key, source, recipient in moves:
+                self._unassign(key, source)
+                self._assign(key, recipient)
+            for member in {member for _, source, recipient in moves for member in (source, recipient)}:
                 move_costs[member] = self._move_costs(member)
 
-    def _move_costs(self, giver: int) -> dict[int, int]:
-        """Return, for each possible recipient, the lowest cost of moving one of ``giver``'s partitions
+    def _move_costs(self, source: int) -> dict[int, int]:
+        """Return, for each possible recipient, the lowest cost of moving one of ``source``'s partitions
         to it.
         """
         best: dict[int, int] = {}
         own: set[bytes] = set()
         other: set[bytes] = set()
         returnable: set[tuple[int, bytes]] = set()
-        for topic, partitions in self._assigned[giver].items():
+        for topic, partitions in self._assigned[source].items():
             for partition in partitions:
                 owner = self._previous_owner.get((topic, partition))
-                if owner == giver:
+                if owner == source:
                     own.add(topic)
                 else:
                     other.add(topic)
                     if owner is not None:
                         returnable.add((owner, topic))
         owners = {owner for owner, _ in returnable}
-        for taker, subscribed in enumerate(self._subscribed):
-            if taker == giver:
+        for recipient, subscribed in enumerate(self._subscribed):
+            if recipient == source:
                 continue
-            if taker in owners:
-                best[taker] = -1  # returns a partition to its previous owner
+            if recipient in owners:
+                best[recipient] = -1  # returns a partition to its previous owner
             elif not other.isdisjoint(subscribed):
-                best[taker] = 0
+                best[recipient] = 0
             elif not own.isdisjoint(subscribed):
-                best[taker] = 1
+                best[recipient] = 1
         return best
 
     def _negative_cycle(self, move_costs: list[dict[int, int]], scale: int) -> list[tuple[int, int]] | None:
@@ -288,10 +292,10 @@ class _AssignmentBuilder:
         node = len(self._names)
         edges: list[list[tuple[int, int]]] = [
             [
-                *((taker, move_cost) for taker, move_cost in move_costs[giver].items()),
+                *((recipient, move_cost) for recipient, move_cost in move_costs[source].items()),
                 (node, scale * (2 * load + 1)),
             ]
-            for giver, load in enumerate(self._load)
+            for source, load in enumerate(self._load)
         ]
         edges.append([(member, -scale * (2 * load - 1)) for member, load in enumerate(self._load) if load])
         cost = [0] * (node + 1)
@@ -299,13 +303,13 @@ class _AssignmentBuilder:
         changed = list(range(node + 1))
         for _ in range(node + 2):
             again: set[int] = set()
-            for giver in changed:
-                base = cost[giver]
-                for taker, move_cost in edges[giver]:
-                    if base + move_cost < cost[taker]:
-                        cost[taker] = base + move_cost
-                        parent[taker] = giver
-                        again.add(taker)
+            for source in changed:
+                base = cost[source]
+                for recipient, move_cost in edges[source]:
+                    if base + move_cost < cost[recipient]:
+                        cost[recipient] = base + move_cost
+                        parent[recipient] = source
+                        again.add(recipient)
             if not again:
                 return None
             cycle = _cycle_of(parent)
@@ -326,7 +330,7 @@ def _cycle_of(parent: list[int]) -> list[tuple[int, int]] | None:
         if at >= 0 and seen[at] == start + 1:
             cycle = [(parent[at], at)]
             while cycle[-1][0] != at:
-                giver = cycle[-1][0]
-                cycle.append((parent[giver], giver))
+                source = cycle[-1][0]
+                cycle.append((parent[source], source))
             return cycle
     return None

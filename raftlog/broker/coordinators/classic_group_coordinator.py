@@ -21,7 +21,7 @@ the group leader, and distributes that leader's assignment. ::
 
 The methods take ``staged``, the leader's state including uncommitted entries, and return an :class:`Outcome`.
 The replica logs the outcome's command and then sends its responses. If the replica cannot log the command, it
-calls :meth:`ClassicGroupCoordinator.give_up`.
+calls :meth:`ClassicGroupCoordinator.reset_group`.
 
 The rules are those of Apache Kafka (KIP-62, 345, 394 and 814), with two differences. The group does not wait
 for a new member whose connection breaks before it has learned its member id. A restarted static member that
@@ -97,9 +97,9 @@ class JoinRequest:
     protocol_type: str
     protocols: dict[str, bytes]
     """Maps each assignor that the member supports to its subscription, with the preferred assignor first."""
-    joins_twice: bool = True
+    expects_member_id_first: bool = True
     """True if the client expects to receive its member id first, and then joins again with it (KIP-394)."""
-    skips_assignment: bool = True
+    supports_skip_assignment: bool = True
     """True if the client understands ``Joined.skip_assignment`` (KIP-814)."""
 
 
@@ -173,7 +173,7 @@ class _Member:
     """The member's JoinGroup request that is waiting for a response, if any."""
     sync: Waiter | None = None
     """The member's SyncGroup request that is waiting for a response, if any."""
-    guest_epoch: int | None = None
+    mixed_group_epoch: int | None = None
     """The member epoch that it had in the mixed group before the group became classic again, if any.
 
     The member keeps sending this as its generation until it rejoins.
@@ -203,11 +203,11 @@ class _Group:
     phase: Phase = Phase.EMPTY
     members: dict[str, _Member] = field(default_factory=dict)
     """The members by id, in the order in which they joined."""
-    announced: dict[str, int] = field(default_factory=dict)
+    pending_member_ids: dict[str, int] = field(default_factory=dict)
     """Member ids that were issued but not yet used to join, each with the deadline (ms) for doing so."""
     unsynced: set[str] = field(default_factory=set)
     """The members that have not sent SyncGroup in this generation yet."""
-    ends_ms: int = 0
+    phase_deadline_ms: int = 0
     """The deadline of the current phase: when JOINING ends, or when ``unsynced`` members are removed."""
     first_join_ms: int | None = None
     """When JOINING began if the group was empty before that, or else None."""
@@ -258,7 +258,7 @@ class _Group:
         name = request.name.member_id
         others = [each for each in self.members.values() if each.member_id != name]
         size = sum(each.size for each in others) + sum(map(len, request.protocols.values()))
-        count = len(others) + len(self.announced.keys() - {name})
+        count = len(others) + len(self.pending_member_ids.keys() - {name})
         if count >= MEMBERS_MAX or size > GROUP_BYTES_MAX:
             raise refusal(
                 "group_max_size_reached",
@@ -306,7 +306,7 @@ class _Group:
         return Synced(self.protocol_type, self.protocol, member.assignment)
 
 
-class _Step:
+class _DecisionBuilder:
     """Collects the effects of one decision about a group while the decision is being made."""
 
     def __init__(self, staged: GroupsState, group: _Group, now_ms: int) -> None:
@@ -339,10 +339,10 @@ class ClassicGroupCoordinator:
         self._new_suffix = new_suffix
         self._groups: dict[str, _Group] = {}
         """The groups that have members or are waiting for members to join, by group id."""
-        self._due: list[tuple[int, str, str]] = []
+        self._timers: list[tuple[int, str, str]] = []
         """A heap of timers, as (time, group id, member id). The member id is "" for the group's own timer.
 
-        An entry is stale if its time differs from the current ``scheduled_ms`` or ``ends_ms``.
+        An entry is stale if its time differs from the current ``scheduled_ms`` or ``phase_deadline_ms``.
         """
 
     # -- requests --------------------------------------------------------------------------------------------
@@ -357,29 +357,29 @@ class ClassicGroupCoordinator:
         check_join(request)
         native = staged.groups.get(request.group_id)
         if native is not None and native.members:
-            raise _has_other_members(request.group_id)
+            raise _non_classic_members_error(request.group_id)
         group = self._groups.get(request.group_id) or _Group(request.group_id)
         name = request.name
         member = None
-        if name.member_id and name.member_id not in group.announced:
+        if name.member_id and name.member_id not in group.pending_member_ids:
             member = group.find(name)
         group.check_protocols(request)
         group.check_size(request)
-        step = _Step(staged, group, now_ms)
+        step = _DecisionBuilder(staged, group, now_ms)
         if member is not None:
             self._join_again(step, member, request, waiter)
             return step.outcome()
         self._groups[request.group_id] = group
         former = None if name.instance_id is None else group.find_instance(name.instance_id)
         if former is not None:
-            self._take_place(step, former, request, waiter)
+            self._replace_static_member(step, former, request, waiter)
             return step.outcome()
         member_id = name.member_id or f"{name.instance_id or request.client_id}-{self._new_suffix()}"
-        if not name.member_id and name.instance_id is None and request.joins_twice:
-            group.announced[member_id] = now_ms + request.session_timeout_ms
-            heappush(self._due, (group.announced[member_id], group.group_id, member_id))
+        if not name.member_id and name.instance_id is None and request.expects_member_id_first:
+            group.pending_member_ids[member_id] = now_ms + request.session_timeout_ms
+            heappush(self._timers, (group.pending_member_ids[member_id], group.group_id, member_id))
             raise refusal("member_id_required", f"join again as {member_id!r}", member_id=member_id)
-        group.announced.pop(member_id, None)
+        group.pending_member_ids.pop(member_id, None)
         self._add(step, member_id, request, waiter)
         return step.outcome()
 
@@ -402,7 +402,7 @@ class ClassicGroupCoordinator:
                 )
         if group.phase is Phase.JOINING:
             raise rebalancing(group.group_id)
-        step = _Step(staged, group, now_ms)
+        step = _DecisionBuilder(staged, group, now_ms)
         self._renew_session(group, member, now_ms)
         group.unsynced.discard(member.member_id)
         if group.phase is Phase.STABLE:
@@ -441,12 +441,12 @@ class ClassicGroupCoordinator:
             For each name, the error or None on success, and then the outcome to carry out.
         """
         group = self._groups.get(group_id) or _Group(group_id)
-        step = _Step(staged, group, now_ms)
+        step = _DecisionBuilder(staged, group, now_ms)
         results: list[GroupRefusal | None] = []
         leaving: list[_Member] = []
         for name in names:
-            if name.member_id in group.announced:
-                self._forget_announced(step, name.member_id)
+            if name.member_id in group.pending_member_ids:
+                self._drop_pending_member_id(step, name.member_id)
                 results.append(None)
                 continue
             try:
@@ -467,7 +467,7 @@ class ClassicGroupCoordinator:
         come back and is removed.
         """
         group = self._groups.get(group_id) or _Group(group_id)
-        step = _Step(staged, group, now_ms)
+        step = _DecisionBuilder(staged, group, now_ms)
         for member in group.members.values():
             if waiter in (member.join, member.sync):
                 member.join = member.sync = None
@@ -498,7 +498,7 @@ class ClassicGroupCoordinator:
         if group is None:
             raise unknown_member(group_id, name.member_id)
         member = group.find(name)
-        if generation not in (group.generation, member.guest_epoch):
+        if generation not in (group.generation, member.mixed_group_epoch):
             raise refusal(
                 "illegal_generation",
                 f"group {group_id!r} is at generation {group.generation}, not {generation}",
@@ -507,7 +507,7 @@ class ClassicGroupCoordinator:
 
     # -- joining ---------------------------------------------------------------------------------------------
 
-    def _add(self, step: _Step, member_id: str, request: JoinRequest, waiter: Waiter) -> None:
+    def _add(self, step: _DecisionBuilder, member_id: str, request: JoinRequest, waiter: Waiter) -> None:
         """Add a new member to the group."""
         group, now_ms = step.group, step.now_ms
         was_empty = group.phase is Phase.EMPTY
@@ -519,16 +519,18 @@ class ClassicGroupCoordinator:
         self._renew_session(group, member, now_ms)
         if group.first_join_ms is not None:
             latest_ms = group.first_join_ms + group.rebalance_timeout_ms()
-            self._set_end(group, min(now_ms + FIRST_JOIN_MS, latest_ms))
+            self._set_phase_deadline(group, min(now_ms + FIRST_JOIN_MS, latest_ms))
         else:
             self._begin_joining(step)
 
-    def _join_again(self, step: _Step, member: _Member, request: JoinRequest, waiter: Waiter) -> None:
+    def _join_again(
+        self, step: _DecisionBuilder, member: _Member, request: JoinRequest, waiter: Waiter
+    ) -> None:
         """Handle a known member's JoinGroup, sent for a rebalance, to trigger one, or after a lost
         response.
         """
         group = step.group
-        has_changed = not _is_same(member, request, group.protocol)
+        has_changed = not _has_same_protocols(member, request, group.protocol)
         is_needed = group.phase is Phase.STABLE and member.member_id == group.leader
         _update(member, request)
         self._renew_session(group, member, step.now_ms)
@@ -539,7 +541,9 @@ class ClassicGroupCoordinator:
         else:
             step.answer(waiter, group.joined(member))
 
-    def _take_place(self, step: _Step, former: _Member, request: JoinRequest, waiter: Waiter) -> None:
+    def _replace_static_member(
+        self, step: _DecisionBuilder, former: _Member, request: JoinRequest, waiter: Waiter
+    ) -> None:
         """Let a restarted static member take its former place under a new member id."""
         group = step.group
         member = _new_member(f"{request.name.instance_id}-{self._new_suffix()}", request, None)
@@ -566,14 +570,14 @@ class ClassicGroupCoordinator:
             return
         step.has_changed = True
         answer = group.joined(member)
-        if answer.members and request.skips_assignment:
+        if answer.members and request.supports_skip_assignment:
             answer = replace(answer, skip_assignment=True)
         # Older clients cannot skip the assignment, so pretend that another member leads.
         elif answer.members:
             answer = replace(answer, leader=former_leader, members=())
         step.answer(waiter, answer)
 
-    def _begin_joining(self, step: _Step) -> None:
+    def _begin_joining(self, step: _DecisionBuilder) -> None:
         """Enter JOINING to wait for every member's JoinGroup, and end it at once if all have been
         received.
         """
@@ -584,12 +588,12 @@ class ClassicGroupCoordinator:
                 member.sync = None
             group.unsynced.clear()
             group.phase, group.first_join_ms = Phase.JOINING, None
-            self._set_end(group, step.now_ms + group.rebalance_timeout_ms())
+            self._set_phase_deadline(group, step.now_ms + group.rebalance_timeout_ms())
         are_all_here = all(member.join is not None for member in group.members.values())
-        if group.first_join_ms is None and not group.announced and are_all_here:
+        if group.first_join_ms is None and not group.pending_member_ids and are_all_here:
             self._end_joining(step)
 
-    def _end_joining(self, step: _Step) -> None:
+    def _end_joining(self, step: _DecisionBuilder) -> None:
         """Start the next generation, dropping the members that have not rejoined.
 
         Static members stay until their session expires, because they may be restarting.
@@ -602,12 +606,12 @@ class ClassicGroupCoordinator:
         }
         known = staged.groups.get(group.group_id)
         if known is not None and known.members:
-            for waiter in self.hand_over(group.group_id):
+            for waiter in self.release_group(group.group_id):
                 step.answer(waiter, rebalancing(group.group_id))
             return
         joined = [each for each in group.members.values() if each.join is not None]
         if group.members and not joined:
-            self._set_end(group, step.now_ms + group.rebalance_timeout_ms())
+            self._set_phase_deadline(group, step.now_ms + group.rebalance_timeout_ms())
             return
         group.generation = (known.epoch if known is not None else staged.epoch_floor) + 1
         group.first_join_ms = None
@@ -620,9 +624,9 @@ class ClassicGroupCoordinator:
         group.protocol = group.choose_protocol()
         group.phase = Phase.SYNCING
         group.unsynced = {each.member_id for each in joined}
-        self._set_end(group, step.now_ms + group.rebalance_timeout_ms())
+        self._set_phase_deadline(group, step.now_ms + group.rebalance_timeout_ms())
         for member in group.members.values():
-            member.assignment, member.guest_epoch = b"", None
+            member.assignment, member.mixed_group_epoch = b"", None
         for member in joined:
             step.answer(member.join, group.joined(member))
             member.join, member.knows_id = None, True
@@ -630,10 +634,10 @@ class ClassicGroupCoordinator:
 
     def _become_empty(self, group: _Group) -> None:
         group.phase, group.protocol, group.leader = Phase.EMPTY, "", ""
-        if not group.announced:
+        if not group.pending_member_ids:
             self._groups.pop(group.group_id, None)
 
-    def _remove(self, step: _Step, members: Iterable[_Member]) -> None:
+    def _remove(self, step: _DecisionBuilder, members: Iterable[_Member]) -> None:
         """Remove members that have left or expired, which makes the others rejoin."""
         group = step.group
         removed = [group.members.pop(each.member_id) for each in members if each.member_id in group.members]
@@ -662,28 +666,28 @@ class ClassicGroupCoordinator:
         This is used after the event loop has stalled, when requests may still be unread, and while nothing
         can be logged.
         """
-        self._due.clear()
+        self._timers.clear()
         for group in self._groups.values():
             for member in group.members.values():
                 member.deadline_ms = now_ms + member.session_timeout_ms
                 self._schedule_member(group, member)
-            for member_id, until_ms in group.announced.items():
-                group.announced[member_id] = max(until_ms, now_ms + SESSION_TIMEOUT_MIN_MS)
-                heappush(self._due, (group.announced[member_id], group.group_id, member_id))
+            for member_id, until_ms in group.pending_member_ids.items():
+                group.pending_member_ids[member_id] = max(until_ms, now_ms + SESSION_TIMEOUT_MIN_MS)
+                heappush(self._timers, (group.pending_member_ids[member_id], group.group_id, member_id))
             left_ms = group.rebalance_timeout_ms() if group.first_join_ms is None else 0
-            self._set_end(group, now_ms + max(left_ms, FIRST_JOIN_MS))
+            self._set_phase_deadline(group, now_ms + max(left_ms, FIRST_JOIN_MS))
 
-    def give_up(self, staged: GroupsState, group_id: str, now_ms: int) -> list[Waiter]:
+    def reset_group(self, staged: GroupsState, group_id: str, now_ms: int) -> list[Waiter]:
         """Reset a group to its logged state, as a new coordinator would, after a command could not be logged.
 
         Returns:
             The requests that were waiting. The caller must fail them with the error.
         """
-        waiters = self.hand_over(group_id)
+        waiters = self.release_group(group_id)
         self._restore(staged, group_id, now_ms)
         return waiters
 
-    def hand_over(self, group_id: str) -> list[Waiter]:
+    def release_group(self, group_id: str) -> list[Waiter]:
         """Drop a group's in-memory state, because the group no longer uses the classic protocol.
 
         Returns:
@@ -692,7 +696,7 @@ class ClassicGroupCoordinator:
         group = self._groups.pop(group_id, None)
         return [] if group is None else list(_waiters(group))
 
-    def take_over(self, staged: GroupsState, group_id: str, epochs: Mapping[str, int], now_ms: int) -> None:
+    def adopt_group(self, staged: GroupsState, group_id: str, epochs: Mapping[str, int], now_ms: int) -> None:
         """Load a mixed group that has just become classic. Its members must rejoin, but may commit before
         that.
 
@@ -702,7 +706,7 @@ class ClassicGroupCoordinator:
         self._groups.pop(group_id, None)
         self._restore(staged, group_id, now_ms)
         for member in self._groups[group_id].members.values():
-            member.guest_epoch = epochs.get(member.member_id)
+            member.mixed_group_epoch = epochs.get(member.member_id)
 
     def waiters(self) -> list[Waiter]:
         """Return all requests that are waiting for a response."""
@@ -751,7 +755,7 @@ class ClassicGroupCoordinator:
             group_id, generation, found.protocol_type, found.protocol, found.leader, phase, members
         )
         self._groups[group_id] = group
-        self._set_end(group, now_ms + group.rebalance_timeout_ms())
+        self._set_phase_deadline(group, now_ms + group.rebalance_timeout_ms())
         for member in members.values():
             self._renew_session(group, member, now_ms)
 
@@ -762,38 +766,38 @@ class ClassicGroupCoordinator:
 
     def _schedule_member(self, group: _Group, member: _Member) -> None:
         member.scheduled_ms = member.deadline_ms
-        heappush(self._due, (member.deadline_ms, group.group_id, member.member_id))
+        heappush(self._timers, (member.deadline_ms, group.group_id, member.member_id))
 
-    def _set_end(self, group: _Group, ends_ms: int) -> None:
-        group.ends_ms = ends_ms
-        heappush(self._due, (ends_ms, group.group_id, ""))
+    def _set_phase_deadline(self, group: _Group, phase_deadline_ms: int) -> None:
+        group.phase_deadline_ms = phase_deadline_ms
+        heappush(self._timers, (phase_deadline_ms, group.group_id, ""))
 
     @property
     def due_ms(self) -> int | None:
         """The time at which to call :meth:`expire` next, or None if no timer is running."""
-        return self._due[0][0] if self._due else None
+        return self._timers[0][0] if self._timers else None
 
     def expire(self, staged: GroupsState, now_ms: int) -> Iterator[Outcome]:
         """Handle the timers that are due: sessions, the end of JOINING, and the wait for SyncGroup.
 
         The caller must carry out each outcome before requesting the next one.
         """
-        while self._due and self._due[0][0] <= now_ms:
-            at_ms, group_id, member_id = heappop(self._due)
+        while self._timers and self._timers[0][0] <= now_ms:
+            at_ms, group_id, member_id = heappop(self._timers)
             group = self._groups.get(group_id)
             if group is None:
                 continue
-            step = _Step(staged, group, now_ms)
+            step = _DecisionBuilder(staged, group, now_ms)
             member = group.members.get(member_id)
             if member is not None and at_ms == member.scheduled_ms:
                 self._expire_member(step, member)
-            elif group.announced.get(member_id) == at_ms:
-                self._forget_announced(step, member_id)
-            elif not member_id and at_ms == group.ends_ms:
+            elif group.pending_member_ids.get(member_id) == at_ms:
+                self._drop_pending_member_id(step, member_id)
+            elif not member_id and at_ms == group.phase_deadline_ms:
                 self._expire_phase(step)
             yield step.outcome()
 
-    def _expire_member(self, step: _Step, member: _Member) -> None:
+    def _expire_member(self, step: _DecisionBuilder, member: _Member) -> None:
         if member.is_waiting:
             member.deadline_ms = step.now_ms + member.session_timeout_ms
         if member.deadline_ms <= step.now_ms:
@@ -801,16 +805,16 @@ class ClassicGroupCoordinator:
         else:
             self._schedule_member(step.group, member)
 
-    def _forget_announced(self, step: _Step, member_id: str) -> None:
+    def _drop_pending_member_id(self, step: _DecisionBuilder, member_id: str) -> None:
         """Stop waiting for a member that was issued an id but has not joined with it."""
         group = step.group
-        del group.announced[member_id]
+        del group.pending_member_ids[member_id]
         if group.phase is Phase.EMPTY:
             self._become_empty(group)
         elif group.phase is Phase.JOINING:
             self._begin_joining(step)
 
-    def _expire_phase(self, step: _Step) -> None:
+    def _expire_phase(self, step: _DecisionBuilder) -> None:
         group = step.group
         if group.phase is Phase.JOINING:
             self._end_joining(step)
@@ -850,7 +854,7 @@ def _update(member: _Member, request: JoinRequest) -> None:
     member.protocols = request.protocols
 
 
-def _is_same(member: _Member, request: JoinRequest, protocol: str) -> bool:
+def _has_same_protocols(member: _Member, request: JoinRequest, protocol: str) -> bool:
     """Return True if the member rejoins with unchanged protocols and subscriptions.
 
     A new coordinator knows only the chosen protocol, so it compares only that one.
@@ -890,7 +894,7 @@ def rebalancing(group_id: str) -> GroupRefusal:
     return refusal("rebalance_in_progress", f"group {group_id!r} is rebalancing: join again")
 
 
-def _has_other_members(group_id: str) -> GroupRefusal:
+def _non_classic_members_error(group_id: str) -> GroupRefusal:
     return refusal(
         "inconsistent_group_protocol",
         f"group {group_id!r} has members that do not speak the classic protocol",

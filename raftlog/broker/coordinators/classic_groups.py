@@ -1,7 +1,7 @@
 """Executes the decisions about classic-protocol members on the replica that coordinates their groups.
 
 ``raftlog.broker.coordinators.classic_group_coordinator`` makes the decisions for classic groups, and
-``raftlog.broker.coordinators.guests`` for the classic members of KIP-848 groups. This module logs the
+``raftlog.broker.coordinators.classic_members`` for the classic members of KIP-848 groups. This module logs the
 resulting commands, runs the timers, and holds requests until their responses are ready. A cancelled request
 stops waiting, so clients that disconnect leave nothing behind.
 """
@@ -49,14 +49,14 @@ Answer = TypeVar("Answer")
 
 logger = logging.getLogger("raftlog.broker")
 
-_TIMER: Final = "classic groups"
+_TIMER_NAME: Final = "classic groups"
 _TIMER_INTERVAL_S: Final = 0.01
 """The minimum interval of the expiry timer, which is also how late a timeout can be handled."""
 _STALLED_MS: Final = 1_000
 """A timer that fires this late means that the event loop stalled, so requests may still be unread."""
 
 
-_ANY_COMMAND: Final = PutClassicGroup("", 0, ClassicGroup("", "", "", is_assigned=False))
+_FEATURE_CHECK_COMMAND: Final = PutClassicGroup("", 0, ClassicGroup("", "", "", is_assigned=False))
 
 
 class ClassicGroups:
@@ -87,20 +87,20 @@ class ClassicGroups:
     def stopped_serving(self, error: RaftlogError) -> None:
         """Fail all waiting requests with ``error``, because the replica is no longer the leader."""
         for waiter in self._coordinator.waiters():
-            _answer(waiter, error)
+            _complete_waiter(waiter, error)
 
-    def hand_over(self, group_id: str) -> None:
+    def release_group(self, group_id: str) -> None:
         """Tell the waiting members to rejoin, after proposing the group's switch away from the classic
         protocol.
         """
-        waiters = self._coordinator.hand_over(group_id)
+        waiters = self._coordinator.release_group(group_id)
         if waiters:
             answers = [(waiter, rebalancing(group_id)) for waiter in waiters]
-            self._replica.reply_when_confirmed(None, None, partial(_settle, answers))
+            self._replica.reply_when_confirmed(None, None, partial(_complete_waiters, answers))
 
-    def take_over(self, staged: GroupsState, group_id: str, epochs: Mapping[str, int]) -> None:
+    def adopt_group(self, staged: GroupsState, group_id: str, epochs: Mapping[str, int]) -> None:
         """Start serving a group that has become classic. ``epochs`` gives each member's last known epoch."""
-        self._coordinator.take_over(staged, group_id, epochs, self._replica.now_ms())
+        self._coordinator.adopt_group(staged, group_id, epochs, self._replica.now_ms())
         self._schedule()
 
     # -- requests --------------------------------------------------------------------------------------------
@@ -112,14 +112,14 @@ class ClassicGroups:
             GroupRefusal: The request is rejected.
             NeedsUpgrade: The cluster's feature level does not support classic groups.
         """
-        self._replica.check_level(_ANY_COMMAND)
+        self._replica.check_level(_FEATURE_CHECK_COMMAND)
         while self._is_mixed(request.group_id):
-            decided = await self._ask_guests(
-                lambda staged, now_ms, view: self._replica.guests.join(staged, request, now_ms, view)
+            decided = await self._handle_in_mixed_group(
+                lambda staged, now_ms, view: self._replica.classic_members.join(staged, request, now_ms, view)
             )
             if not any(isinstance(each, BecomeClassicGroup) for each in decided.commands):
                 return decided.answer
-        joined: Joined = await self._wait(
+        joined: Joined = await self._decide_and_wait(
             request.group_id,
             lambda staged, waiter, now_ms: self._coordinator.join(staged, request, waiter, now_ms),
         )
@@ -132,11 +132,11 @@ class ClassicGroups:
             GroupRefusal: The request is rejected.
         """
         if self._is_mixed(request.group_id):
-            decided = await self._ask_guests(
-                lambda staged, now_ms, view: self._replica.guests.sync(staged, request, now_ms, view)
+            decided = await self._handle_in_mixed_group(
+                lambda staged, now_ms, view: self._replica.classic_members.sync(staged, request, now_ms, view)
             )
             return decided.answer
-        synced: Synced = await self._wait(
+        synced: Synced = await self._decide_and_wait(
             request.group_id,
             lambda staged, waiter, now_ms: self._coordinator.sync(staged, request, waiter, now_ms),
         )
@@ -149,8 +149,8 @@ class ClassicGroups:
             GroupRefusal: The sender is not a member, or must rejoin.
         """
         if self._is_mixed(group_id):
-            decided = await self._ask_guests(
-                lambda staged, now_ms, view: self._replica.guests.heartbeat(
+            decided = await self._handle_in_mixed_group(
+                lambda staged, now_ms, view: self._replica.classic_members.heartbeat(
                     staged, group_id, name, generation, now_ms, view
                 )
             )
@@ -161,7 +161,9 @@ class ClassicGroups:
             self._coordinator.heartbeat(group_id, name, generation, self._replica.now_ms())
         except GroupRefusal as refused:
             confirmed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._replica.reply_when_confirmed(None, refused, partial(_settle, ((confirmed, None),)))
+            self._replica.reply_when_confirmed(
+                None, refused, partial(_complete_waiters, ((confirmed, None),))
+            )
             await confirmed
         else:
             # A successful heartbeat needs no quorum check. A new leader gives each member a full session, so
@@ -175,8 +177,10 @@ class ClassicGroups:
             For each name, the error or None on success.
         """
         if self._is_mixed(group_id):
-            decided = await self._ask_guests(
-                lambda staged, now_ms, view: self._replica.guests.leave(staged, group_id, names, view)
+            decided = await self._handle_in_mixed_group(
+                lambda staged, now_ms, view: self._replica.classic_members.leave(
+                    staged, group_id, names, view
+                )
             )
             return decided.answer
         staged = self._check_group(group_id)
@@ -203,7 +207,7 @@ class ClassicGroups:
             self._check_member(staged, group_id, name, generation)
             return group_offsets.put(staged, group_id, offsets, generation)
 
-        await self._log(group_id, decide)
+        await self._decide_and_log(group_id, decide)
 
     async def stage(
         self,
@@ -233,23 +237,27 @@ class ClassicGroups:
                 self._check_member(staged, group_id, name, generation)
             return group_offsets.stage_numbered(staged, group_id, offsets, generation, identity, number)
 
-        await self._log(group_id, decide)
+        await self._decide_and_log(group_id, decide)
 
     def _check_member(self, staged: GroupsState, group_id: str, name: MemberName, generation: int) -> None:
         """Raise unless this member, of either protocol, may commit offsets now."""
         known = staged.groups.get(group_id)
-        if name.member_id in staged.guests.get(group_id, {}):
-            self._replica.guests.check_commit(staged, group_id, name, generation, self._replica.now_ms())
+        if name.member_id in staged.classic_members.get(group_id, {}):
+            self._replica.classic_members.check_commit(
+                staged, group_id, name, generation, self._replica.now_ms()
+            )
         elif known is not None and known.members:
             group_offsets.check_epoch(staged, group_id, name.member_id, generation)
         else:
             self._coordinator.check_commit(staged, group_id, name, generation, self._replica.now_ms())
 
-    async def _log(self, group_id: str, decide: Callable[[GroupsState], Sequence[CommandStruct]]) -> None:
+    async def _decide_and_log(
+        self, group_id: str, decide: Callable[[GroupsState], Sequence[CommandStruct]]
+    ) -> None:
         """Log the commands that ``decide`` returns, or raise its error once the leadership is confirmed."""
         staged = self._check_group(group_id)
         logged: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        settle = partial(_settle, ((logged, None),))
+        settle = partial(_complete_waiters, ((logged, None),))
         try:
             commands = decide(staged)
         except RaftlogError as refused:
@@ -268,7 +276,10 @@ class ClassicGroups:
         """
         phase, group = self._coordinator.phase(group_id), machine.classic.get(group_id)
         if self.is_rebalancing(group_id):
-            members = {each.member_id: _without_bytes(each) for each in self._coordinator.members(group_id)}
+            members = {
+                each.member_id: _without_subscription_and_assignment(each)
+                for each in self._coordinator.members(group_id)
+            }
             protocol_type = self._coordinator.protocol_type(group_id)
             return phase, ClassicGroup(protocol_type, "", "", is_assigned=False, members=members)
         return phase, group
@@ -293,30 +304,32 @@ class ClassicGroups:
         them.
         """
         known = self._check_group(group_id).groups.get(group_id)
-        return known is not None and bool(known.members) and self._replica.may_mix
+        return known is not None and bool(known.members) and self._replica.allows_mixed_groups
 
-    async def _ask_guests(
+    async def _handle_in_mixed_group(
         self, decide: Callable[[GroupsState, int, TopicView], Decision[Answer]]
     ) -> Decision[Answer]:
         """Decide on a request from a classic member of a mixed group, and log the decision."""
         replica = self._replica
         staged = replica.check_serving()
         carried_out: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        settle = partial(_settle, ((carried_out, None),))
+        settle = partial(_complete_waiters, ((carried_out, None),))
         try:
             decision = decide(staged, replica.now_ms(), replica.topic_view())
         except RaftlogError as refused:
             replica.reply_when_confirmed(None, refused, settle)
             await carried_out
             raise
-        if decision.news:
+        if decision.has_update:
             replica.log_decision(staged, decision, settle)
             await carried_out
         return decision
 
     # -- answers ---------------------------------------------------------------------------------------------
 
-    async def _wait(self, group_id: str, decide: Callable[[GroupsState, Waiter, int], Outcome]) -> Any:
+    async def _decide_and_wait(
+        self, group_id: str, decide: Callable[[GroupsState, Waiter, int], Outcome]
+    ) -> Any:
         """Decide on a request, and wait for its response."""
         staged = self._check_group(group_id)
         waiter: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -335,7 +348,7 @@ class ClassicGroups:
 
     def _carry_out(self, staged: GroupsState, outcome: Outcome) -> None:
         """Log the outcome's command, if any, and then send its responses."""
-        settle = partial(_settle, outcome.answers)
+        settle = partial(_complete_waiters, outcome.answers)
         if outcome.command is not None:
             try:
                 self._replica.log_command(staged, outcome.command, settle)
@@ -347,8 +360,8 @@ class ClassicGroups:
                     error,
                 )
                 settle(None, error)
-                for waiter in self._coordinator.give_up(staged, outcome.group_id, self._replica.now_ms()):
-                    _answer(waiter, error)
+                for waiter in self._coordinator.reset_group(staged, outcome.group_id, self._replica.now_ms()):
+                    _complete_waiter(waiter, error)
         elif outcome.answers:
             self._replica.reply_when_confirmed(None, None, settle)
         self._schedule()
@@ -358,10 +371,10 @@ class ClassicGroups:
     def _schedule(self) -> None:
         """Set the timer to the earliest deadline."""
         due_ms = self._coordinator.due_ms
-        if due_ms is not None and (_TIMER not in self._replica.timers or due_ms < self._timer_ms):
+        if due_ms is not None and (_TIMER_NAME not in self._replica.timers or due_ms < self._timer_ms):
             self._timer_ms = due_ms
             seconds = max((due_ms - self._replica.now_ms()) / 1000, _TIMER_INTERVAL_S)
-            self._replica.call_later(_TIMER, seconds, self._timer_fired)
+            self._replica.call_later(_TIMER_NAME, seconds, self._timer_fired)
 
     def _timer_fired(self) -> None:
         now_ms = self._replica.now_ms()
@@ -378,13 +391,13 @@ class ClassicGroups:
         self._schedule()
 
 
-def _settle(answers: Sequence[tuple[Waiter, Any]], result: Any, error: RaftlogError | None) -> None:
+def _complete_waiters(answers: Sequence[tuple[Waiter, Any]], result: Any, error: RaftlogError | None) -> None:
     """Complete each waiting request with its response, or with ``error`` if there is one."""
     for waiter, answer in answers:
-        _answer(waiter, answer if error is None else error)
+        _complete_waiter(waiter, answer if error is None else error)
 
 
-def _answer(waiter: Waiter, answer: Any) -> None:
+def _complete_waiter(waiter: Waiter, answer: Any) -> None:
     assert isinstance(waiter, asyncio.Future)
     if waiter.done():
         return  # the client has disconnected
@@ -394,7 +407,7 @@ def _answer(waiter: Waiter, answer: Any) -> None:
         waiter.set_result(answer)
 
 
-def _without_bytes(member: ClassicMember) -> ClassicMember:
+def _without_subscription_and_assignment(member: ClassicMember) -> ClassicMember:
     return ClassicMember(
         member.member_id,
         member.instance_id,

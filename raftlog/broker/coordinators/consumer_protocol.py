@@ -19,34 +19,34 @@ TOPICS_MAX: Final = 50_000
 
 Parsing several hundred thousand empty names would block the event loop.
 """
-_NAMES_OWNED: Final = 1
+_OWNED_PARTITIONS_VERSION: Final = 1
 """The first subscription version that lists the partitions that the member owns."""
 
 
 class _Reader:
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._at = 0
+        self._position = 0
 
     def number(self, layout: str) -> int:
-        (value,) = struct.unpack_from(layout, self._data, self._at)
-        self._at += struct.calcsize(layout)
+        (value,) = struct.unpack_from(layout, self._data, self._position)
+        self._position += struct.calcsize(layout)
         return int(value)
 
     def text(self) -> str:
         length = self.number(">h")
-        found = self._data[self._at : self._at + length]
+        found = self._data[self._position : self._position + length]
         if not 0 <= length == len(found):
             raise ValueError(f"expected a string of {length} bytes, found {len(found)}")
-        self._at += length
+        self._position += length
         return found.decode()
 
     def data(self) -> bytes:
         length = max(self.number(">i"), 0)
-        found = self._data[self._at : self._at + length]
+        found = self._data[self._position : self._position + length]
         if length != len(found):
             raise ValueError(f"expected {length} bytes, found {len(found)}")
-        self._at += length
+        self._position += length
         return found
 
     def topics(self) -> range:
@@ -62,8 +62,8 @@ class _Reader:
         for _ in self.topics():
             topic = self.text()
             layout = struct.Struct(f">{max(self.number('>i'), 0)}i")
-            found[topic] = tuple(sorted(layout.unpack_from(self._data, self._at)))
-            self._at += layout.size
+            found[topic] = tuple(sorted(layout.unpack_from(self._data, self._position)))
+            self._position += layout.size
         return found
 
 
@@ -88,7 +88,7 @@ def read_subscription(subscription: bytes) -> Subscription | None:
         version = reader.number(">h")
         topics = frozenset(reader.text() for _ in reader.topics())
         data = reader.data()
-        return Subscription(topics, data, reader.partitions() if version >= _NAMES_OWNED else {})
+        return Subscription(topics, data, reader.partitions() if version >= _OWNED_PARTITIONS_VERSION else {})
     except (struct.error, ValueError):
         return None
 

@@ -56,7 +56,7 @@ The replica that uses this module follows these rules:
   when everything in ``staged`` is applied, because a response must not report what a crash could still undo.
 - ``group_offsets`` makes the decisions about offsets. Its ``fetch``, like ``describe`` here, only reads. Both
   get the applied state, after ``confirm_leadership()``.
-- If a heartbeat's decision has no ``news``, the response may be delayed for ``wait_ms``. The heartbeat is
+- If a heartbeat's decision has no ``has_update``, the response may be delayed for ``wait_ms``. The heartbeat is
   decided again when the topics change, or when a ChangeGroup of the group is applied and
   :meth:`GroupCoordinator.is_up_to_date` is false for the member. The delayed response is sent when the time
   is up or the member sends a newer request.
@@ -82,7 +82,7 @@ from raftlog.broker.coordinators.group_offsets import (
     FindTopic,
     check_id,
     offset_row,
-    raise_refusal,
+    raise_if_error,
     refusal,
     stale_member,
 )
@@ -130,7 +130,7 @@ RECONCILE_INTERVAL_MS: Final = 200
 """The heartbeat interval of members that are waiting for a partition or are behind the group epoch."""
 
 
-_LEFT: Final = GroupHeartbeatResponse(LEAVE_EPOCH, 0, {}, 0)
+_LEAVE_RESPONSE: Final = GroupHeartbeatResponse(LEAVE_EPOCH, 0, {}, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +143,7 @@ class OwnedPartitions:
 
     keys: frozenset[Key] | None
 
-    def fit(self, member: Member) -> bool:
+    def are_within_assignment(self, member: Member) -> bool:
         """Return True if the client has given up all partitions that are not in the member's assignment."""
         if self.keys is None:
             return member.state != MemberState.UNREVOKED
@@ -160,13 +160,15 @@ class _Session:
     revision: int = 0
     """The assignment revision that the ``revoke_by_ms`` deadline applies to."""
     revoke_by_ms: int | None = None
-    call_by_ms: int | None = None
+    rejoin_deadline_ms: int | None = None
     """The deadline for a classic member to send the JoinGroup or SyncGroup that the group is waiting for."""
 
     @property
     def due_ms(self) -> int:
         return min(
-            each for each in (self.deadline_ms, self.revoke_by_ms, self.call_by_ms) if each is not None
+            each
+            for each in (self.deadline_ms, self.revoke_by_ms, self.rejoin_deadline_ms)
+            if each is not None
         )
 
 
@@ -178,7 +180,7 @@ class GroupCoordinator:
 
     def __init__(self) -> None:
         self._sessions: dict[tuple[str, str], _Session] = {}
-        self._due: list[tuple[int, str, str]] = []
+        self._timers: list[tuple[int, str, str]] = []
         """A heap of session timers, as (time, group id, member id). A timer may be early, but never late."""
 
     # -- members ---------------------------------------------------------------------------------------------
@@ -195,7 +197,7 @@ class GroupCoordinator:
         owned: OwnedPartitions | None = None,
         instance_id: str | None = None,
         protocols: Protocols | None = None,
-        may_mix: bool = True,
+        allows_mixed_groups: bool = True,
         present: Collection[str] | None = None,
     ) -> Decision[GroupHeartbeatResponse]:
         """Handle a heartbeat, with which a member joins, stays in or leaves a group.
@@ -207,7 +209,7 @@ class GroupCoordinator:
             instance_id: The instance id, if the sender is a Kafka client's static member.
             protocols: The supported assignors, if the sender is a classic member whose JoinGroup is being
                 handled as a heartbeat (``guests.py``).
-            may_mix: True if members of both protocols may share a group.
+            allows_mixed_groups: True if members of both protocols may share a group.
             present: The ids of a classic group's current members. See :func:`from_classic`.
 
         Raises:
@@ -216,22 +218,22 @@ class GroupCoordinator:
             ConfigError: The request has an invalid value, or the group is full.
             GroupNotEmpty: The group has classic members and cannot become a mixed group.
         """
-        update = self._begin(staged, request, view, may_mix=may_mix, present=present)
+        update = self._begin(staged, request, view, allows_mixed_groups=allows_mixed_groups, present=present)
         group = update.group
         known = None if instance_id is None else _check_instance(update, request, instance_id, protocols)
         if request.member_epoch == LEAVE_EPOCH:
             return self._leave(update, request.member_id, view)
         if known is not None and instance_id is not None:
             if request.member_epoch == LEAVE_STATIC_EPOCH:
-                return self._leave_for_a_while(update, instance_id, now_ms)
+                return self._leave_temporarily(update, instance_id, now_ms)
             if known.is_away and request.member_epoch != JOIN_EPOCH:
                 raise stale_member(request.group_id, request.member_id, group.members[known.member_id])
         _check_heartbeat(request)
         member = update.members.get(request.member_id)
-        if member is not None and (protocols is None) == (request.member_id in update.guests):
+        if member is not None and (protocols is None) == (request.member_id in update.classic_members):
             raise stale_member(request.group_id, request.member_id, None)  # it uses the other protocol
         if protocols is not None:
-            update.set_guest(request.member_id, protocols)
+            update.set_classic_member(request.member_id, protocols)
         if instance_id is not None:
             update.set_static(instance_id, StaticMember(request.member_id))
         if known is not None and member is None:
@@ -282,7 +284,7 @@ class GroupCoordinator:
         request: GroupHeartbeatRequest,
         view: TopicView,
         *,
-        may_mix: bool,
+        allows_mixed_groups: bool,
         present: Collection[str] | None,
     ) -> GroupUpdate:
         """Start an update of the request's group. If a member is joining a classic group, convert the
@@ -291,7 +293,7 @@ class GroupCoordinator:
         classic = staged.classic.get(request.group_id)
         if classic is None or not classic.members or request.member_epoch != JOIN_EPOCH:
             return GroupUpdate.of(staged, request.group_id)
-        if not may_mix:
+        if not allows_mixed_groups:
             raise GroupNotEmpty(
                 f"group {request.group_id!r} has {len(classic.members)} members that use Kafka's classic "
                 "protocol, and other members cannot join them until you run `raftlog upgrade`",
@@ -346,10 +348,12 @@ class GroupCoordinator:
         before = update.members[name]
         # Classic members learn what to give up from each SyncGroup response, so only a revocation that they
         # were told about has to wait for their confirmation.
-        is_done = owned is None or owned.fit(before)
-        is_guest_behind = name in update.guests and before.state != MemberState.UNREVOKED
-        after = update.reconcile(before) if is_done or is_guest_behind else before
-        while owned is not None and after.state == MemberState.UNREVOKED and owned.fit(after):
+        is_done = owned is None or owned.are_within_assignment(before)
+        is_classic_member_behind = name in update.classic_members and before.state != MemberState.UNREVOKED
+        after = update.reconcile(before) if is_done or is_classic_member_behind else before
+        while (
+            owned is not None and after.state == MemberState.UNREVOKED and owned.are_within_assignment(after)
+        ):
             after = update.reconcile(after)  # the client never owned the partitions to revoke
         if after != before:
             update.members[name] = after
@@ -359,10 +363,10 @@ class GroupCoordinator:
         self, update: GroupUpdate, member_id: str, view: TopicView
     ) -> Decision[GroupHeartbeatResponse]:
         if member_id not in update.members:
-            return Decision((), _LEFT)
-        return Decision(update.without([member_id], view), _LEFT)
+            return Decision((), _LEAVE_RESPONSE)
+        return Decision(update.without([member_id], view), _LEAVE_RESPONSE)
 
-    def _leave_for_a_while(
+    def _leave_temporarily(
         self, update: GroupUpdate, instance_id: str, now_ms: int
     ) -> Decision[GroupHeartbeatResponse]:
         """Mark a static member as away. It keeps its partitions for one session timeout."""
@@ -370,7 +374,7 @@ class GroupCoordinator:
         update.set_static(instance_id, StaticMember(member_id, is_away=True))
         update.reconcile_absent(member_id)
         self.renew_session(update.group.group_id, update.members[member_id], now_ms)
-        return Decision(update.commands(), _LEFT)
+        return Decision(update.commands(), _LEAVE_RESPONSE)
 
     def is_up_to_date(self, staged: GroupsState, group_id: str, member_id: str) -> bool:
         """Return True if deciding this member's delayed heartbeat again would still produce nothing new."""
@@ -383,7 +387,7 @@ class GroupCoordinator:
     def restart_sessions(self, staged: GroupsState, now_ms: int) -> None:
         """Give every member a full session timeout. Called when this broker becomes leader."""
         self._sessions.clear()
-        self._due.clear()
+        self._timers.clear()
         for group in staged.groups.values():
             for member in group.members.values():
                 self.renew_session(group.group_id, member, now_ms)
@@ -395,7 +399,7 @@ class GroupCoordinator:
         session = self._sessions.get(key)
         if session is None:
             session = self._sessions[key] = _Session(deadline_ms)
-            heappush(self._due, (deadline_ms, *key))
+            heappush(self._timers, (deadline_ms, *key))
         before_ms = session.due_ms
         session.deadline_ms, session.connection = deadline_ms, connection
         session.rebalance_timeout_ms = member.rebalance_timeout_ms
@@ -405,9 +409,11 @@ class GroupCoordinator:
             session.revision = member.revision
             session.revoke_by_ms = now_ms + member.rebalance_timeout_ms
         if session.due_ms < before_ms:
-            heappush(self._due, (session.due_ms, *key))
+            heappush(self._timers, (session.due_ms, *key))
 
-    def expect_call(self, group_id: str, member_id: str, now_ms: int, *, is_next: bool = False) -> None:
+    def start_rejoin_timeout(
+        self, group_id: str, member_id: str, now_ms: int, *, is_next: bool = False
+    ) -> None:
         """Give a classic member its rebalance timeout to send JoinGroup or SyncGroup.
 
         Args:
@@ -415,13 +421,13 @@ class GroupCoordinator:
                 next. Otherwise a timeout that is already running continues.
         """
         session = self._sessions[group_id, member_id]
-        if session.call_by_ms is None or is_next:
-            session.call_by_ms = now_ms + session.rebalance_timeout_ms
-            heappush(self._due, (session.due_ms, group_id, member_id))
+        if session.rejoin_deadline_ms is None or is_next:
+            session.rejoin_deadline_ms = now_ms + session.rebalance_timeout_ms
+            heappush(self._timers, (session.due_ms, group_id, member_id))
 
-    def expect_no_call(self, group_id: str, member_id: str) -> None:
+    def clear_rejoin_timeout(self, group_id: str, member_id: str) -> None:
         """Clear a classic member's rebalance deadline, because it has sent the expected request."""
-        self._sessions[group_id, member_id].call_by_ms = None
+        self._sessions[group_id, member_id].rejoin_deadline_ms = None
 
     def connection_lost(self, connection: Hashable, now_ms: int) -> None:
         """Shorten to ``BROKEN_SESSION_MS`` the sessions of members whose last heartbeat used this
@@ -430,22 +436,22 @@ class GroupCoordinator:
         for key, session in self._sessions.items():
             if session.connection == connection and session.deadline_ms > now_ms + BROKEN_SESSION_MS:
                 session.deadline_ms = now_ms + BROKEN_SESSION_MS
-                heappush(self._due, (session.due_ms, *key))
+                heappush(self._timers, (session.due_ms, *key))
 
     @property
     def due_ms(self) -> int | None:
         """The time at which to call :meth:`expire` next, or None if there are no sessions."""
-        return self._due[0][0] if self._due else None
+        return self._timers[0][0] if self._timers else None
 
     def expire(self, staged: GroupsState, now_ms: int, view: TopicView) -> tuple[Command, ...]:
         """Remove members whose session has expired, or that did not revoke their partitions in time.
 
         If the commands cannot be logged, the next call returns them again.
         """
-        over: dict[str, list[str]] = {}
-        again: list[tuple[int, str, str]] = []
-        while self._due and self._due[0][0] <= now_ms:
-            _, group_id, member_id = heappop(self._due)
+        expired: dict[str, list[str]] = {}
+        rescheduled: list[tuple[int, str, str]] = []
+        while self._timers and self._timers[0][0] <= now_ms:
+            _, group_id, member_id = heappop(self._timers)
             session = self._sessions.get((group_id, member_id))
             if session is None:
                 continue
@@ -453,25 +459,27 @@ class GroupCoordinator:
             member = group.members.get(member_id) if group is not None else None
             if member is None:
                 del self._sessions[group_id, member_id]
-            elif session.deadline_ms <= now_ms or self._is_late(session, member, now_ms):
-                names = over.setdefault(group_id, [])
+            elif session.deadline_ms <= now_ms or self._has_missed_deadline(session, member, now_ms):
+                names = expired.setdefault(group_id, [])
                 if member_id not in names:
                     names.append(member_id)
-                    again.append((now_ms + 1, group_id, member_id))
+                    rescheduled.append((now_ms + 1, group_id, member_id))
             else:
-                again.append((max(session.due_ms, now_ms + 1), group_id, member_id))
-        for entry in dict.fromkeys(again):
-            heappush(self._due, entry)
+                rescheduled.append((max(session.due_ms, now_ms + 1), group_id, member_id))
+        for entry in dict.fromkeys(rescheduled):
+            heappush(self._timers, entry)
         return tuple(
             command
-            for group_id, names in over.items()
+            for group_id, names in expired.items()
             for command in GroupUpdate.of(staged, group_id).without(names, view)
         )
 
-    def _is_late(self, session: _Session, member: Member, now_ms: int) -> bool:
+    def _has_missed_deadline(self, session: _Session, member: Member, now_ms: int) -> bool:
         if member.state != MemberState.UNREVOKED or session.revision != member.revision:
             session.revoke_by_ms = None
-        return any(each is not None and each <= now_ms for each in (session.revoke_by_ms, session.call_by_ms))
+        return any(
+            each is not None and each <= now_ms for each in (session.revoke_by_ms, session.rejoin_deadline_ms)
+        )
 
     # -- groups ----------------------------------------------------------------------------------------------
 
@@ -483,7 +491,7 @@ class GroupCoordinator:
             UnstableOffsets: An open transaction has pending offsets for the group.
         """
         command = DeleteGroup(request.group_id)
-        raise_refusal(staged.check(command))
+        raise_if_error(staged.check(command))
         return Decision((command,), EMPTY)
 
     def describe(
@@ -537,7 +545,7 @@ def _check_instance(
         if not is_joining:
             raise stale_member(request.group_id, member_id, None)
     elif static.member_id != member_id:
-        has_left = static.is_away or protocols is not None or static.member_id in update.guests
+        has_left = static.is_away or protocols is not None or static.member_id in update.classic_members
         if not is_joining or not has_left:
             reason = "unreleased" if is_joining else "fenced"
             raise refusal(

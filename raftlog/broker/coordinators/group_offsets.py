@@ -24,11 +24,11 @@ from raftlog.net.rpc import (
     OffsetFetchResponse,
     StageOffsetsRequest,
 )
-from raftlog.record.control import ANY_NUMBER, Marker
+from raftlog.record.control import ANY_TRANSACTION_NUMBER, Marker
 from raftlog.state.groups import (
     Command,
     DeleteGroup,
-    EndNumbered,
+    EndNumberedOffsets,
     EndOffsets,
     ExpireProducers,
     GroupsState,
@@ -38,7 +38,7 @@ from raftlog.state.groups import (
     Offset,
     PutOffsets,
     RemoveOffsets,
-    StageNumbered,
+    StageNumberedOffsets,
     StageOffsets,
 )
 from raftlog.state.transactions import Identity
@@ -70,7 +70,7 @@ class Decision(Generic[A]):
 
     commands: tuple[Command, ...]
     answer: A
-    news: bool = True
+    has_update: bool = True
     """True if the response contains something that the member does not know yet."""
 
 
@@ -86,14 +86,14 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
     new = _new_offsets(group_id, request.offsets)
     _check_member(staged, group_id, request.member_id, epoch, request.offsets)
     known = staged.offsets.get(group_id, {})
-    new = _not_overtaken(new, known.get, order, epoch)
+    new = _drop_superseded(new, known.get, order, epoch)
     for held in staged.pending.values() if order else ():
         here = {
             (topic_id, index): each
             for (name, topic_id, index), each in held.offsets.items()
             if name == group_id
         }
-        new = _not_overtaken(new, here.get, order, epoch)
+        new = _drop_superseded(new, here.get, order, epoch)
     return Decision((PutOffsets(group_id, new, epoch, order),) if new else (), EMPTY)
 
 
@@ -118,7 +118,7 @@ def put(
     removed = [(each.topic_id, each.partition) for each in offsets if each.offset < 0]
     if not known.keys().isdisjoint(removed):
         commands.append(RemoveOffsets(group_id, tuple(removed)))
-        raise_refusal(staged.check(commands[-1]))
+        raise_if_error(staged.check(commands[-1]))
     return tuple(commands)
 
 
@@ -134,9 +134,9 @@ def stage(staged: GroupsState, request: StageOffsetsRequest) -> Decision[Empty]:
     group_id, producer_id, order = request.group_id, request.producer_id, request.order
     new = _new_offsets(group_id, request.offsets)
     _check_member(staged, group_id, request.member_id, request.member_epoch, request.offsets)
-    raise_refusal(staged.check(StageOffsets(group_id, producer_id, request.producer_epoch, new)))
+    raise_if_error(staged.check(StageOffsets(group_id, producer_id, request.producer_epoch, new)))
     known = staged.pending[producer_id].offsets if producer_id in staged.pending else {}
-    new = _not_overtaken(new, lambda key: known.get((group_id, *key)), order, request.member_epoch)
+    new = _drop_superseded(new, lambda key: known.get((group_id, *key)), order, request.member_epoch)
     command = StageOffsets(group_id, producer_id, request.producer_epoch, new, order, request.member_epoch)
     return Decision((command,) if new else (), EMPTY)
 
@@ -163,8 +163,8 @@ def stage_numbered(
     new = _new_offsets(group_id, offsets)
     command = StageOffsets(group_id, *transaction, new, member_epoch=epoch)
     if number:
-        command = StageNumbered(group_id, *transaction, new, member_epoch=epoch, number=number)
-    raise_refusal(staged.check(command))
+        command = StageNumberedOffsets(group_id, *transaction, new, member_epoch=epoch, number=number)
+    raise_if_error(staged.check(command))
     return (command,) if new else ()
 
 
@@ -177,11 +177,11 @@ def end(staged: GroupsState, marker: Marker) -> Decision[Empty]:
     """
     fields = marker.producer_id, marker.epoch, marker.coordinator_epoch, marker.commit
     number = marker.number
-    if number == ANY_NUMBER:
+    if number == ANY_TRANSACTION_NUMBER:
         pending = staged.pending.get(marker.producer_id)
         number = 0 if pending is None or pending.epoch != marker.epoch else pending.number
-    command = EndNumbered(*fields, number) if number else EndOffsets(*fields)
-    raise_refusal(staged.check(command))
+    command = EndNumberedOffsets(*fields, number) if number else EndOffsets(*fields)
+    raise_if_error(staged.check(command))
     return Decision(() if staged.is_ended(command) else (command,), EMPTY)
 
 
@@ -214,14 +214,14 @@ def delete(staged: GroupsState, request: DeleteOffsetsRequest, find: FindTopic) 
         UnstableOffsets: An open transaction has a pending offset for one of the partitions.
     """
     group = staged.group(request.group_id)
-    read = read_topics(staged, group.group_id, find)
+    read = subscribed_topic_ids(staged, group.group_id, find)
     if any(read is None or topic_id in read for topic_id, _ in request.partitions):
         raise GroupNotEmpty(
             f"cannot delete the offsets while group {group.group_id!r} subscribes to the topic",
             members=sorted(staged.members(group.group_id)),
         )
     command = RemoveOffsets(group.group_id, tuple(request.partitions))
-    raise_refusal(staged.check(command))
+    raise_if_error(staged.check(command))
     return Decision((command,) if command.keys else (), EMPTY)
 
 
@@ -232,7 +232,7 @@ def check_epoch(staged: GroupsState, group_id: str, member_id: str, epoch: int) 
         raise stale_member(group_id, member_id, member)
 
 
-def read_topics(staged: GroupsState, group_id: str, find: FindTopic) -> set[bytes] | None:
+def subscribed_topic_ids(staged: GroupsState, group_id: str, find: FindTopic) -> set[bytes] | None:
     """Return the ids of the topics that the group subscribes to, or None if the subscriptions are opaque."""
     classic, group = staged.classic.get(group_id), staged.groups[group_id]
     if classic is None or not classic.members:
@@ -286,7 +286,7 @@ def expire(staged: GroupsState, before_ms: int, producers_before_ms: int) -> tup
 # -- checks, also for group_coordinator ---
 
 
-def raise_refusal(refusal: RaftlogError | None) -> None:
+def raise_if_error(refusal: RaftlogError | None) -> None:
     """Raise the error, if there is one."""
     if refusal is not None:
         raise refusal
@@ -339,7 +339,7 @@ def _check_member(
             )
 
 
-def _not_overtaken(
+def _drop_superseded(
     new: Iterable[NewOffset], last: Callable[[Key], Offset | None], order: int, member_epoch: int
 ) -> tuple[NewOffset, ...]:
     """Return the offsets for which ``last`` has no later commit from the same member."""
@@ -347,7 +347,7 @@ def _not_overtaken(
         each
         for each in new
         if (known := last((each.topic_id, each.partition))) is None
-        or not known.overtakes(order, member_epoch)
+        or not known.is_newer_than(order, member_epoch)
     )
 
 

@@ -39,7 +39,7 @@ from raftlog.state.groups import (
     Protocols,
     PutOffsets,
     StaticMember,
-    assignment_of,
+    assignment_from_keys,
     keys_of,
 )
 
@@ -65,7 +65,7 @@ class GroupUpdate:
     Args:
         group: The group before the changes.
         static: The group's static members, by instance id.
-        guests: The protocols of the members that use the classic protocol, by member id.
+        classic_members: The protocols of the members that use the classic protocol, by member id.
         committed: The partitions for which the group has committed offsets.
     """
 
@@ -73,18 +73,18 @@ class GroupUpdate:
         self,
         group: Group,
         static: Mapping[str, StaticMember] = {},
-        guests: Mapping[str, Protocols] = {},
+        classic_members: Mapping[str, Protocols] = {},
         committed: Collection[Key] = (),
     ) -> None:
         self.group = group
         self._committed = committed
-        self._added: dict[Key, None] = {}
+        self._added_partitions: dict[Key, None] = {}
         """The partitions that were added to the group's topics after it began reading them."""
         self.static = dict(static)
-        self.guests = dict(guests)
+        self.classic_members = dict(classic_members)
         self.changed_static: dict[str, StaticMember] = {}
         """The instance ids that now belong to another member, or whose member has left or come back."""
-        self.changed_guests: dict[str, Protocols] = {}
+        self.changed_classic_members: dict[str, Protocols] = {}
         self.was_classic = False
         self.members = dict(group.members)
         self.epoch = group.epoch
@@ -97,7 +97,9 @@ class GroupUpdate:
         """Start an update of a group, which need not exist yet."""
         group = staged.groups.get(group_id) or Group(group_id, staged.epoch_floor)
         committed = staged.offsets.get(group_id, ())
-        return cls(group, staged.static.get(group_id, {}), staged.guests.get(group_id, {}), committed)
+        return cls(
+            group, staged.static.get(group_id, {}), staged.classic_members.get(group_id, {}), committed
+        )
 
     def assign_partitions(self, view: TopicView) -> None:
         """Start a new group epoch with a new target assignment for every member.
@@ -119,7 +121,9 @@ class GroupUpdate:
                 topics[name] = found
                 topic_id, count = self.topics.get(name, found)
                 if topic_id == found[0]:
-                    self._added.update(dict.fromkeys((topic_id, each) for each in range(count, found[1])))
+                    self._added_partitions.update(
+                        dict.fromkeys((topic_id, each) for each in range(count, found[1]))
+                    )
         self.topics = topics
         self.topics_version = max(view.version, self.topics_version)
         targets = ASSIGNORS.get(self.assignor, uniform)(
@@ -154,8 +158,8 @@ class GroupUpdate:
                 member,
                 revision=member.revision + 1,
                 state=MemberState.UNREVOKED,
-                assigned=assignment_of(held - lost),
-                revoking=assignment_of(lost),
+                assigned=assignment_from_keys(held - lost),
+                revoking=assignment_from_keys(lost),
             )
         missing = target - held
         free = missing - self._held_by_others(member) if missing else missing
@@ -166,7 +170,7 @@ class GroupUpdate:
             previous_epoch=member.epoch if member.epoch != self.epoch else member.previous_epoch,
             revision=member.revision + changed,
             state=MemberState.UNRELEASED if missing - free else MemberState.STABLE,
-            assigned=assignment_of(held | free) if free else member.assigned,
+            assigned=assignment_from_keys(held | free) if free else member.assigned,
             revoking={},
         )
 
@@ -180,10 +184,10 @@ class GroupUpdate:
         if self.static.get(instance_id) != static:
             self.static[instance_id] = self.changed_static[instance_id] = static
 
-    def set_guest(self, member_id: str, protocols: Protocols) -> None:
+    def set_classic_member(self, member_id: str, protocols: Protocols) -> None:
         """Record that the member uses the classic protocol and supports these assignors."""
-        if self.guests.get(member_id) != protocols:
-            self.guests[member_id] = self.changed_guests[member_id] = protocols
+        if self.classic_members.get(member_id) != protocols:
+            self.classic_members[member_id] = self.changed_classic_members[member_id] = protocols
 
     def _held_by_others(self, member: Member) -> set[Key]:
         held: set[Key] = set()
@@ -210,7 +214,7 @@ class GroupUpdate:
         first. The group thus reads new partitions from their first record, wherever its members would
         otherwise start.
         """
-        added = tuple(NewOffset(*key, 0) for key in self._added if key not in self._committed)
+        added = tuple(NewOffset(*key, 0) for key in self._added_partitions if key not in self._committed)
         begun = (PutOffsets(self.group.group_id, added),) if added else ()
         return (*begun, *self._changes())
 
@@ -218,18 +222,18 @@ class GroupUpdate:
         before = self.group.members
         changed = tuple(member for name, member in self.members.items() if before.get(name) is not member)
         removed = tuple(name for name in before if name not in self.members)
-        is_mixed = self.was_classic or bool(self.changed_guests)
+        is_mixed = self.was_classic or bool(self.changed_classic_members)
         is_same = not changed and not removed and self.epoch == self.group.epoch
         if is_same and not is_mixed and not self.changed_static:
             return ()
-        if self.members and self.members.keys() <= self.guests.keys():
+        if self.members and self.members.keys() <= self.classic_members.keys():
             return (self._become_classic(),)
         topics = None if self.topics == self.group.topics else self.topics
         change = ChangeGroup(
             self.group.group_id, self.epoch, self.assignor, topics, self.topics_version, changed, removed
         )
         if is_mixed:
-            return (ChangeMixedGroup(change, self.changed_guests, self.changed_static),)
+            return (ChangeMixedGroup(change, self.changed_classic_members, self.changed_static),)
         if self.changed_static:
             ((instance_id, static),) = self.changed_static.items()
             return (ChangeStaticMember(change, instance_id, static),)
@@ -242,7 +246,7 @@ class GroupUpdate:
         """
         names = {topic[0]: name for name, topic in (*self.group.topics.items(), *self.topics.items())}
         instances = {each.member_id: instance_id for instance_id, each in self.static.items()}
-        protocols = [self.guests[member_id] for member_id in self.members]
+        protocols = [self.classic_members[member_id] for member_id in self.members]
         common = next(name for name in protocols[0] if all(name in each for each in protocols))
         members = {
             name: ClassicMember(
@@ -252,11 +256,11 @@ class GroupUpdate:
                 member.host,
                 member.session_timeout_ms,
                 member.rebalance_timeout_ms,
-                self.guests[name][common],
+                self.classic_members[name][common],
                 write_assignment(
                     {
                         names[topic_id]: partitions
-                        for topic_id, partitions in held_by(member).items()
+                        for topic_id, partitions in owned_partitions(member).items()
                         if topic_id in names
                     }
                 ),
@@ -267,9 +271,9 @@ class GroupUpdate:
         return BecomeClassicGroup(self.group.group_id, self.group.epoch, group)
 
 
-def held_by(member: Member) -> Assignment:
+def owned_partitions(member: Member) -> Assignment:
     """Return all partitions that the member owns, including those that it is still revoking."""
-    return assignment_of((*keys_of(member.assigned), *keys_of(member.revoking)))
+    return assignment_from_keys((*keys_of(member.assigned), *keys_of(member.revoking)))
 
 
 def from_classic(
@@ -313,7 +317,7 @@ def from_classic(
             )
         reads = take(subscription.owned)
         revoking = reads if classic.is_assigned else set()
-        held = assignment_of(assigned[name] | (reads - revoking))
+        held = assignment_from_keys(assigned[name] | (reads - revoking))
         update.members[name] = Member(
             name,
             member.client_id,
@@ -326,10 +330,10 @@ def from_classic(
             revision=1,
             state=MemberState.UNREVOKED if revoking else MemberState.STABLE,
             assigned=held,
-            revoking=assignment_of(revoking),
+            revoking=assignment_from_keys(revoking),
             target=held,
         )
-        update.set_guest(name, {classic.protocol: member.subscription})
+        update.set_classic_member(name, {classic.protocol: member.subscription})
         if member.instance_id is not None:
             update.set_static(member.instance_id, StaticMember(name))
     return update

@@ -57,7 +57,7 @@ from raftlog.state.groups import GroupsState, Member, MemberState, StaticMember
 _NO_LEADER: Final = ""
 
 
-class Guests:
+class MixedGroupCoordinator:
     """Makes the decisions for classic members of KIP-848 groups in one ``__groups`` partition.
 
     As in GroupCoordinator, ``staged`` is the leader's state including uncommitted entries.
@@ -91,7 +91,7 @@ class Guests:
             if known is not None and known.member_id != name.member_id:
                 raise fenced(group_id, name.instance_id)
         member_id = name.member_id or f"{name.instance_id or request.client_id}-{self._new_suffix()}"
-        if not name.member_id and name.instance_id is None and request.joins_twice:
+        if not name.member_id and name.instance_id is None and request.expects_member_id_first:
             raise refusal("member_id_required", f"join again as {member_id!r}", member_id=member_id)
         found = {topic: view.find(topic) for topic in subscription.owned}
         owned = frozenset(
@@ -123,7 +123,7 @@ class Guests:
             instance_id=name.instance_id,
             protocols=request.protocols,
         )
-        self._coordinator.expect_call(group_id, member_id, now_ms, is_next=True)
+        self._coordinator.start_rejoin_timeout(group_id, member_id, now_ms, is_next=True)
         joined = Joined(decided.answer.member_epoch, CONSUMER, protocol, _NO_LEADER, member_id)
         return Decision(decided.commands, joined)
 
@@ -137,7 +137,7 @@ class Guests:
         """
         group_id, group = request.group_id, staged.groups[request.group_id]
         member = self._find(staged, group_id, request.name, request.generation, now_ms)
-        protocol = next(iter(staged.guests[group_id][member.member_id]))
+        protocol = next(iter(staged.classic_members[group_id][member.member_id]))
         for wanted, actual in ((request.protocol_type, CONSUMER), (request.protocol, protocol)):
             if wanted is not None and wanted != actual:
                 raise refusal(
@@ -145,9 +145,9 @@ class Guests:
                     f"the member uses protocol {actual!r}, but the request has {wanted!r}",
                 )
         if member.epoch < group.epoch and member.state != MemberState.UNREVOKED:
-            self._coordinator.expect_call(group_id, member.member_id, now_ms)
+            self._coordinator.start_rejoin_timeout(group_id, member.member_id, now_ms)
             raise rebalancing(group_id)
-        self._coordinator.expect_no_call(group_id, member.member_id)
+        self._coordinator.clear_rejoin_timeout(group_id, member.member_id)
         names = {topic[0]: name for name, topic in group.topics.items()}
         assigned = {
             names[topic_id]: partitions
@@ -174,9 +174,9 @@ class Guests:
         update = GroupUpdate.of(staged, group_id)
         if update.is_outdated(member.topics, view):
             update.assign_partitions(view)
-        if not _has_news(update, member):
-            return Decision((), None, news=False)
-        self._coordinator.expect_call(group_id, member.member_id, now_ms)
+        if not _must_rejoin(update, member):
+            return Decision((), None, has_update=False)
+        self._coordinator.start_rejoin_timeout(group_id, member.member_id, now_ms)
         return Decision(update.commands(), rebalancing(group_id))
 
     def leave(
@@ -209,8 +209,8 @@ class Guests:
         self, staged: GroupsState, group_id: str, name: MemberName, generation: int, now_ms: int
     ) -> Member:
         """Return the named classic member, after checking its generation and renewing its session."""
-        guests = staged.guests.get(group_id, {})
-        member = staged.groups[group_id].members[_member_id(staged, group_id, name, guests)]
+        classic_members = staged.classic_members.get(group_id, {})
+        member = staged.groups[group_id].members[_member_id(staged, group_id, name, classic_members)]
         if generation != member.epoch:
             raise refusal(
                 "illegal_generation",
@@ -234,7 +234,7 @@ def _member_id(staged: GroupsState, group_id: str, name: MemberName, members: Co
     return member_id
 
 
-def _has_news(update: GroupUpdate, member: Member) -> bool:
+def _must_rejoin(update: GroupUpdate, member: Member) -> bool:
     """Return True if a classic member should rejoin.
 
     That is the case if it is behind the group epoch, must give up partitions, or would now get all the
@@ -253,7 +253,9 @@ def _check_protocols(staged: GroupsState, request: JoinRequest) -> None:
     name, group_id = request.name, request.group_id
     former = staged.static.get(group_id, {}).get(name.instance_id or "")
     own = {name.member_id, former.member_id if former is not None else ""}
-    others = [each for member_id, each in staged.guests.get(group_id, {}).items() if member_id not in own]
+    others = [
+        each for member_id, each in staged.classic_members.get(group_id, {}).items() if member_id not in own
+    ]
     if request.protocol_type != CONSUMER or not any(
         all(protocol in each for each in others) for protocol in request.protocols
     ):

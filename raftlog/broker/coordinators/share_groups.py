@@ -39,7 +39,7 @@ class ShareMember:
 
     Attributes:
         epoch: The group epoch at which the member was last told its assignment.
-        before: The member's previous epoch, which is still accepted because the last response may have been
+        previous_epoch: The member's previous epoch, which is still accepted because the last response may have been
             lost.
         ends_ms: When the member's session expires.
     """
@@ -50,7 +50,7 @@ class ShareMember:
     rack: str | None = None
     topics: tuple[str, ...] = ()
     epoch: int = 0
-    before: int = 0
+    previous_epoch: int = 0
     assigned: Assignment = field(default_factory=dict)
     ends_ms: int = 0
 
@@ -136,7 +136,7 @@ class ShareGroups:
                     "group_max_size_reached", f"a share group can have at most {MEMBERS_MAX} members"
                 )
             member = ShareMember(member_id)
-        elif request.epoch not in (JOIN_EPOCH, member.epoch, member.before):
+        elif request.epoch not in (JOIN_EPOCH, member.epoch, member.previous_epoch):
             message = (
                 f"member {member_id} is at epoch {member.epoch}, not {request.epoch}, and must join again"
             )
@@ -160,11 +160,11 @@ class ShareGroups:
             group.epoch += group.view_version >= 0 and targets != group.targets
             group.targets, group.view_version = targets, view.version
         assigned = group.targets[member.member_id]
-        is_told = request.topics is not None or assigned != member.assigned
+        must_send_assignment = request.topics is not None or assigned != member.assigned
         if member.epoch != group.epoch:
-            member.before, member.epoch = member.epoch, group.epoch
+            member.previous_epoch, member.epoch = member.epoch, group.epoch
         member.assigned = assigned
-        return member.epoch, assigned if is_told else None
+        return member.epoch, assigned if must_send_assignment else None
 
 
 def _assign(members: Iterable[ShareMember], view: TopicView) -> dict[str, Assignment]:
@@ -181,13 +181,15 @@ def _assign(members: Iterable[ShareMember], view: TopicView) -> dict[str, Assign
         places = [(name, *found[name]) for name in member.topics if name in found]
         total = sum(count for _, _, count in places)
         targets[member.member_id] = {
-            topic_id: _part(subscribers[name][member.member_id], len(subscribers[name]), count, total)
+            topic_id: _share_of_partitions(
+                subscribers[name][member.member_id], len(subscribers[name]), count, total
+            )
             for name, topic_id, count in places
         }
     return targets
 
 
-def _part(position: int, subscribers: int, count: int, total: int) -> tuple[int, ...]:
+def _share_of_partitions(position: int, subscribers: int, count: int, total: int) -> tuple[int, ...]:
     """Return one subscriber's share of a topic's partitions. The shares together cover the topic.
 
     Args:

@@ -17,8 +17,8 @@ from typing import Any, Final
 from raftlog.errors import ConfigError
 
 _PREFIX: Final = "re2:"
-_RESTRICTED: Final = "re2["
-_END: Final = "]:"
+_RESTRICTED_PREFIX: Final = "re2["
+_RESTRICTED_LIST_END: Final = "]:"
 _CACHED_MAX: Final = 100_000
 PATTERNS_MAX: Final = 100
 EXPRESSION_CHARS_MAX: Final = 10_000
@@ -35,7 +35,7 @@ class InvalidPattern(ConfigError):
 
 def is_pattern(topic: str) -> bool:
     """Return True if a subscription entry is a regular expression pattern rather than a topic name."""
-    return topic.startswith((_PREFIX, _RESTRICTED))
+    return topic.startswith((_PREFIX, _RESTRICTED_PREFIX))
 
 
 def pattern_of(expression: str) -> str:
@@ -59,8 +59,8 @@ def check_expressions(expressions: Collection[str]) -> None:
 
 def expression_of(pattern: str) -> str:
     """Return the regular expression in a subscription pattern."""
-    if pattern.startswith(_RESTRICTED):
-        return pattern.partition(_END)[2]
+    if pattern.startswith(_RESTRICTED_PREFIX):
+        return pattern.partition(_RESTRICTED_LIST_END)[2]
     return pattern.removeprefix(_PREFIX)
 
 
@@ -89,7 +89,7 @@ def _restrict(pattern: str, names: Collection[str], is_visible: Callable[[str], 
     if is_visible is None:
         return _PREFIX + expression
     found = sorted(name for name in names if matches(expression, name) and is_visible(name))
-    return _RESTRICTED + ",".join(found) + _END + expression
+    return _RESTRICTED_PREFIX + ",".join(found) + _RESTRICTED_LIST_END + expression
 
 
 def resolve(topics: Iterable[str], names: Iterable[str]) -> set[str]:
@@ -102,8 +102,12 @@ def resolve(topics: Iterable[str], names: Iterable[str]) -> set[str]:
     found = {topic for topic in topics if not is_pattern(topic)}
     expressions = [expression_of(topic) for topic in topics if topic.startswith(_PREFIX)]
     for topic in topics:
-        if topic.startswith(_RESTRICTED):
-            found.update(filter(None, topic.removeprefix(_RESTRICTED).partition(_END)[0].split(",")))
+        if topic.startswith(_RESTRICTED_PREFIX):
+            found.update(
+                filter(
+                    None, topic.removeprefix(_RESTRICTED_PREFIX).partition(_RESTRICTED_LIST_END)[0].split(",")
+                )
+            )
     if expressions:
         found.update(name for name in names if any(matches(each, name) for each in expressions))
     return found

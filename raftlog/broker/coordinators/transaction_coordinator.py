@@ -83,7 +83,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftlog.broker.replication.history_terms import HISTORY_TERMS
+from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
 from raftlog.ensure import ensure
 from raftlog.errors import (
     ConcurrentTransactions,
@@ -96,14 +96,14 @@ from raftlog.errors import (
     UnknownTransactionalId,
 )
 from raftlog.names import ID_LENGTH_MAX
-from raftlog.record.control import ANY_NUMBER, Marker
+from raftlog.record.control import ANY_TRANSACTION_NUMBER, Marker
 from raftlog.state.transactions import (
     Cause,
     Command,
     Ended,
     Identity,
     Phase,
-    PutNumbered,
+    PutNumberedTransaction,
     PutTransaction,
     RemoveTransaction,
     Target,
@@ -212,7 +212,7 @@ class TransactionCoordinator:
                 now_ms,
                 now_ms,
                 self.term,
-                history=self._history,
+                history=self._timeline,
             )
             return Decision(PutTransaction(first), first.identity)
         if expected is not None:
@@ -233,7 +233,7 @@ class TransactionCoordinator:
         new = self._changed(
             old, now_ms, identity=identity, phase=Phase.EMPTY, timeout_ms=timeout_ms, ended=ended, before=None
         )
-        return Decision(_put(new), identity)
+        return Decision(_put_command(new), identity)
 
     def _check_settings(self, transactional_id: str, timeout_ms: int) -> None:
         if not 0 < len(transactional_id) <= ID_LENGTH_MAX:
@@ -268,9 +268,9 @@ class TransactionCoordinator:
         """
         old = _find_current(state, transactional_id, identity)
         begun = old.phase is Phase.ONGOING
-        if (old.is_ending and not begun) or self._may_lack_records(old):
+        if (old.is_ending and not begun) or self._may_have_lost_records(old):
             raise _concurrent_error(old)
-        if is_classic and not begun and self._is_of_lost_history(old):
+        if is_classic and not begun and self._predates_forced_recovery(old):
             # After a forced recovery, partitions may have seen later transactions of this epoch.
             raise UnknownTransactionalId(
                 f"{transactional_id!r} was opened before data was lost: its producer needs a new id"
@@ -289,7 +289,7 @@ class TransactionCoordinator:
             groups=all_groups,
             topics_version=max(topics_version, old.topics_version),
         )
-        return Decision(_put(new))
+        return Decision(_put_command(new))
 
     def end(
         self,
@@ -331,18 +331,18 @@ class TransactionCoordinator:
         _find_current(state, transactional_id, identity)
         if old.is_ending and not (markers_written and old.phase is Phase.ONGOING):
             raise _concurrent_error(old)
-        if commit and self._may_lack_records(old):
+        if commit and self._may_have_lost_records(old):
             raise _concurrent_error(old)
         if old.phase is Phase.ONGOING:
-            can_go_on = identity.epoch < EPOCH_MAX and not self._is_of_lost_history(old)
-            if commit and next_participants is not None and can_go_on:
+            can_begin_next = identity.epoch < EPOCH_MAX and not self._predates_forced_recovery(old)
+            if commit and next_participants is not None and can_begin_next:
                 return self._commit_and_begin(old, now_ms, next_participants, topics_version)
             prepare = self._prepare(old, now_ms, commit, Cause.PRODUCER, new_producer_id)
             return Decision(prepare, prepare.transaction.identity)
         if commit:
-            raise _nothing_begun(old)
+            raise _nothing_begun_error(old)
         # End the epoch anyway, so that an enlistment that is still in flight cannot begin a transaction.
-        return self._end_unused(old, now_ms, Cause.PRODUCER, new_producer_id)
+        return self._end_unused_epoch(old, now_ms, Cause.PRODUCER, new_producer_id)
 
     def end_classic(
         self,
@@ -366,7 +366,7 @@ class TransactionCoordinator:
         old = _find_current(state, transactional_id, identity)
         ended = old.ended
         if old.phase is Phase.ONGOING:
-            if old.is_ending or (commit and self._may_lack_records(old)):
+            if old.is_ending or (commit and self._may_have_lost_records(old)):
                 raise _concurrent_error(old)
             new = self._changed(
                 old,
@@ -375,15 +375,15 @@ class TransactionCoordinator:
                 phase=Phase.PREPARE_COMMIT if commit else Phase.PREPARE_ABORT,
                 partitions=(),
                 groups=(),
-                ended=_ended_with(old, commit, Cause.PRODUCER),
+                ended=_outcome_of(old, commit, Cause.PRODUCER),
                 before=None,
             )
-            return Decision(PutNumbered(new), identity)
+            return Decision(PutNumberedTransaction(new), identity)
         if ended is not None and ended.identity == identity:
             if ended.commit != commit:
                 raise _ended_error(old, ended)
         elif commit:
-            raise _nothing_begun(old)
+            raise _nothing_begun_error(old)
         return Decision(None, identity)
 
     def find_number(
@@ -411,7 +411,7 @@ class TransactionCoordinator:
             f"{transactional_id!r} has no open transaction that includes this partition or group"
         )
 
-    def _end_unused(
+    def _end_unused_epoch(
         self, old: Transaction, now_ms: int, cause: Cause, new_producer_id: int | None
     ) -> Decision:
         """End a producer epoch in which no transaction has begun."""
@@ -420,19 +420,19 @@ class TransactionCoordinator:
         new = self._changed(
             old, now_ms, identity=identity, phase=Phase.COMPLETE_ABORT, ended=ended, before=None
         )
-        return Decision(_put(new), identity)
+        return Decision(_put_command(new), identity)
 
     def _prepare(
         self, old: Transaction, now_ms: int, commit: bool, cause: Cause, new_producer_id: int | None
     ) -> PutTransaction:
         """Decide the outcome of an open transaction."""
         ensure(old.phase is Phase.ONGOING, old)
-        if cause is Cause.FENCED and not self._is_of_lost_history(old):
+        if cause is Cause.FENCED and not self._predates_forced_recovery(old):
             identity = Identity(old.identity.producer_id, old.identity.epoch + 1)
         else:
             identity = self._next_identity(old, new_producer_id)
         phase = Phase.PREPARE_COMMIT if commit else Phase.PREPARE_ABORT
-        return _put(
+        return _put_command(
             self._changed(
                 old,
                 now_ms,
@@ -440,7 +440,7 @@ class TransactionCoordinator:
                 phase=phase,
                 partitions=(),
                 groups=(),
-                ended=_ended_with(old, commit, cause),
+                ended=_outcome_of(old, commit, cause),
                 before=_without_participants(old.ended),
             )
         )
@@ -457,48 +457,48 @@ class TransactionCoordinator:
             start_ms=now_ms,
             partitions=participants.partitions,
             groups=participants.groups,
-            ended=_ended_with(old, True, Cause.PRODUCER),
+            ended=_outcome_of(old, True, Cause.PRODUCER),
             before=_without_participants(old.ended),
             topics_version=max(topics_version, old.topics_version),
         )
-        return Decision(_put(new), identity, begun=True)
+        return Decision(_put_command(new), identity, begun=True)
 
     def _next_identity(self, old: Transaction, new_producer_id: int | None) -> Identity:
         """Return the identity for the next transaction: the next epoch, or a new producer id."""
         identity = old.identity
-        if identity.epoch < EPOCH_MAX and not self._is_of_lost_history(old):
+        if identity.epoch < EPOCH_MAX and not self._predates_forced_recovery(old):
             return Identity(identity.producer_id, identity.epoch + 1)
         if new_producer_id is None:
             raise NeedsProducerId
         return Identity(new_producer_id, 0)
 
-    def _is_of_lost_history(self, old: Transaction) -> bool:
+    def _predates_forced_recovery(self, old: Transaction) -> bool:
         """Return True if the producer id predates a forced recovery, which may have lost later changes.
 
         A forced recovery resumes the cluster after the permanent loss of a majority (see
         ``broker/bootstrap/forced_recovery.py``). Partitions may then know later epochs of this producer id,
         and would mistake new batches for duplicates.
         """
-        return old.history < self._history
+        return old.history < self._timeline
 
-    def _may_lack_records(self, old: Transaction) -> bool:
+    def _may_have_lost_records(self, old: Transaction) -> bool:
         """Return True if the transaction was open during a forced recovery, in which data may have been lost.
 
         Some of its acknowledged records may be gone, so it must be aborted at once, even if its producer is
         alive.
         """
-        return old.phase is Phase.ONGOING and old.coordinator_epoch // HISTORY_TERMS < self._history
+        return old.phase is Phase.ONGOING and old.coordinator_epoch // TERMS_PER_TIMELINE < self._timeline
 
     @property
-    def _history(self) -> int:
-        return self.term // HISTORY_TERMS
+    def _timeline(self) -> int:
+        return self.term // TERMS_PER_TIMELINE
 
     def _changed(self, old: Transaction, now_ms: int, **fields: object) -> Transaction:
         if fields.get("identity", old.identity) != old.identity:
             fields["number"] = 0
         new = replace(old, update_ms=max(now_ms, old.update_ms), coordinator_epoch=self.term, **fields)
         is_same = new.identity.producer_id == old.identity.producer_id
-        return new if is_same else replace(new, history=self._history)
+        return new if is_same else replace(new, history=self._timeline)
 
     # -- markers ---------------------------------------------------------------------------------------------
 
@@ -536,7 +536,7 @@ class TransactionCoordinator:
         phase = old.phase
         if phase is not Phase.ONGOING:
             phase = Phase.COMPLETE_COMMIT if ended.commit else Phase.COMPLETE_ABORT
-        return _put(self._changed(old, now_ms, phase=phase, ended=_without_participants(ended)))
+        return _put_command(self._changed(old, now_ms, phase=phase, ended=_without_participants(ended)))
 
     # -- time and operators ----------------------------------------------------------------------------------
 
@@ -548,7 +548,8 @@ class TransactionCoordinator:
         return [
             each.transactional_id
             for each in state.transactions.values()
-            if self._may_lack_records(each) or (each.phase is Phase.ONGOING and now_ms >= self.due_ms(each))
+            if self._may_have_lost_records(each)
+            or (each.phase is Phase.ONGOING and now_ms >= self.due_ms(each))
         ]
 
     def due_ms(self, transaction: Transaction) -> int:
@@ -578,7 +579,7 @@ class TransactionCoordinator:
             return Decision(self._prepare(old, now_ms, False, cause, new_producer_id))
         if cause is Cause.TIMEOUT:
             return Decision()
-        return Decision(self._end_unused(old, now_ms, cause, new_producer_id).command)
+        return Decision(self._end_unused_epoch(old, now_ms, cause, new_producer_id).command)
 
     def abort_hanging(
         self, state: TransactionsState, transactional_id: str, identity: Identity, target: Target
@@ -621,7 +622,7 @@ class TransactionCoordinator:
                         f"producer {identity.producer_id} belongs to {each.transactional_id!r}: specify "
                         "that transactional id"
                     )
-        return Marker(*identity, self.term, commit=False, number=ANY_NUMBER)
+        return Marker(*identity, self.term, commit=False, number=ANY_TRANSACTION_NUMBER)
 
     def expired(self, state: TransactionsState, before_ms: int) -> list[Command]:
         """Return the commands that delete the transactional ids that have been unused since ``before_ms``."""
@@ -641,16 +642,16 @@ def check_groups(groups: Collection[str]) -> None:
         )
 
 
-def _put(transaction: Transaction) -> PutTransaction:
+def _put_command(transaction: Transaction) -> PutTransaction:
     """Return the command that stores the transaction, in the oldest version that can represent it."""
     ended, before = transaction.ended, transaction.before
     is_numbered = (
         transaction.number or (ended is not None and ended.number) or (before is not None and before.number)
     )
-    return PutNumbered(transaction) if is_numbered else PutTransaction(transaction)
+    return PutNumberedTransaction(transaction) if is_numbered else PutTransaction(transaction)
 
 
-def _ended_with(transaction: Transaction, commit: bool, cause: Cause) -> Ended:
+def _outcome_of(transaction: Transaction, commit: bool, cause: Cause) -> Ended:
     """Build the outcome record of an open transaction, listing the participants that need its marker."""
     return Ended(
         transaction.identity,
@@ -720,7 +721,7 @@ def _concurrent_error(transaction: Transaction) -> ConcurrentTransactions:
     return ConcurrentTransactions(f"the last transaction of {transaction.transactional_id!r} is still ending")
 
 
-def _nothing_begun(transaction: Transaction) -> InvalidTransaction:
+def _nothing_begun_error(transaction: Transaction) -> InvalidTransaction:
     return InvalidTransaction(
         f"{transaction.transactional_id!r}: no transaction has begun, so there is nothing to commit"
     )

@@ -53,22 +53,22 @@ from raftlog.net.rpc_transactions import (
     DescribeTransactionsResponse,
     EndTransactionRequest,
     EnlistRequest,
-    FindNumberRequest,
+    FindTransactionNumberRequest,
     InitTransactionsRequest,
     MarkerRow,
-    OpenNumber,
+    OpenTransactionNumber,
     ProducerIdentity,
     TransactionRow,
 )
 from raftlog.raft.types import Entry
-from raftlog.record.control import ANY_NUMBER, Marker
+from raftlog.record.control import ANY_TRANSACTION_NUMBER, Marker
 from raftlog.state.metadata import MetadataState
 from raftlog.state.transactions import (
     Cause,
     Ended,
     Identity,
     Phase,
-    PutNumbered,
+    PutNumberedTransaction,
     Target,
     Transaction,
     TransactionsState,
@@ -91,13 +91,15 @@ Producers that take longer than this do not begin a transaction together with a 
 _ROUNDING_MS: Final = 2
 """A margin for timers, which can seem to fire early because times are rounded to whole milliseconds."""
 _EMPTY: Final = Empty()
-_OPEN: Final = (Phase.ONGOING, Phase.PREPARE_COMMIT, Phase.PREPARE_ABORT)
+_OPEN_PHASES: Final = (Phase.ONGOING, Phase.PREPARE_COMMIT, Phase.PREPARE_ABORT)
 
-_NUMBERED: Final = PutNumbered(Transaction("", Identity(0, 0), Phase.EMPTY, 0, 0, 0, 0))
+_FEATURE_CHECK_COMMAND: Final = PutNumberedTransaction(
+    Transaction("", Identity(0, 0), Phase.EMPTY, 0, 0, 0, 0)
+)
 
-_WAIT_S: Final = 2.0
+_DELAYED_REQUEST_TIMEOUT_S: Final = 2.0
 """How long a request may wait for the previous transaction to complete."""
-_WAITING_MAX: Final = 100
+_DELAYED_REQUESTS_MAX: Final = 100
 """The maximum number of requests that may wait for one transaction to complete."""
 _Decide: TypeAlias = "Callable[[TransactionCoordinator, TransactionsState, int, int | None], Decision]"
 
@@ -153,7 +155,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     """The requests that are waiting for the previous transaction to complete, by transactional id."""
     _open: dict[Identity, int]
     """The open transactions in the applied state, each with its number within the epoch."""
-    _scan_ms: int
+    _next_scan_ms: int
     """The log time at which the next scan for overdue transactions is due."""
 
     def encode(self, command: Any) -> bytes:
@@ -175,7 +177,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         self._open = {each.identity: each.number for each in known if each.phase is Phase.ONGOING}
         for transaction in self.machine.ending():
             self._track_end(self._coordinator, transaction, is_urgent=True)
-        self._scan_ms = self.leader_time_ms()
+        self._next_scan_ms = self.leader_time_ms()
         self.call_later("scan", 0.0, self._abort_overdue)
 
     def stopped_serving(self) -> None:
@@ -239,8 +241,8 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             done,
         )
 
-    def find_number(self, request: FindNumberRequest, done: Done) -> None:
-        """Find the number of a Kafka client's open transaction, and call ``done(OpenNumber, None)``."""
+    def find_number(self, request: FindTransactionNumberRequest, done: Done) -> None:
+        """Find the number of a Kafka client's open transaction, and call ``done(OpenTransactionNumber, None)``."""
         image = self.host.metadata.image
         _check_participants(image, request.partitions, request.groups)
         identity = Identity(request.producer_id, request.epoch)
@@ -263,7 +265,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             return Decision()
 
         def reply(_: Any, error: RaftlogError | None) -> None:
-            done(None if error is not None else OpenNumber(number), error)
+            done(None if error is not None else OpenTransactionNumber(number), error)
 
         self._decide(name, decide, reply)
 
@@ -275,7 +277,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         if commit:
             self.host.check_archive_is_mine()
             if self._waits_for_archive(name):
-                done = self.saved_answers.after_cut(done)
+                done = self.archive_waiters.defer_until_archived(done)
         if request.classic:
             self._check_classic()
             self._decide(
@@ -314,7 +316,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         That applies if the transaction wrote to a topic with ``flush="archive"``. If the transaction has
         already ended, its partitions are no longer known, so the commit waits to be safe.
         """
-        topics = self.host.saved_topics
+        topics = self.host.archive_flush_topics
         if not topics or self.staged is None:
             return False
         known = self.staged.transactions.get(name)
@@ -326,7 +328,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
 
     def _check_classic(self) -> None:
         """Raise NeedsUpgrade unless every broker supports producers that keep their epoch."""
-        self.check_level(_NUMBERED)
+        self.check_level(_FEATURE_CHECK_COMMAND)
 
     def _next_participants(self, request: EndTransactionRequest) -> Participants | None:
         """Return the participants with which the next transaction begins at once, or None if it does not."""
@@ -385,10 +387,12 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
 
     def _delay(self, name: str, request: _DelayedRequest) -> None:
         waiting = self._delayed.setdefault(name, [])
-        if len(waiting) >= _WAITING_MAX:
+        if len(waiting) >= _DELAYED_REQUESTS_MAX:
             raise request.refusal
         waiting.append(request)
-        request.timer = asyncio.get_running_loop().call_later(_WAIT_S, self._refuse_delayed, name, request)
+        request.timer = asyncio.get_running_loop().call_later(
+            _DELAYED_REQUEST_TIMEOUT_S, self._reject_delayed, name, request
+        )
         unwritten = self._unwritten.get(name)
         if unwritten is not None and self._coordinator is not None:
             if unwritten.is_sent and not unwritten.left:
@@ -396,7 +400,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             else:
                 self._send_markers(self._coordinator, name, unwritten)
 
-    def _refuse_delayed(self, name: str, request: _DelayedRequest) -> None:
+    def _reject_delayed(self, name: str, request: _DelayedRequest) -> None:
         """Fail a request that has waited too long. The client may retry."""
         self._delayed[name].remove(request)
         if not self._delayed[name]:
@@ -628,22 +632,22 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     # -- time ------------------------------------------------------------------------------------------------
 
     @property
-    def gets_old(self) -> bool:
+    def has_expiring_data(self) -> bool:
         return bool(self.machine.transactions)
 
     def _scan_at(self, due_ms: int) -> None:
         """Schedule a scan for overdue transactions at this log time, unless an earlier scan is scheduled."""
-        if due_ms >= self._scan_ms:
+        if due_ms >= self._next_scan_ms:
             return
         now_ms = self.leader_time_ms()
         at_ms = max(due_ms + _ROUNDING_MS, now_ms + ABORT_LATE_MS)
-        if at_ms < self._scan_ms:
-            self._scan_ms = at_ms
+        if at_ms < self._next_scan_ms:
+            self._next_scan_ms = at_ms
             self.call_later("scan", (at_ms - now_ms) / 1000, self._abort_overdue)
 
     def _abort_overdue(self) -> None:
         """Abort transactions that have been open for too long, and delete expired transactional ids."""
-        self._scan_ms = self.leader_time_ms() + SCAN_MS
+        self._next_scan_ms = self.leader_time_ms() + SCAN_MS
         self.call_later("scan", SCAN_MS / 1000, self._abort_overdue)
         try:
             coordinator, staged = self._serving()
@@ -660,7 +664,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         if self._coordinator is not None and self.staged is not None:
             known = self.staged.transactions.values()
             due = [self._coordinator.due_ms(each) for each in known if each.phase is Phase.ONGOING]
-            self._scan_at(min(due, default=self._scan_ms))
+            self._scan_at(min(due, default=self._next_scan_ms))
 
     # -- operators -------------------------------------------------------------------------------------------
 
@@ -689,7 +693,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             ):
                 # The partition has seen a higher coordinator epoch, which is the term of another partition of
                 # __transactions whose coordinator has forgotten the producer. Retry with that epoch.
-                again = Marker(*identity, error.details["epoch"], False, ANY_NUMBER)
+                again = Marker(*identity, error.details["epoch"], False, ANY_TRANSACTION_NUMBER)
                 self._send(coordinator, again, target, partial(_reply_written, done))
             else:
                 _reply_written(done, error)
@@ -774,7 +778,7 @@ def _transaction_row(transaction: Transaction) -> TransactionRow:
         *transaction.identity,
         transaction.phase.name.lower(),
         transaction.timeout_ms,
-        transaction.start_ms if transaction.phase in _OPEN else 0,
+        transaction.start_ms if transaction.phase in _OPEN_PHASES else 0,
         transaction.update_ms,
         list(present.partitions),
         list(present.groups),

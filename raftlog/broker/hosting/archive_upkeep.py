@@ -16,9 +16,9 @@ from collections.abc import Callable, Mapping
 from itertools import chain, islice
 from typing import Final, Protocol, TypeAlias
 
-from raftlog.archive.volumes import VOLUMES, has_content, volumes_folder
+from raftlog.archive.volumes import VOLUMES, is_volume_intact, volumes_folder
 from raftlog.broker.archiving.archive import Archive
-from raftlog.broker.archiving.removal import KnownCuts, Unneeded, split_marker
+from raftlog.broker.archiving.removal import KnownCuts, UnneededObjects, split_marker
 from raftlog.broker.archiving.scrub import Scrub
 from raftlog.broker.partitions.volume_upkeep import VolumeUpkeep
 from raftlog.errors import RaftlogError
@@ -28,14 +28,14 @@ from raftlog.state.metadata import MetadataState
 
 logger = logging.getLogger("raftlog.broker")
 
-LOOK_S: Final = 600.0
-FIRST_LOOK_S: Final = 60.0
+SCAN_INTERVAL_S: Final = 600.0
+FIRST_SCAN_S: Final = 60.0
 _REQUEST_S: Final = 30.0
 """The interval between archive scans is at least this time for each request that the last scan needed,
 because requests cost money.
 """
 _REMOVAL_S: Final = 60.0
-_NAMED_MAX: Final = 1000
+_MISSING_LISTED_MAX: Final = 1000
 _TOPIC: Final = re.compile("[0-9a-f]{32}")
 _ALL: Final = "all"
 """In the name of a removal marker in the archive, this stands for all volume files of the topic."""
@@ -65,7 +65,7 @@ def missing_objects(archive: Archive | None, upkeeps: Upkeeps) -> list[str]:
     if archive is None:
         return []
     volumes = chain.from_iterable(each.missing() for each in upkeeps.values())
-    return [*archive.losses.missing(), *islice(volumes, _NAMED_MAX)]
+    return [*archive.losses.missing(), *islice(volumes, _MISSING_LISTED_MAX)]
 
 
 class ArchiveUpkeep:
@@ -90,7 +90,7 @@ class ArchiveUpkeep:
         self._find_upkeeps = find_upkeeps
         self._find_cuts = find_cuts
         self._scrub = Scrub[tuple[tuple[bytes, int], Volume]]()
-        self._deleted = Unneeded(archive)
+        self._deleted = UnneededObjects(archive)
         """The deleted topics whose volume files are still in the archive."""
         self._term = 0
         """The term in which this broker led the metadata group when it recorded the deleted topics."""
@@ -98,19 +98,19 @@ class ArchiveUpkeep:
     async def run(self) -> None:
         """Scan the archive periodically, until cancelled."""
         loop = asyncio.get_running_loop()
-        look_s = loop.time() + FIRST_LOOK_S
+        next_scan_s = loop.time() + FIRST_SCAN_S
         while True:
-            await asyncio.sleep(min(_REMOVAL_S, max(look_s - loop.time(), 0.0)))
+            await asyncio.sleep(min(_REMOVAL_S, max(next_scan_s - loop.time(), 0.0)))
             try:
-                if loop.time() >= look_s:
+                if loop.time() >= next_scan_s:
                     # If the scan fails, it is retried after this shorter interval.
-                    look_s = loop.time() + FIRST_LOOK_S
-                    look_s = loop.time() + max(LOOK_S, _REQUEST_S * await self._look())
+                    next_scan_s = loop.time() + FIRST_SCAN_S
+                    next_scan_s = loop.time() + max(SCAN_INTERVAL_S, _REQUEST_S * await self._scan())
                 await self._remove_deleted()
             except RaftlogError as error:
                 logger.info("archive maintenance failed and will be retried: %s", error)
 
-    async def _look(self) -> int:
+    async def _scan(self) -> int:
         """List the volume files in the archive, and pass each replica its part. Returns the number of listing
         requests.
         """
@@ -121,8 +121,8 @@ class ArchiveUpkeep:
         async for part in self._archive.bucket.list(VOLUMES):
             requests += 1
             for each in part:
-                thing, number = split_marker(each.name)
-                topic, _, rest = thing.removeprefix(f"{VOLUMES}/").partition("/")
+                object_name, number = split_marker(each.name)
+                topic, _, rest = object_name.removeprefix(f"{VOLUMES}/").partition("/")
                 if _TOPIC.fullmatch(topic):  # Other names were not written by raftlog.
                     topics.setdefault(topic, set()).update([number] if rest == _ALL else [])
                 where = each.name.rpartition("/")[0]
@@ -134,17 +134,17 @@ class ArchiveUpkeep:
         for where, upkeep in left.items():
             upkeep.compare(objects if where == folder else {})
         await self._note_deleted(topics)
-        await self._read_some()
+        await self._scrub_volumes()
         return requests
 
-    async def _read_some(self) -> None:
+    async def _scrub_volumes(self) -> None:
         """Verify some archived volume files of the partitions that this broker leads, among those that it
         could still repair.
         """
         upkeeps = self._find_upkeeps()
         sizes = {(group, each): each.length for group in upkeeps for each in upkeeps[group].repairable()}
         for group, volume in self._scrub.next(sizes):
-            if not await has_content(self._archive.bucket, *group, volume):
+            if not await is_volume_intact(self._archive.bucket, *group, volume):
                 upkeeps[group].found_damage(volume)
 
     # -- deleted topics --------------------------------------------------------------------------------------
@@ -160,7 +160,7 @@ class ArchiveUpkeep:
         # This guarantees that the local metadata knows every topic in the listing.
         await metadata.confirm_leadership()
         if self._term != metadata.node.term:
-            self._deleted, self._term = Unneeded(self._archive), metadata.node.term
+            self._deleted, self._term = UnneededObjects(self._archive), metadata.node.term
         self._deleted.note(
             {
                 f"{VOLUMES}/{topic}/{_ALL}": markers

@@ -18,29 +18,29 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.partitions.task_finder import TaskFinder
 from raftlog.broker.replication.leader_router import LeaderRouter
 from raftlog.errors import RaftlogError
-from raftlog.names import name_with_ending
+from raftlog.names import name_with_suffix
 from raftlog.net.rpc import OffsetFetchRequest
 from raftlog.record.gap import offsets_between
 from raftlog.record.runs import Runs
-from raftlog.record.task_records import DEAD_ENDING, revive_group
+from raftlog.record.task_records import DEAD_LETTER_SUFFIX, dead_letter_admin_group
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.state.queues import QueueState
 
 _READS_MAX: Final = 16
 _RANGES_MAX: Final = 100_000
-_PATIENCE_S: Final = 0.5
+_TIMEOUT_S: Final = 0.5
 """The limits for one count: the number of reads, the number of offset ranges to remember, and the time to
 wait. Whatever is not read within them is estimated.
 """
 
 
-def letters_of(image: MetadataState, topic: Topic) -> Topic | None:
+def dead_letter_topic_of(image: MetadataState, topic: Topic) -> Topic | None:
     """Return the default dead-letter topic of ``topic``, or None if it does not exist."""
-    return image.topics.get(name_with_ending(topic.name, DEAD_ENDING))
+    return image.topics.get(name_with_suffix(topic.name, DEAD_LETTER_SUFFIX))
 
 
-class _Letters:
+class _DeadLetterOffsets:
     """Tracks the offsets of the dead letters in one partition, from the offset ``start`` on."""
 
     def __init__(self, replica: PartitionReplica, start: int) -> None:
@@ -59,7 +59,7 @@ class _Letters:
             first = self._finder.first(start, end)
             if first is None or len(self._found) >= _RANGES_MAX:
                 return
-            found = self._finder.sort(await self._finder.read(first), first, end)
+            found = self._finder.classify(await self._finder.read(first), first, end)
             if found is None:
                 return
             self._found.update(found.tasks)
@@ -87,7 +87,7 @@ class DeadLetterCounts:
 
     def __init__(self, router: LeaderRouter) -> None:
         self._router = router
-        self._letters: dict[int, _Letters] = {}
+        self._letters: dict[int, _DeadLetterOffsets] = {}
 
     def find(
         self, image: MetadataState, replicas: Iterable[object], topic_ids: Collection[bytes] | None = None
@@ -100,7 +100,7 @@ class DeadLetterCounts:
         for each in replicas:
             if isinstance(each, PartitionReplica) and each.staged is not None:
                 spec = each.log.spec
-                if spec.topic.endswith(DEAD_ENDING):
+                if spec.topic.endswith(DEAD_LETTER_SUFFIX):
                     led.setdefault(spec.topic_id, []).append(each)
         self._letters = {key: each for key, each in self._letters.items() if each.replica.staged is not None}
         if not led:
@@ -109,7 +109,7 @@ class DeadLetterCounts:
         return [
             (topic, replica)
             for topic in topics
-            if topic is not None and (letters := letters_of(image, topic)) is not None
+            if topic is not None and (letters := dead_letter_topic_of(image, topic)) is not None
             for replica in led.get(letters.topic_id, ())
         ]
 
@@ -117,23 +117,25 @@ class DeadLetterCounts:
         """Return how many of the topic's dead letters this partition holds, or None if that cannot be
         determined now.
         """
-        group = revive_group(topic.name)
+        group = dead_letter_admin_group(topic.name)
         queue = replica.machine.queues.by_group.get(group)
         try:
-            start = await self._revived_below(image, group, replica) if queue is None else queue.start
+            start = await self._legacy_retried_offset(image, group, replica) if queue is None else queue.start
         except RaftlogError:
             return None
         start = max(start, replica.first_offset)
         letters = self._letters.get(replica.replica_id)
         if letters is None or letters.replica is not replica or start < letters.start:
-            letters = self._letters[replica.replica_id] = _Letters(replica, start)
+            letters = self._letters[replica.replica_id] = _DeadLetterOffsets(replica, start)
         # The records may be damaged, or in a slow archive. The unread part is then estimated.
         with suppress(RaftlogError, TimeoutError):
-            async with asyncio.timeout(_PATIENCE_S):
+            async with asyncio.timeout(_TIMEOUT_S):
                 await letters.read_from(start)
         return letters.count(Runs() if queue is None else queue.done)
 
-    async def _revived_below(self, image: MetadataState, group: str, replica: PartitionReplica) -> int:
+    async def _legacy_retried_offset(
+        self, image: MetadataState, group: str, replica: PartitionReplica
+    ) -> int:
         """Return the offset below which an older release has already retried the dead letters.
 
         Before dead-letter topics were queues, a consumer group of the same name retried the records, so this
@@ -144,5 +146,5 @@ class DeadLetterCounts:
             return 0
         log = groups.topic_id, partition_of(group, len(groups.partitions))
         request = OffsetFetchRequest(*log, group, [(spec.topic_id, spec.partition)])
-        answer = await self._router.ask(log, request, within=_PATIENCE_S)
+        answer = await self._router.send_to_leader(log, request, retry_for_s=_TIMEOUT_S)
         return max((each.offset for each in answer.offsets), default=0)

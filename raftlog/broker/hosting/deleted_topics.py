@@ -11,7 +11,7 @@ a broker that has not confirmed it   may acknowledge records
 ==================================== =========================================================================
 responds                             until it has applied the deletion, which it reports itself
 is not running                       no longer: after a start it accepts no records until it has caught up
-is silent                            for ``_GONE_S``. Ray kills the processes of a node that it cannot reach
+is silent                            for ``_ASSUME_DEAD_AFTER_S``. Ray kills the processes of a node that it cannot reach
                                      for a minute, and a process that was frozen that long catches up first
 ==================================== =========================================================================
 
@@ -35,21 +35,21 @@ from raftlog.state.image import Partition, Topic
 from raftlog.state.metadata import METADATA_TOPIC_ID, MetadataState
 from raftlog.storage.replica_log import ReplicaLog
 
-_GONE_S: Final = 90.0
-_STILL_S: Final = 60.0
+_ASSUME_DEAD_AFTER_S: Final = 90.0
+_FROZEN_AFTER_S: Final = 60.0
 """A broker that was frozen for this time does not trust its metadata until it has caught up. This must be
-shorter than ``_GONE_S``.
+shorter than ``_ASSUME_DEAD_AFTER_S``.
 """
-_PATIENCE_S: Final = 4.0
+_WAIT_MAX_S: Final = 4.0
 """The maximum time for which a request waits for other brokers to apply a deletion. After that, the client
 retries.
 """
-_ASK_S: Final = 1.0
+_PROBE_TIMEOUT_S: Final = 1.0
 _PAUSE_MIN_S: Final = 0.002
 _PAUSE_MAX_S: Final = 0.2
 
 
-class Endable(Protocol):
+class RetirableReplica(Protocol):
     """The parts of a replica that are needed to take it out of service."""
 
     log: ReplicaLog
@@ -87,16 +87,18 @@ class DeletedTopics:
             heartbeats.
     """
 
-    def __init__(self, host: Host, replicas: Iterable[Endable], last_heard_ms: Callable[[int], int]) -> None:
+    def __init__(
+        self, host: Host, replicas: Iterable[RetirableReplica], last_heard_ms: Callable[[int], int]
+    ) -> None:
         self._host = host
         self._replicas = replicas
         self._last_heard_ms = last_heard_ms
         self._loop = asyncio.get_running_loop()
         self._current_until_s = 0.0
-        self._seen = 0
-        self._known: dict[int, int] = {}
+        self._deletion_revision = 0
+        self._applied_indexes: dict[int, int] = {}
         """Maps a broker id to the metadata index that the broker has reported as applied."""
-        self._ended: dict[int, int] = {}
+        self._found_down_at_index: dict[int, int] = {}
         """Maps a broker id to the locally applied metadata index at the time when that broker was found not
         to be running.
         """
@@ -114,8 +116,8 @@ class DeletedTopics:
         """
         self._note_removed()
         revision = self._host.image.deletion_revision
-        if revision != self._seen:
-            self._seen = revision
+        if revision != self._deletion_revision:
+            self._deletion_revision = revision
             for replica in list(self._replicas):
                 self.end_if_deleted(replica)
 
@@ -127,7 +129,7 @@ class DeletedTopics:
     def _heard_ms(self, broker_id: int) -> int:
         return self._removed_ms.get(broker_id) or self._last_heard_ms(broker_id)
 
-    def end_if_deleted(self, replica: Endable) -> None:
+    def end_if_deleted(self, replica: RetirableReplica) -> None:
         """Take a replica out of service if its topic was deleted."""
         topic_id = replica.log.spec.topic_id
         if topic_id != METADATA_TOPIC_ID and self._host.image.topic_by_id(topic_id) is None:
@@ -140,27 +142,27 @@ class DeletedTopics:
         if self._loop.time() > self._current_until_s:
             raise Busy(f"broker {self._host.broker_id} does not know yet which topics were deleted")
 
-    async def stay_current(self, catch_up: Callable[[], Awaitable[None]]) -> None:
+    async def catch_up_after_freezes(self, catch_up: Callable[[], Awaitable[None]]) -> None:
         """Detect whenever the broker has been frozen, and call ``catch_up`` afterwards.
 
         The metadata must be up to date when this is called.
         """
         while True:
-            self._current_until_s = self._loop.time() + _STILL_S
+            self._current_until_s = self._loop.time() + _FROZEN_AFTER_S
             while self._loop.time() <= self._current_until_s:
-                self._current_until_s = self._loop.time() + _STILL_S
-                await asyncio.sleep(_STILL_S / 4)
+                self._current_until_s = self._loop.time() + _FROZEN_AFTER_S
+                await asyncio.sleep(_FROZEN_AFTER_S / 4)
             await catch_up()
 
     # -- on all brokers --------------------------------------------------------------------------------------
 
-    async def wait_until_ended(self, name: str) -> None:
+    async def wait_until_fenced(self, name: str) -> None:
         """Wait until no deleted topic of this name can accept records any more.
 
         Raises:
             Busy: Some brokers did not respond in time. The caller should retry.
         """
-        deadline, pause = self._loop.time() + _PATIENCE_S, _PAUSE_MIN_S
+        deadline, pause = self._loop.time() + _WAIT_MAX_S, _PAUSE_MIN_S
         while waiting := self._unaware_of(name):
             if self._loop.time() >= deadline:
                 brokers = ", ".join(map(str, sorted(waiting)))
@@ -169,7 +171,7 @@ class DeletedTopics:
                     "running, it may acknowledge records that are lost with the topic",
                     indeterminate=True,
                 )
-            await asyncio.gather(*map(self._ask, waiting))
+            await asyncio.gather(*map(self._probe, waiting))
             if self._unaware_of(name):
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, _PAUSE_MAX_S)
@@ -185,26 +187,30 @@ class DeletedTopics:
     def _can_commit(self, topic: Topic, index: int) -> set[int]:
         hosts = {broker_id for partition in topic.partitions for _, broker_id in partition.members}
         unaware = {each for each in hosts if not self._is_aware(each, index)}
-        leading = {each for each in unaware if self._ended.get(each, 0) < index and not self._is_gone(each)}
+        leading = {
+            each
+            for each in unaware
+            if self._found_down_at_index.get(each, 0) < index and not self._is_gone(each)
+        }
         return {each for partition in topic.partitions for each in _committing(partition, unaware, leading)}
 
     def _is_aware(self, broker_id: int, index: int) -> bool:
-        return broker_id == self._host.broker_id or self._known.get(broker_id, 0) >= index
+        return broker_id == self._host.broker_id or self._applied_indexes.get(broker_id, 0) >= index
 
     def _is_gone(self, broker_id: int) -> bool:
-        return self._loop.time() - self._heard_ms(broker_id) / 1000 >= _GONE_S
+        return self._loop.time() - self._heard_ms(broker_id) / 1000 >= _ASSUME_DEAD_AFTER_S
 
-    async def _ask(self, broker_id: int) -> None:
+    async def _probe(self, broker_id: int) -> None:
         """Find out which metadata index a broker has applied, or that it is not running."""
         index = self._host.image.applied_index
         try:
             request = MetadataRequest([], without_brokers=True)
-            answer = await self._host.router.ask_broker(broker_id, request, timeout=_ASK_S)
+            answer = await self._host.router.send_to_broker(broker_id, request, timeout=_PROBE_TIMEOUT_S)
         except RaftlogError:
             if await self._is_refused(broker_id):
-                self._ended[broker_id] = index
+                self._found_down_at_index[broker_id] = index
         else:
-            self._known[broker_id] = answer.version
+            self._applied_indexes[broker_id] = answer.version
 
     async def _is_refused(self, broker_id: int) -> bool:
         """Return whether connecting to the broker fails with "connection refused", which shows that it is not
@@ -215,7 +221,7 @@ class DeletedTopics:
             return False
         network = self._host.runtime.network
         try:
-            transport, _ = await network.connect(asyncio.Protocol, *address[1:], timeout=_ASK_S)
+            transport, _ = await network.connect(asyncio.Protocol, *address[1:], timeout=_PROBE_TIMEOUT_S)
         except ConnectionLost as error:
             return isinstance(error.__cause__, ConnectionRefusedError)
         with suppress(OSError):
@@ -235,7 +241,7 @@ def _committing(partition: Partition, unaware: set[int], leading: set[int]) -> I
         leading: The subset of ``unaware`` that may still accept records.
     """
     holders = [broker_id for _, broker_id in partition.members if broker_id in unaware]
-    voters = min(len(partition.founders), len(partition.replicas))
+    voters = min(len(partition.initial_members), len(partition.replicas))
     if 2 * len(holders) <= voters:
         return ()
     return leading.intersection(holders)

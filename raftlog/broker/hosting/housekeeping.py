@@ -23,11 +23,11 @@ logger = logging.getLogger("raftlog.broker")
 
 _INTERVAL_S: Final = 5.0
 _BUSY_INTERVAL_S: Final = 1.0
-_AT_ONCE: Final = 256
+_REPLICAS_PER_YIELD: Final = 256
 """The number of replicas to visit before yielding to the event loop. Visiting them takes about a
 millisecond.
 """
-_TIMES_AT_ONCE: Final = 100
+_TIME_ENTRIES_PER_INTERVAL: Final = 100
 """The maximum number of no-ops per interval that record the log time of idle partitions. Partitions that were
 created together become due together, so the no-ops are spread out.
 """
@@ -37,13 +37,13 @@ async def run_housekeeping(broker_id: int, replicas: ReplicaTable) -> None:
     """Periodically run the housekeeping of each replica, one at a time, until cancelled."""
     while True:
         await asyncio.sleep(_INTERVAL_S)
-        times_left = _TIMES_AT_ONCE
+        time_entries_left = _TIME_ENTRIES_PER_INTERVAL
         for number, replica in enumerate(list(replicas), 1):
-            if number % _AT_ONCE == 0:
+            if number % _REPLICAS_PER_YIELD == 0:
                 await asyncio.sleep(0)
-            if times_left:
+            if time_entries_left:
                 with suppress(RaftlogError):  # On failure, the no-op is still due in the next interval.
-                    times_left -= replica.keep_time()
+                    time_entries_left -= replica.append_time_if_due()
             if not replica.needs_housekeeping:
                 continue
             try:
@@ -119,7 +119,7 @@ async def _work_once(
     replicas: Iterable[Replica[Any]], work: Callable[[PartitionReplica], Awaitable[None]], what: str
 ) -> None:
     for number, replica in enumerate(list(replicas), 1):
-        if number % _AT_ONCE == 0:
+        if number % _REPLICAS_PER_YIELD == 0:
             await asyncio.sleep(0)
         if isinstance(replica, PartitionReplica) and replica.fault is None:
             try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from raftlog.archive.cuts import Part, Tail, write_tail
+from raftlog.archive.cuts import GroupToArchive, Tail, write_tail
 from raftlog.broker.archiving.archive import Archive
 from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.partitions.partition_replica import PartitionReplica
@@ -14,7 +14,7 @@ from raftlog.errors import NotLeader
 from raftlog.storage.snapshot_file import LogSnapshot
 
 _POLL_S: Final = 0.02
-_AT_ONCE: Final = 4
+_CONCURRENT_GROUPS: Final = 4
 """The number of Raft groups that are saved concurrently. Each may hold a segment in memory."""
 
 
@@ -28,14 +28,14 @@ async def save_groups(archive: Archive, replicas: ReplicaTable) -> Tail:
         ArchiveUnavailable, ArchiveRefused: The upload failed.
         RaftlogError: A group cannot be saved right now.
     """
-    limit = asyncio.Semaphore(_AT_ONCE)
+    limit = asyncio.Semaphore(_CONCURRENT_GROUPS)
 
-    async def save(replica: Replica[Any]) -> Part:
+    async def save(replica: Replica[Any]) -> GroupToArchive:
         async with limit:
             if isinstance(replica, PartitionReplica):
                 await replica.archiving.finish()
             spec = replica.log.spec
-            return Part(spec.topic_id, spec.partition, await _snapshot(replica))
+            return GroupToArchive(spec.topic_id, spec.partition, await _snapshot(replica))
 
     tasks = [asyncio.ensure_future(save(each)) for each in replicas if each.staged is not None]
     try:
@@ -52,4 +52,4 @@ async def _snapshot(replica: Replica[Any]) -> LogSnapshot:
         if replica.staged is None:
             raise NotLeader(f"{replica.name} has another leader now")
         await asyncio.sleep(_POLL_S)
-    return replica.describe_end()
+    return replica.snapshot_at_log_end()

@@ -104,25 +104,25 @@ class ReplicaRepair:
         self._liveness = liveness
         self._random = random
         self._on_change = on_change
-        self._wanted = asyncio.Event()
-        self._notes: dict[int, str] = {}
+        self._repair_requested = asyncio.Event()
+        self._status_notes: dict[int, str] = {}
         self._dropped_below = 0
         """During a repair, the highest first log index reported by a peer that could not supply the entries.
         That peer has dropped everything below it.
         """
-        self._damage.on_damage_found = self._found
+        self._damage.on_damage_found = self._on_damage_found
 
     # -- progress --------------------------------------------------------------------------------------------
 
     def retry_now(self) -> None:
         """Retry pending repairs immediately, because a peer has become reachable again."""
-        self._wanted.set()
+        self._repair_requested.set()
 
     def progress_of(self, replica_id: int) -> str:
         """Return a description of a replica's repair for the status report, or an empty string if there is
         none.
         """
-        return self._notes.get(replica_id, "")
+        return self._status_notes.get(replica_id, "")
 
     def _log(self, level: int, event: str, replica_id: int, what: str) -> None:
         broker_id, spec = self._broker_id, self._damage.spec_of(replica_id)
@@ -142,9 +142,9 @@ class ReplicaRepair:
             **place,
         )
 
-    def _found(self, replica_id: int) -> None:
+    def _on_damage_found(self, replica_id: int) -> None:
         self._log(logging.WARNING, "replica_damaged", replica_id, "a file is damaged")
-        self._wanted.set()
+        self._repair_requested.set()
         replica = self._replicas.by_id.get(replica_id)
         if replica is not None:
             self._liveness.wake_if_busy(replica)
@@ -153,18 +153,18 @@ class ReplicaRepair:
         """Repair damaged replicas as they are found, until cancelled."""
         backoff = _BACKOFF_MIN_S
         while True:
-            self._wanted.clear()
+            self._repair_requested.clear()
             before = self.completed
             for replica_id in self._damage.needing_repair:
                 if replica_id not in self._replicas.unrepairable:
-                    await self._try(replica_id)
+                    await self._try_repair(replica_id)
             if self._replicas.unrepairable.issuperset(self._damage.needing_repair):
-                await self._wanted.wait()
+                await self._repair_requested.wait()
                 continue
             backoff = _BACKOFF_MIN_S if self.completed > before else min(2 * backoff, _BACKOFF_MAX_S)
             try:
                 async with asyncio.timeout(backoff):
-                    await self._wanted.wait()
+                    await self._repair_requested.wait()
             except TimeoutError:
                 pass
 
@@ -179,8 +179,8 @@ class ReplicaRepair:
         while replica_id in self._damage.needing_repair:
             # Without its metadata, the broker does not know which peers matter, so it connects to all.
             for broker_id in self._peers.addresses:
-                self._peers.visit(broker_id)
-            await self._try(replica_id)
+                self._peers.connect_temporarily(broker_id)
+            await self._try_repair(replica_id)
             if replica_id not in self._damage.needing_repair:
                 return
             alone = len(self._peers.addresses) == 1
@@ -189,13 +189,13 @@ class ReplicaRepair:
                 raise error or DamagedData(self.progress_of(replica_id))
             await asyncio.sleep(_BACKOFF_MIN_S)
 
-    async def _try(self, replica_id: int) -> None:
+    async def _try_repair(self, replica_id: int) -> None:
         try:
             await self._repair(replica_id)
         # FileNotFoundError means that the replica was deleted in the meantime.
         except (RaftlogError, FileNotFoundError) as error:
-            self._notes[replica_id] = f"cannot be repaired now: {error}"
-            self._log(logging.WARNING, "repair_waits", replica_id, self._notes[replica_id])
+            self._status_notes[replica_id] = f"cannot be repaired now: {error}"
+            self._log(logging.WARNING, "repair_waits", replica_id, self._status_notes[replica_id])
 
     async def _repair(self, replica_id: int) -> None:
         steps, was_stopped = 0, replica_id in self._damage.unrecovered
@@ -204,7 +204,9 @@ class ReplicaRepair:
             spec = self._damage.spec_of(replica_id)
             if spec is None:
                 break
-            if not isinstance(damage, BrokenSnapshot) and await self._goes_on_without(spec, damage):
+            if not isinstance(damage, BrokenSnapshot) and await self._skip_damage_if_only_replica(
+                spec, damage
+            ):
                 done = True
             elif isinstance(damage, BrokenLog):
                 done = await self._repair_log(spec, damage)
@@ -216,7 +218,7 @@ class ReplicaRepair:
             if not done:
                 return
             steps += 1
-        self._notes.pop(replica_id, None)
+        self._status_notes.pop(replica_id, None)
         # The last repair step may have reached the disk although it was reported as failed.
         if steps or was_stopped:
             if self._damage.missing.get(replica_id) == missing:
@@ -227,7 +229,7 @@ class ReplicaRepair:
     def replace(self, spec: ReplicaSpec, why: str) -> None:
         """Record that the replica cannot be repaired, so that a new replica is requested in its place."""
         self._replicas.unrepairable.add(spec.replica_id)
-        note = self._notes[spec.replica_id] = f"cannot be repaired: {why}"
+        note = self._status_notes[spec.replica_id] = f"cannot be repaired: {why}"
         self._log(logging.ERROR, "replica_beyond_help", spec.replica_id, note)
         self._on_change()
 
@@ -242,7 +244,7 @@ class ReplicaRepair:
         self._random.shuffle(found)
         return found
 
-    async def _goes_on_without(self, spec: ReplicaSpec, damage: DamagedData) -> bool:
+    async def _skip_damage_if_only_replica(self, spec: ReplicaSpec, damage: DamagedData) -> bool:
         """Let a partition's only replica continue without its damaged entries.
 
         Returns False if there are other replicas, or if the entries cannot be skipped.
@@ -254,7 +256,7 @@ class ReplicaRepair:
         is_only = await self._is_only_copy(spec)
         if is_only is None and not isinstance(damage, BrokenLog):
             raise NotLeader("the metadata group has no leader yet", leader=None, term=0)
-        if not is_only or not await self._damage.leave_out(damage, spec.replica_id):
+        if not is_only or not await self._damage.skip_lost_entries(damage, spec.replica_id):
             return False
         what = f"continues without some records that no other replica has: {damage.message}"
         self._log(logging.ERROR, "records_missing", spec.replica_id, what)
@@ -278,7 +280,9 @@ class ReplicaRepair:
             return False
         if set(topic.partitions[spec.partition].hosts.values()) != {self._broker_id}:
             return False
-        answer = await self._router.ask_broker(leader, MetadataRequest([spec.topic]), timeout=_ASK_TIMEOUT_S)
+        answer = await self._router.send_to_broker(
+            leader, MetadataRequest([spec.topic]), timeout=_ASK_TIMEOUT_S
+        )
         rows = [row for row in answer.topics if row.topic_id == spec.topic_id]
         partition = rows[0].partitions[spec.partition] if rows else None
         return partition is not None and {*partition.replicas, *partition.leaving} == {self._broker_id}
@@ -290,7 +294,7 @@ class ReplicaRepair:
         patch = await self._damage.start_log_repair(damage)
         index, last_index = patch.index, patch.last_index
         self._dropped_below = 0
-        self._notes[spec.replica_id] = f"being repaired: {damage.message}"
+        self._status_notes[spec.replica_id] = f"being repaired: {damage.message}"
         try:
             sources = self._sources(spec)
             # Try each peer first in turn: if peers have different entries, those of the first one are used.
@@ -304,16 +308,16 @@ class ReplicaRepair:
         finally:
             await patch.close()
         if self._dropped_below > index and self._replicas.by_id.get(spec.replica_id) is None:
-            begun = await self._begin_behind(spec, self._dropped_below - 1)
+            begun = await self._restart_from_peer_snapshot(spec, self._dropped_below - 1)
             if begun is False:
                 self.replace(
                     spec, f"the other replicas' logs begin at entry {self._dropped_below}: {damage.message}"
                 )
             elif begun is None:
-                self._notes[spec.replica_id] = f"waits for a peer's snapshot: {damage.message}"
+                self._status_notes[spec.replica_id] = f"waits for a peer's snapshot: {damage.message}"
             return bool(begun)
         else:
-            self._notes[spec.replica_id] = (
+            self._status_notes[spec.replica_id] = (
                 f"waits for a peer that has entries {index} to {last_index}: {damage.message}"
             )
         return False
@@ -338,7 +342,7 @@ class ReplicaRepair:
     async def _frames_of(self, broker_id: int, spec: ReplicaSpec, index: int, prev_crc: int) -> memoryview:
         request = LogFramesRequest(spec.topic_id, spec.partition, index, prev_crc, FRAMES_BYTES_MAX)
         try:
-            answer, payload = await self._router.ask_for_bytes(broker_id, request, timeout=_ASK_TIMEOUT_S)
+            answer, payload = await self._router.send_for_payload(broker_id, request, timeout=_ASK_TIMEOUT_S)
         except RaftlogError as error:
             logger.debug(
                 "broker %d: repair request to broker %d failed: %s", self._broker_id, broker_id, error
@@ -351,7 +355,7 @@ class ReplicaRepair:
 
     async def _repair_snapshot(self, spec: ReplicaSpec, damage: BrokenSnapshot) -> bool:
         """Repair a snapshot, and return whether it was restored or is no longer needed."""
-        self._notes[spec.replica_id] = f"being repaired: {damage.message}"
+        self._status_notes[spec.replica_id] = f"being repaired: {damage.message}"
         for index in damage.indexes:
             for broker_id in self._sources(spec):
                 data = await self._snapshot_of(broker_id, spec, index)
@@ -360,7 +364,7 @@ class ReplicaRepair:
                 except DamagedData:
                     continue  # This broker does not have the snapshot, or its copy is damaged.
                 return True
-            if await self._do_without(spec, index):
+            if await self._drop_damaged_snapshot(spec, index):
                 return True
         if self._replicas.by_id.get(spec.replica_id) is None:
             self._dropped_below = 0
@@ -368,13 +372,17 @@ class ReplicaRepair:
             for broker_id in self._sources(spec):
                 await self._frames_of(broker_id, spec, damage.indexes[0] + 1, 0)
             first_index = self._dropped_below
-            if first_index > damage.indexes[0] + 1 and await self._begin_behind(spec, first_index - 1):
+            if first_index > damage.indexes[0] + 1 and await self._restart_from_peer_snapshot(
+                spec, first_index - 1
+            ):
                 return True
         indexes = ", ".join(map(str, damage.indexes))
-        self._notes[spec.replica_id] = f"waits for a peer that has a snapshot at {indexes}: {damage.message}"
+        self._status_notes[spec.replica_id] = (
+            f"waits for a peer that has a snapshot at {indexes}: {damage.message}"
+        )
         return False
 
-    async def _begin_behind(self, spec: ReplicaSpec, index: int) -> bool | None:
+    async def _restart_from_peer_snapshot(self, spec: ReplicaSpec, index: int) -> bool | None:
         """Restart the log from the snapshot of a peer that has already dropped the missing entries.
 
         Returns whether that succeeded, or None if no peer sent the snapshot but a later attempt may get it.
@@ -395,7 +403,9 @@ class ReplicaRepair:
         try:
             while True:
                 request = SnapshotBytesRequest(spec.topic_id, spec.partition, index, len(data), CHUNK_BYTES)
-                answer, payload = await self._router.ask_for_bytes(broker_id, request, timeout=_ASK_TIMEOUT_S)
+                answer, payload = await self._router.send_for_payload(
+                    broker_id, request, timeout=_ASK_TIMEOUT_S
+                )
                 data += payload
                 if not payload or not len(data) < answer.total <= SNAPSHOT_BYTES_MAX:
                     return bytes(data)
@@ -405,7 +415,7 @@ class ReplicaRepair:
             )
             return b""
 
-    async def _do_without(self, spec: ReplicaSpec, index: int) -> bool:
+    async def _drop_damaged_snapshot(self, spec: ReplicaSpec, index: int) -> bool:
         """Try to do without a damaged snapshot that no peer has, and return whether that succeeded.
 
         A newer snapshot can take its place if the log up to that snapshot may be dropped. Otherwise the

@@ -94,7 +94,7 @@ class ReplicaTable:
             if isinstance(replica, PartitionReplica)
         }
 
-    def with_records(self, replica_id: int) -> PartitionReplica:
+    def partition_replica_by_id(self, replica_id: int) -> PartitionReplica:
         """Return the replica with this id, which must belong to a partition that holds user records.
 
         Raises:

@@ -60,10 +60,10 @@ class AccessControl:
         """Return True if the client has not logged in and the cluster requires a login."""
         return client.principal == ANONYMOUS and self.settings.login == "required"
 
-    def is_free(self, client: Client) -> bool:
+    def is_unrestricted(self, client: Client) -> bool:
         """Return True if the client may do everything, so that the caller can skip individual checks."""
         self._refresh()
-        return self._authorizer.is_free(client)
+        return self._authorizer.is_unrestricted(client)
 
     def allows(
         self, client: Client, operation: Operation, resource: Resource, name: str = CLUSTER_NAME
@@ -75,10 +75,10 @@ class AccessControl:
         self._refresh()
         return self._authorizer.allows(client, operation, resource, name)
 
-    def allows_somewhere(self, client: Client, operation: Operation, resource: Resource) -> bool:
+    def allows_on_any_resource(self, client: Client, operation: Operation, resource: Resource) -> bool:
         """Return True if the client may perform the operation on at least one resource of this type."""
         self._refresh()
-        return self._authorizer.allows_somewhere(client, operation, resource)
+        return self._authorizer.allows_on_any_resource(client, operation, resource)
 
     def refusal(
         self, client: Client, operation: Operation, resource: Resource, name: str = CLUSTER_NAME
@@ -99,13 +99,13 @@ class AccessControl:
         """
         if self.allows(client, operation, resource, name):
             return None
-        return _error(client, operation, resource, name)
+        return _permission_denied(client, operation, resource, name)
 
     def denial(
         self, client: Client, operation: Operation, resource: Resource, name: str = CLUSTER_NAME
     ) -> PermissionDenied:
         """Create the error for an operation that is known to be denied, and record it in the audit log."""
-        error = _error(client, operation, resource, name)
+        error = _permission_denied(client, operation, resource, name)
         self.note(client, error)
         return error
 
@@ -135,8 +135,10 @@ class AccessControl:
             self._authorizer = Authorizer(image.acls, self._settings.super_users)
 
 
-def _error(client: Client, operation: Operation, resource: Resource, name: str) -> PermissionDenied:
-    what = "the cluster" if resource is Resource.CLUSTER else f"{_NAMES[resource]} {name!r}"
+def _permission_denied(
+    client: Client, operation: Operation, resource: Resource, name: str
+) -> PermissionDenied:
+    what = "the cluster" if resource is Resource.CLUSTER else f"{_RESOURCE_LABELS[resource]} {name!r}"
     return PermissionDenied(
         f"{client.principal} may not {operation.name} {what}",
         principal=client.principal,
@@ -146,7 +148,7 @@ def _error(client: Client, operation: Operation, resource: Resource, name: str) 
     )
 
 
-_NAMES: Final = {
+_RESOURCE_LABELS: Final = {
     Resource.TOPIC: "topic",
     Resource.GROUP: "group",
     Resource.TRANSACTIONAL_ID: "transactional id",

@@ -15,7 +15,7 @@ from raftlog.errors import Busy, RaftlogError
 from raftlog.state.image import internal_replication
 from raftlog.state.metadata_commands import CreateTopic
 
-_WAIT_S: Final = 5.0
+_CREATE_TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 0.03
 
 
@@ -47,7 +47,7 @@ class InternalTopics:
         """
         error: RaftlogError | None = None
         try:
-            async with asyncio.timeout(_WAIT_S), self._lock:
+            async with asyncio.timeout(_CREATE_TIMEOUT_S), self._lock:
                 while missing := [name for name in names if name not in self._metadata.image.topics]:
                     error = await self._create(missing[0])
                     await asyncio.sleep(_RETRY_S)

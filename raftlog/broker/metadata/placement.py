@@ -24,7 +24,7 @@ from typing import Final
 
 from raftlog.errors import ConfigError, InvalidReplicationFactor
 
-_COMPARED_MAX: Final = 6
+_CANDIDATES_COMPARED_MAX: Final = 6
 """The maximum number of a zone's least loaded brokers that are compared when placing one replica."""
 
 
@@ -40,7 +40,7 @@ class BrokerInfo:
     """The number of partitions for which this broker is the preferred leader."""
 
 
-def stand_ins(
+def choose_fallback_brokers(
     others: Sequence[BrokerInfo], usable: int, factor: int, alive: Container[int], draining: Container[int]
 ) -> list[BrokerInfo]:
     """Choose fallback brokers if too few usable ones exist. Return an empty list if that would not suffice.
@@ -89,25 +89,27 @@ def place_replicas(
             brokers=len(brokers),
         )
     ranked = sorted(brokers, key=lambda broker: broker.id)
-    queues = _Queues(ranked)
+    queues = _ZoneQueues(ranked)
     placement = [queues.take(replication_factor) for _ in range(partitions)]
     _choose_leaders(placement, {broker.id: broker.leaders for broker in ranked})
     return placement
 
 
-class _Queues:
+class _ZoneQueues:
     """The brokers of each zone, in the order in which they should receive replicas."""
 
     def __init__(self, brokers: Sequence[BrokerInfo]) -> None:
         self._zones: dict[str, list[tuple[int, int, int, str]]] = {}
         """For each zone, a sorted list of (replica count, when last chosen, broker id, node id)."""
-        for turn, broker in enumerate(brokers):
-            self._zones.setdefault(broker.zone, []).append((broker.replicas, turn, broker.id, broker.node_id))
+        for last_chosen, broker in enumerate(brokers):
+            self._zones.setdefault(broker.zone, []).append(
+                (broker.replicas, last_chosen, broker.id, broker.node_id)
+            )
         for queue in self._zones.values():
             queue.sort()
-        self._turn = len(brokers)
-        self._shared: dict[int, dict[int, int]] = {broker.id: {} for broker in brokers}
-        """``_shared[a][b]`` is the number of new partitions that have replicas on both broker a and
+        self._choice_count = len(brokers)
+        self._shared_partitions: dict[int, dict[int, int]] = {broker.id: {} for broker in brokers}
+        """``_shared_partitions[a][b]`` is the number of new partitions that have replicas on both broker a and
         broker b.
         """
 
@@ -120,11 +122,11 @@ class _Queues:
         for _ in range(count):
             zone, position = self._find_best(chosen, nodes, zones)
             replicas, _, broker_id, node_id = self._zones[zone].pop(position)
-            self._turn += 1
-            served.append((zone, (replicas + 1, self._turn, broker_id, node_id)))
-            mine = self._shared[broker_id]
+            self._choice_count += 1
+            served.append((zone, (replicas + 1, self._choice_count, broker_id, node_id)))
+            mine = self._shared_partitions[broker_id]
             for other in chosen:
-                mine[other] = self._shared[other][broker_id] = mine.get(other, 0) + 1
+                mine[other] = self._shared_partitions[other][broker_id] = mine.get(other, 0) + 1
             chosen.append(broker_id)
             nodes.append(node_id)
             zones.append(zone)
@@ -137,17 +139,17 @@ class _Queues:
         best: tuple[int, int, int, int, int, str, int] | None = None
         for zone, queue in self._zones.items():
             in_zone, compared = zones.count(zone), 0
-            for position, (replicas, turn, broker_id, node_id) in enumerate(queue):
+            for position, (replicas, last_chosen, broker_id, node_id) in enumerate(queue):
                 if best is not None and not best[0] and (in_zone, replicas) > best[1:3]:
                     break
-                on_node, shared, mine = nodes.count(node_id), 0, self._shared[broker_id]
+                on_node, shared, mine = nodes.count(node_id), 0, self._shared_partitions[broker_id]
                 for other in chosen:
                     shared += mine.get(other, 0)
-                key = on_node, in_zone, replicas, shared, turn, zone, position
+                key = on_node, in_zone, replicas, shared, last_chosen, zone, position
                 if best is None or key < best:
                     best = key
                 compared += not on_node
-                if compared == _COMPARED_MAX or not (on_node or shared):
+                if compared == _CANDIDATES_COMPARED_MAX or not (on_node or shared):
                     break
         assert best is not None, "there are enough brokers"
         return best[5:]
@@ -172,15 +174,15 @@ def _choose_leaders(placement: list[list[int]], leaders: dict[int, int]) -> None
         most, least = max(leaders[each] for each in leaders.keys() - done), min(leaders.values())
         if most - least < 2:
             return
-        for giver in [each for each in leaders if leaders[each] == most]:
-            if giver not in done:
-                _hand_over(led, leaders, giver, done)
+        for source in [each for each in leaders if leaders[each] == most]:
+            if source not in done:
+                _move_one_leadership(led, leaders, source, done)
 
 
-def _hand_over(
-    led: dict[int, dict[int, list[int]]], leaders: dict[int, int], giver: int, done: set[int]
+def _move_one_leadership(
+    led: dict[int, dict[int, list[int]]], leaders: dict[int, int], source: int, done: set[int]
 ) -> None:
-    """Move one leadership away from ``giver`` along the shortest chain that improves the balance.
+    """Move one leadership away from ``source`` along the shortest chain that improves the balance.
 
     The chain is found by breadth-first search. If there is none, then no broker that the search reached can
     start or be part of such a chain, so all of them are added to ``done``.
@@ -188,11 +190,11 @@ def _hand_over(
     Args:
         led: The partitions that each broker leads, by broker id and partition index.
         leaders: The number of partitions that each broker leads, including those of other topics.
-        giver: A broker that leads at least as many partitions as any other broker that is not in ``done``.
+        source: A broker that leads at least as many partitions as any other broker that is not in ``done``.
         done: The brokers whose leaderships no longer change.
     """
-    reached: dict[int, tuple[int, int] | None] = {giver: None}  # broker -> (previous broker, partition)
-    queue = deque([giver])
+    reached: dict[int, tuple[int, int] | None] = {source: None}  # broker -> (previous broker, partition)
+    queue = deque([source])
     while queue:
         holder = queue.popleft()
         for index, brokers in led[holder].items():
@@ -200,24 +202,24 @@ def _hand_over(
                 if follower in reached or follower in done:
                     continue
                 reached[follower] = holder, index
-                if leaders[follower] <= leaders[giver] - 2:
-                    leaders[giver] -= 1
+                if leaders[follower] <= leaders[source] - 2:
+                    leaders[source] -= 1
                     leaders[follower] += 1
-                    _hand_back(led, reached, follower)
+                    _apply_chain(led, reached, follower)
                     return
                 queue.append(follower)
     done.update(reached)
 
 
-def _hand_back(
-    led: dict[int, dict[int, list[int]]], reached: dict[int, tuple[int, int] | None], taker: int
+def _apply_chain(
+    led: dict[int, dict[int, list[int]]], reached: dict[int, tuple[int, int] | None], recipient: int
 ) -> None:
     """Transfer the leaderships along a chain, starting at its last broker."""
-    while (link := reached[taker]) is not None:
+    while (link := reached[recipient]) is not None:
         holder, index = link
-        brokers = led[taker][index] = led[holder].pop(index)
-        _put_first(brokers, taker)
-        taker = holder
+        brokers = led[recipient][index] = led[holder].pop(index)
+        _put_first(brokers, recipient)
+        recipient = holder
 
 
 def _put_first(brokers: list[int], leader: int) -> None:

@@ -60,7 +60,7 @@ the release that introduces it.
 _LONG_INTERVAL_LEVEL: Final = 2
 """The feature level from which ``flush_interval_ms`` may exceed ``FLUSH_INTERVAL_MS_MAX``."""
 _FLUSH_ARCHIVE_LEVEL: Final = 6
-_FIXED: Final = {
+_IMMUTABLE_SETTINGS: Final = {
     "segment_bytes": "all replicas of a partition must split its log into the same segments",
     "flush": "replicas must know after a power failure whether they may lack acknowledged records",
     "flush_interval_ms": "it is part of each replica's manifest",
@@ -88,16 +88,20 @@ def changed_config(topic: Topic, changes: Mapping[str, Any], replace: bool = Fal
     """
     before = TopicConfig.model_validate(topic.config)
     given = {name: value for name, value in changes.items() if value is not None}
-    kept = {name: value for name, value in explicit_config(before).items() if not replace or name in _FIXED}
+    kept = {
+        name: value
+        for name, value in explicit_config(before).items()
+        if not replace or name in _IMMUTABLE_SETTINGS
+    }
     named = TopicConfig.names_of(changes)
     after = TopicConfig.model_validate(
         {name: value for name, value in kept.items() if name not in named}
         | explicit_config(TopicConfig.model_validate(given))
     )
-    for name, reason in _FIXED.items():
+    for name, reason in _IMMUTABLE_SETTINGS.items():
         now, then = getattr(before, name), getattr(after, name)
-        is_free = name != "segment_bytes" and "interval" not in (before.flush, after.flush)
-        if now != then and not is_free:
+        may_change = name != "segment_bytes" and "interval" not in (before.flush, after.flush)
+        if now != then and not may_change:
             raise ConfigError(
                 f"{name} of topic {topic.name!r} cannot be changed from {now!r}, because {reason}: to use "
                 f"{then!r}, create another topic"

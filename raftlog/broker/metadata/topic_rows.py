@@ -16,13 +16,13 @@ from raftlog.net.rpc import PartitionRow, TopicRow
 from raftlog.state.image import Partition, Topic
 
 
-def row_of_new(topic: Topic) -> TopicRow:
+def new_topic_row(topic: Topic) -> TopicRow:
     """Describe a new topic, whose leaders are not known yet."""
     return _topic_row(topic, [_partition_row(partition, -1, 0) for partition in topic.partitions])
 
 
 @dataclass(frozen=True, slots=True)
-class _Told:
+class _CachedRow:
     """The cached description of a topic, with the topic and leader table revision that it was built from."""
 
     topic: Topic
@@ -30,7 +30,7 @@ class _Told:
     row: TopicRow
 
 
-class TopicRows:
+class TopicRowCache:
     """Describes topics for metadata responses, and caches the descriptions.
 
     Args:
@@ -49,35 +49,35 @@ class TopicRows:
         self._existing = existing
         self._leaders = leaders
         self._replicas = replicas
-        self._told: dict[bytes, _Told] = {}
+        self._cache: dict[bytes, _CachedRow] = {}
 
     def row(self, topic: Topic) -> TopicRow:
         """Describe a topic, with the leaders that this broker knows. The caller must not modify the
         result.
         """
-        told, revision = self._told.get(topic.topic_id), self._leaders.revision
-        if told is not None and told.revision == revision and told.topic is topic:
-            return told.row
-        if told is None:
+        cached, revision = self._cache.get(topic.topic_id), self._leaders.revision
+        if cached is not None and cached.revision == revision and cached.topic is topic:
+            return cached.row
+        if cached is None:
             rows = [self._row(partition) for partition in topic.partitions]
         else:
-            rows = self._renewed(told, topic)
+            rows = self._updated_rows(cached, topic)
         row = _topic_row(topic, rows)
-        if len(self._told) > len(self._existing()):  # the cache still holds deleted topics
-            self._told.clear()
-        self._told[topic.topic_id] = _Told(topic, revision, row)
+        if len(self._cache) > len(self._existing()):  # the cache still holds deleted topics
+            self._cache.clear()
+        self._cache[topic.topic_id] = _CachedRow(topic, revision, row)
         return row
 
-    def _renewed(self, told: _Told, topic: Topic) -> list[PartitionRow]:
-        rows = told.row.partitions.copy()
-        if told.topic is not topic:
-            before = told.topic.partitions
+    def _updated_rows(self, cached: _CachedRow, topic: Topic) -> list[PartitionRow]:
+        rows = cached.row.partitions.copy()
+        if cached.topic is not topic:
+            before = cached.topic.partitions
             for index, partition in enumerate(topic.partitions):
                 if index == len(rows):
                     rows.append(self._row(partition))
                 elif partition is not before[index]:
                     rows[index] = self._row(partition)
-        for index in self._leaders.changed_since(topic.topic_id, told.revision):
+        for index in self._leaders.changed_since(topic.topic_id, cached.revision):
             rows[index] = self._row(topic.partitions[index])
         return rows
 

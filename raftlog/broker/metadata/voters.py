@@ -19,7 +19,7 @@ METADATA_VOTERS_MAX: Final = 5
 """The metadata group has up to this many voters. All other brokers are learners."""
 
 
-class Site(NamedTuple):
+class VoterCandidate(NamedTuple):
     """A member of the metadata group, with its location and availability."""
 
     member: int
@@ -29,7 +29,9 @@ class Site(NamedTuple):
     zone: str
 
 
-def choose_voters(voters: Sequence[Site], others: Sequence[Site], leader: int) -> list[int]:
+def choose_voters(
+    voters: Sequence[VoterCandidate], others: Sequence[VoterCandidate], leader: int
+) -> list[int]:
     """Return the next set of voters. Add voters if there are too few, or else swap one if that lowers the
     risk.
 
@@ -40,10 +42,10 @@ def choose_voters(voters: Sequence[Site], others: Sequence[Site], leader: int) -
     """
     chosen, left = list(voters), list(others)
     while len(chosen) < METADATA_VOTERS_MAX and left:
-        chosen.append(min(_unlike(left, chosen), key=lambda site: _risk([*chosen, site])))
+        chosen.append(min(_distinct_candidates(left, chosen), key=lambda site: _risk([*chosen, site])))
         left.remove(chosen[-1])
     if len(chosen) == len(voters):
-        candidates = _unlike(left, chosen)
+        candidates = _distinct_candidates(left, chosen)
         options = [
             [*(site for site in voters if site is not old), new]
             for old in sorted(voters, key=lambda site: (site.member == leader, -site.member))
@@ -53,20 +55,22 @@ def choose_voters(voters: Sequence[Site], others: Sequence[Site], leader: int) -
     return [site.member for site in chosen]
 
 
-def _unlike(others: Sequence[Site], voters: Sequence[Site]) -> list[Site]:
+def _distinct_candidates(
+    others: Sequence[VoterCandidate], voters: Sequence[VoterCandidate]
+) -> list[VoterCandidate]:
     """Return one candidate from each class of equivalent candidates.
 
     Even among a thousand brokers, only a few differ in ways that affect the choice.
     """
     nodes, zones = {site.node_id for site in voters}, {site.zone for site in voters}
-    kinds: dict[object, Site] = {}
+    kinds: dict[object, VoterCandidate] = {}
     for site in others:
         node_id, zone = site.node_id in nodes and site.node_id, site.zone in zones and site.zone
         kinds.setdefault((site.is_absent, site.is_transient, node_id, zone), site)
     return list(kinds.values())
 
 
-def _risk(voters: Sequence[Site]) -> tuple[int, ...]:
+def _risk(voters: Sequence[VoterCandidate]) -> tuple[int, ...]:
     nodes, zones = Counter(site.node_id for site in voters), Counter(site.zone for site in voters)
     return (
         sum(site.is_absent for site in voters),

@@ -48,7 +48,7 @@ class BrokerSampler:
         self._syncs = syncs
         self._series_max = series_max
         self._group_lag = GroupLag(broker, broker.replicas)
-        self._dead: Counter[str] = Counter()
+        self._dead_letters: Counter[str] = Counter()
         self._free_bytes: int | None = None
         self._measuring: asyncio.Task[None] | None = None
         self._committed: dict[int, int] = {}
@@ -129,7 +129,7 @@ class BrokerSampler:
         for replica in broker.replicas:
             if replica.fault is not None:
                 continue
-            replicas += replica is not broker.metadata.replica or self._votes_on()
+            replicas += replica is not broker.metadata.replica or self._is_draining_voter()
             node, replica_id = replica.node, replica.replica_id
             if node.role is Role.LEADER:
                 leaders += 1
@@ -152,7 +152,7 @@ class BrokerSampler:
         yield Sample(c.WAITING_FETCHES, (waiting,))
         yield Sample(c.OPEN_TRANSACTIONS, (transactions,))
 
-    def _votes_on(self) -> bool:
+    def _is_draining_voter(self) -> bool:
         """Return True if this broker is draining but is still a voter of the metadata group.
 
         Such a broker must not be stopped yet, even if it holds no other replicas.
@@ -195,8 +195,8 @@ class BrokerSampler:
             dead[topic.name] += count or 0
         for (topic, _), count in zip(led, counts, strict=True):
             if count is None:  # keep the old count, so that an unreachable coordinator does not end an alert
-                dead[topic.name] = max(dead[topic.name], self._dead[topic.name])
-        self._dead = dead
+                dead[topic.name] = max(dead[topic.name], self._dead_letters[topic.name])
+        self._dead_letters = dead
 
     def _queues(self) -> Iterator[Sample]:
         tasks: Counter[tuple[str, str, str]] = Counter()
@@ -207,7 +207,7 @@ class BrokerSampler:
                         tasks[replica.log.spec.topic, group, state] += count
         for tags, count in tasks.items():
             yield Sample(c.QUEUE_TASKS, (count,), tags)
-        for name, count in self._dead.items():
+        for name, count in self._dead_letters.items():
             yield Sample(c.DEAD_LETTERS, (count,), (name,))
         for topic_id, group, ended in self._broker.queues.ended():
             topic = self._broker.image.topic_by_id(topic_id)
@@ -241,7 +241,7 @@ class BrokerSampler:
         missing = missing_objects(archive, self._broker.replicas.upkeeps())
         yield Sample(c.ARCHIVE_MISSING, (len(missing),))
         yield Sample(c.ARCHIVE_REWRITTEN, (archive.losses.rewritten if archive else 0,))
-        part = self._broker.cut_part
+        part = self._broker.cut_participant
         yield Sample(c.ARCHIVE_AGE, (part.unsaved_s if archive else 0.0,))
         yield Sample(c.ARCHIVE_CUT_KNOWN, (int(part.saved_s is not None),))
         yield Sample(c.ARCHIVE_HOLD, (part.held_s,))

@@ -34,7 +34,7 @@ Span = tuple[int, int]
 """A partition's first offset, and the offset after its last committed record."""
 
 
-class _Read(NamedTuple):
+class _ConsumedPartition(NamedTuple):
     """A partition that a group reads."""
 
     group: str
@@ -67,7 +67,7 @@ class GroupLag:
 
     async def refresh(self) -> None:
         """Compute the lag of all groups. Partitions whose brokers do not respond are left out."""
-        reads = list(self._reads())
+        reads = list(self._consumed_partitions())
         spans = self._local_spans({each.partition_name for each in reads})
         await self._ask_leaders({each.partition_name for each in reads} - spans.keys(), spans)
         self.lag = {}
@@ -77,7 +77,7 @@ class GroupLag:
                 self.lag[group, *partition_name] = offsets_between(max(committed or 0, start), end)
         self._count_consumed(reads)
 
-    def _reads(self) -> Iterator[_Read]:
+    def _consumed_partitions(self) -> Iterator[_ConsumedPartition]:
         """Yield every partition of the topics that a group subscribes to or has committed offsets for."""
         image = self._host.image
         for replica in self._replicas:
@@ -91,7 +91,9 @@ class GroupLag:
                     for index in range(0 if topic is None else len(topic.partitions)):
                         assert topic is not None
                         known = offsets.get((topic_id, index))
-                        yield _Read(group, (topic.name, index), None if known is None else known.offset)
+                        yield _ConsumedPartition(
+                            group, (topic.name, index), None if known is None else known.offset
+                        )
 
     def _local_spans(self, wanted: set[PartitionName]) -> dict[PartitionName, Span]:
         """Return the start and end offsets of the partitions that have a local replica with a known
@@ -123,13 +125,13 @@ class GroupLag:
 
     async def _ask(self, broker_id: int, topics: list[str]) -> BrokerStatusResponse | None:
         try:
-            return await self._host.router.ask_broker(
+            return await self._host.router.send_to_broker(
                 broker_id, BrokerStatusRequest(topics), timeout=_ASK_TIMEOUT_S
             )
         except RaftlogError:
             return None
 
-    def _count_consumed(self, reads: list[_Read]) -> None:
+    def _count_consumed(self, reads: list[_ConsumedPartition]) -> None:
         offsets = {
             (each.group, each.partition_name): each.committed for each in reads if each.committed is not None
         }

@@ -43,24 +43,24 @@ logger = logging.getLogger("raftlog.broker")
 
 SEGMENT_BYTES: Final = 32 << 20
 """The leader rolls the active segment at this size, so that its records reach the archive soon."""
-SEGMENT_PART_BEFORE_CUT: Final = 0.5
+SEGMENT_FRACTION_BEFORE_CUT: Final = 0.5
 """Shortly before an archive cut (cluster snapshot), a segment is rolled at this fraction of the usual size.
 Otherwise the cut would upload its records, and the volume would later upload them again.
 """
 SEGMENT_MS: Final = 3_600_000
 """The leader also rolls a segment at this age, if it has at least ``SEGMENT_BYTES_MIN``."""
 SEGMENT_BYTES_MIN: Final = 1 << 20
-FULL_PART: Final = 0.8
+DISK_FULL_FRACTION: Final = 0.8
 """When the disk is fuller than this fraction, the oldest segments that are already archived are deleted."""
 _NO_LIMIT: Final = 1 << 63
-_AT_ONCE: Final = 16
+_UPLOADS_PER_PASS_MAX: Final = 16
 """Maximum number of uploads per partition before the broker's other partitions get their turn."""
 _POLL_S: Final = 0.02
-_PATIENCE_S: Final = 0.5
+_SEAL_TIMEOUT_S: Final = 0.5
 """How long to wait for a rolled segment to be sealed. Waiting longer for a slow quorum would delay other
 partitions.
 """
-_HASTE: Final = 8
+_WRITE_RATE_FACTOR: Final = 8
 """Speeds up the throttled building of volume files. Unlike compaction, archiving works in memory on recent
 data, so it puts little load on the disk.
 """
@@ -94,11 +94,11 @@ class PartitionArchiving:
         self._pause_ms = 0
         self._paused_until_ms = 0
         self.upkeep: Final = VolumeUpkeep(
-            partition, compaction, lambda: self._host.archive, lambda: self._host.cut_part.kept
+            partition, compaction, lambda: self._host.archive, lambda: self._host.cut_participant.kept
         )
-        self.spare_index = _NO_LIMIT
+        self.archived_droppable_index = _NO_LIMIT
         """Log entries up to this index may be deleted, provided that volume files cover them."""
-        self._seen = 0, 0
+        self._last_segment_position = 0, 0
         """The base index and size of the active segment when :meth:`grows_fast` was last called."""
 
     @property
@@ -124,8 +124,8 @@ class PartitionArchiving:
         """Return whether enough was written since the previous call that the partition should be checked
         again soon.
         """
-        newest, (base_index, size) = self._log.segments[-1], self._seen
-        self._seen = newest.base_index, _size(newest)
+        newest, (base_index, size) = self._log.segments[-1], self._last_segment_position
+        self._last_segment_position = newest.base_index, _size(newest)
         return newest.base_index != base_index or _size(newest) - size >= SEGMENT_BYTES_MIN
 
     @property
@@ -139,15 +139,15 @@ class PartitionArchiving:
             _size(each) for each in self._log.segments if each.sealed and each.last_index <= last_index
         )
 
-    async def find_spare(self) -> None:
-        """Update ``spare_index``, which says how much of the local log can be deleted because the archive has
+    async def update_droppable_index(self) -> None:
+        """Update ``archived_droppable_index``, which says how much of the local log can be deleted because the archive has
         its records.
         """
         listed, start = self._log.volumes.listed, self._log.start_offset
         volumes = listed[bisect_right(listed, start, key=lambda volume: volume.end_offset) :]
         # No archive check is needed, because a replica only lists local volumes that it has on disk.
         if not any(volume.is_archived for volume in volumes):
-            self.spare_index = listed[-1].last_index if listed else _NO_LIMIT
+            self.archived_droppable_index = listed[-1].last_index if listed else _NO_LIMIT
             return
         partition, last_index = self._partition, volumes[-1].last_index
         keep_ms, keep_bytes = (
@@ -162,12 +162,12 @@ class PartitionArchiving:
             if not (is_old or 0 <= keep_bytes <= left):
                 break
             spare = segment.last_index
-        if complete and not spare and await self._host.store.used_part() > FULL_PART:
+        if complete and not spare and await self._host.store.disk_used_fraction() > DISK_FULL_FRACTION:
             spare = complete[(len(complete) - 1) // 2].last_index
-        spare = max(spare, self._find_thinned(volumes))
-        self.spare_index = self.upkeep.confirmed(spare)
+        spare = max(spare, self._last_queue_compacted_index(volumes))
+        self.archived_droppable_index = self.upkeep.confirmed(spare)
 
-    def _find_thinned(self, volumes: Sequence[Volume]) -> int:
+    def _last_queue_compacted_index(self, volumes: Sequence[Volume]) -> int:
         """Return the last log index covered by a volume from which queue compaction has removed finished
         tasks, or 0.
         """
@@ -176,13 +176,13 @@ class PartitionArchiving:
             retention = Retention.of(partition.settings)
             old_ms = None if retention.ms is None else partition.leader_time_ago(retention.ms)
             expired = retention.start_offset(self._log.segments, old_ms) or 0
-        thinned = (
+        compacted = (
             each.last_index
             for each in volumes
             if not each.is_archived
             or (each.end_offset <= expired and each.record_count < each.end_offset - each.base_offset)
         )
-        return max(thinned, default=0)
+        return max(compacted, default=0)
 
     async def run_if_due(self) -> None:
         """Upload sealed segments to the archive, if this replica is the leader.
@@ -193,25 +193,27 @@ class PartitionArchiving:
         partition, archive = self._partition, self._host.archive
         if archive is None or partition.staged is None or self._host.feature_level < AddVolumes.needs_level:
             return
-        if not self._host.follows_metadata or self._host.now_ms() < self._paused_until_ms:
+        if not self._host.is_in_contact_with_metadata_leader or self._host.now_ms() < self._paused_until_ms:
             return
         await self.upkeep.store_copies(partition.machine.volumes)
         if self.is_wanted:
             await self._end_large_segment()
         if self._compaction.is_running:
             return  # waiting for the compaction would delay other partitions
-        for _ in range(_AT_ONCE if self.is_wanted else 0):  # bounded, so that other partitions get their turn
+        for _ in range(
+            _UPLOADS_PER_PASS_MAX if self.is_wanted else 0
+        ):  # bounded, so that other partitions get their turn
             if not await self._archive_segments(archive):
                 break
 
     async def _end_large_segment(self) -> None:
         """Roll the active segment if it is large enough to archive, and wait briefly for it to be sealed."""
         segment, loop = self._log.segments[-1], asyncio.get_running_loop()
-        is_cut_near = self._host.cut_part.is_next_near
-        if _size(segment) < SEGMENT_BYTES * (SEGMENT_PART_BEFORE_CUT if is_cut_near else 1):
+        is_cut_near = self._host.cut_participant.is_next_cut_near
+        if _size(segment) < SEGMENT_BYTES * (SEGMENT_FRACTION_BEFORE_CUT if is_cut_near else 1):
             return
         self._partition.end_segment()
-        deadline = loop.time() + _PATIENCE_S
+        deadline = loop.time() + _SEAL_TIMEOUT_S
         while not segment.sealed and loop.time() < deadline:
             await asyncio.sleep(_POLL_S)
             await self._host.store.seal(self._log)
@@ -257,7 +259,7 @@ class PartitionArchiving:
                     segments,
                     aborted=partition.machine.aborted_in(segments[0].base_offset, segments[-1].end_offset),
                     log_start=partition.machine.log_start,
-                    haste=_HASTE + self._bytes_behind(segments[-1]) // SEGMENT_BYTES,
+                    rate_factor=_WRITE_RATE_FACTOR + self._sealed_bytes_after(segments[-1]) // SEGMENT_BYTES,
                 )
             try:
                 for volume, data in copies:
@@ -267,10 +269,10 @@ class PartitionArchiving:
                 self._paused_until_ms = self._host.now_ms() + self._pause_ms
                 raise
             self._pause_ms = 0
-            self._name([volume for volume, _ in copies], segments[-1].last_batch_ms)
+            self._propose_volumes([volume for volume, _ in copies], segments[-1].last_batch_ms)
             return True
 
-    def _bytes_behind(self, last: Segment) -> int:
+    def _sealed_bytes_after(self, last: Segment) -> int:
         """Return the size of the sealed segments after ``last``. Archiving speeds up with this backlog, which
         would otherwise fill the disks.
         """
@@ -297,7 +299,7 @@ class PartitionArchiving:
             chosen.append(segment)
         return chosen
 
-    def _name(self, made: Sequence[Volume], last_batch_ms: int) -> None:
+    def _propose_volumes(self, made: Sequence[Volume], last_batch_ms: int) -> None:
         """Propose ``AddVolumes`` for these uploaded volume files, so that all replicas can read them from the
         archive.
         """

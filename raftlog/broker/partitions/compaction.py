@@ -39,7 +39,12 @@ import msgspec
 
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.broker.partitions.retention import Retention, StoredVolume
-from raftlog.broker.partitions.thinning import THINNING_LEVEL, Finished, Rewrite, Thinning
+from raftlog.broker.partitions.thinning import (
+    QUEUE_COMPACTION_LEVEL,
+    QueueCompaction,
+    RemovableTasks,
+    Rewrite,
+)
 from raftlog.broker.partitions.volume_transfer import VOLUME_CHUNK_BYTES, VolumeTransfer
 from raftlog.config import TopicConfig
 from raftlog.errors import (
@@ -61,7 +66,7 @@ from raftlog.record.volume import Volume
 from raftlog.state.partition import PartitionState, SetVolumes, VolumesOnly
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment, batch_fields
 from raftlog.storage.snapshot_file import LogSnapshot
-from raftlog.storage.volumes.compaction import is_read
+from raftlog.storage.volumes.compaction import must_be_read
 from raftlog.storage.volumes.replica_volumes import cover
 
 logger = logging.getLogger("raftlog.broker")
@@ -116,7 +121,7 @@ class Compaction:
             stable: the last stable offset, below which no transaction is open.
             now_ms: the current log time.
         """
-        chosen = self.find_ripe(segments, clean_end, stable, now_ms)
+        chosen = self.find_eligible(segments, clean_end, stable, now_ms)
         if not chosen:
             return []
         dirty_bytes = sum(segment.end_position - SEGMENT_HEADER_BYTES for segment in chosen)
@@ -126,17 +131,17 @@ class Compaction:
         lacks_records = any(segment.missing for segment in chosen)
         return chosen if is_dirty or is_late or lacks_records else []
 
-    def find_ripe(
+    def find_eligible(
         self, segments: Sequence[Segment], clean_end: int, stable: int, now_ms: int
     ) -> list[Segment]:
         """Return the segments that are eligible for compaction. For the arguments, see :meth:`choose`."""
-        ripe: list[Segment] = []
-        for segment in _complete(segments, clean_end, stable):
+        eligible: list[Segment] = []
+        for segment in _sealed_segments(segments, clean_end, stable):
             is_old = segment.last_batch_ms <= now_ms - self.lag_min_ms
             if not is_old:
                 break
-            ripe.append(segment)
-        return ripe
+            eligible.append(segment)
+        return eligible
 
 
 class PartitionCompaction:
@@ -166,9 +171,9 @@ class PartitionCompaction:
         self._transfer = VolumeTransfer(self._host.router, self._replica_id, partition.hosts, self._volumes)
         self.changing: Final = asyncio.Lock()
         """Held while volume files are being built, fetched or replaced."""
-        self.thinning: Final = Thinning(partition, self._volumes.full_bytes)
+        self.queue_compaction: Final = QueueCompaction(partition, self._volumes.volume_target_bytes)
         self._compacting: asyncio.Task[list[Volume]] | None = None
-        self._read_ms = -READER_PAUSE_MS
+        self._last_download_ms = -READER_PAUSE_MS
         """When another replica last downloaded part of a volume file from this one."""
         self._last_times: dict[Volume, int] = {}
         """Caches the log time of the last entry in each volume file."""
@@ -221,7 +226,7 @@ class PartitionCompaction:
                 return last.last_index
         return 0
 
-    def _are_of_this_log(self) -> bool:
+    def _volumes_match_log(self) -> bool:
         """Return whether the log continues where the volume files end.
 
         After the loss of a majority, the volumes may contain records that the other replicas have lost. The
@@ -245,7 +250,7 @@ class PartitionCompaction:
         async with self.changing:
             self.find_gap()
             named, start = partition.machine.volumes, partition.machine.log_start
-            if named == volumes.listed and not volumes.is_impaired:
+            if named == volumes.listed and not volumes.needs_volumes:
                 return
             reached = max(self._log.start_offset, volumes.end_offset)
             if (
@@ -260,9 +265,9 @@ class PartitionCompaction:
                     partition.name,
                     end,
                 )
-            elif volumes.is_impaired:
+            elif volumes.needs_volumes:
                 for member in [each for each in partition.hosts if each != self._replica_id]:
-                    if await self._take_from(member, reached):
+                    if await self._adopt_volumes_of(member, reached):
                         break
             self.find_gap()
 
@@ -274,7 +279,7 @@ class PartitionCompaction:
         if machine.volumes or volumes.listed or volumes.is_incomplete:
             volumes.is_incomplete = not cover(volumes.listed, machine.log_start, self._log.start_offset)
 
-    async def _take_from(self, member: int, end: int) -> bool:
+    async def _adopt_volumes_of(self, member: int, end: int) -> bool:
         """Fetch another replica's volume files and switch to them, provided that they reach ``end``.
 
         Return whether this replica then has all records below ``end``.
@@ -301,7 +306,7 @@ class PartitionCompaction:
         This order ensures that the replica never loses records that it could read before.
         """
         async with self.changing:
-            return await self._take_from(self._partition.node.leader, snapshot.next_offset)
+            return await self._adopt_volumes_of(self._partition.node.leader, snapshot.next_offset)
 
     async def describe_stored(self) -> list[StoredVolume]:
         """Return the end offset, size and age of each volume file that precedes the local log, for
@@ -392,7 +397,7 @@ class PartitionCompaction:
         """Read a chunk of a volume file for another replica."""
         if request.volume not in self._volumes.listed or request.position < 0:
             return VolumeBytesResponse(), b""
-        self._read_ms = self._host.now_ms()
+        self._last_download_ms = self._host.now_ms()
         size = max(0, min(request.bytes_max, VOLUME_CHUNK_BYTES))
         return VolumeBytesResponse(), await self._volumes.read_chunk(request.volume, request.position, size)
 
@@ -405,17 +410,17 @@ class PartitionCompaction:
             RaftlogError: the compaction failed, and will be retried later.
         """
         partition = self._partition
-        if partition.staged is None or not self._host.follows_metadata:
+        if partition.staged is None or not self._host.is_in_contact_with_metadata_leader:
             return
         rules = Compaction.of(partition.settings)
         if rules is None:
-            await self._thin_if_due()
+            await self._compact_queues_if_due()
             return
         if self._host.feature_level < SetVolumes.needs_level:
             return
         if any(volume.is_archived for volume in self._volumes.listed):
             async with self.changing:
-                await self._bring_back()
+                await self._download_archived_volumes()
             return
         await self._report_volumes_only(self._log.start_offset)
         async with self.changing:
@@ -425,10 +430,10 @@ class PartitionCompaction:
             stable, now_ms = partition.machine.last_stable_offset, partition.leader_time_ago(0)
             chosen = rules.choose(segments, volumes.end_offset, volumes.size_bytes, stable, now_ms)
             if chosen:
-                await self._compact(chosen, self.thinning.find_finished())
+                await self._compact(chosen, self.queue_compaction.find_finished())
                 return
-            due = self.thinning.choose(
-                volumes.listed, rules.find_ripe(segments, volumes.end_offset, stable, now_ms)
+            due = self.queue_compaction.choose(
+                volumes.listed, rules.find_eligible(segments, volumes.end_offset, stable, now_ms)
             )
             # Compact all volumes, or an older record of a key could outlive the newest one.
             if due is not None:
@@ -443,7 +448,7 @@ class PartitionCompaction:
         partition, log, volumes = self._partition, self._log, self._volumes
         if any(volume.is_archived for volume in volumes.listed):
             async with self.changing:
-                await self._bring_back()
+                await self._download_archived_volumes()
         while True:
             staged, machine = partition.check_serving(), partition.machine
             if _end_of(machine) >= staged.next_offset:
@@ -462,7 +467,7 @@ class PartitionCompaction:
                             log_start=machine.log_start,
                         )
                     if await volumes.replace((*volumes.listed, *made), machine.log_start):
-                        self._name_volumes()
+                        self._propose_own_volumes()
                     else:
                         await volumes.remove(made)
                 elif volumes.end_offset < machine.next_offset:
@@ -471,16 +476,16 @@ class PartitionCompaction:
             await asyncio.sleep(_POLL_S)
         await self._store_copies(volumes.listed)
 
-    async def _bring_back(self) -> None:
+    async def _download_archived_volumes(self) -> None:
         """Download the archived volume files of a topic that has since become compacted, so that compaction
         can read and replace them.
         """
         if self._host.archive is None:
             return
-        files = [_as_file(volume) for volume in self._volumes.listed]
+        files = [_as_local(volume) for volume in self._volumes.listed]
         await self._get_from_archive(files)
         if await self._volumes.replace(files, self._partition.machine.log_start):
-            self._name_volumes()
+            self._propose_own_volumes()
 
     async def _get_from_archive(self, files: Sequence[Volume]) -> None:
         """Download any of these volume files that are not on the local disk."""
@@ -499,23 +504,23 @@ class PartitionCompaction:
     def _may_replace_volumes(self) -> bool:
         partition, volumes, now_ms = self._partition, self._volumes, self._host.now_ms()
         staged = partition.check_serving()
-        if now_ms < self._paused_until_ms or not self._are_of_this_log():
+        if now_ms < self._paused_until_ms or not self._volumes_match_log():
             return False
         if volumes.end_offset > (staged.volumes[-1].end_offset if staged.volumes else staged.log_start):
-            self._name_volumes()  # the earlier proposal was lost
+            self._propose_own_volumes()  # the earlier proposal was lost
             return False
         has_named = volumes.listed == staged.volumes or (
             # Ignore archived volumes, which are added more often than replicas refresh their lists.
             not partition.settings.is_compacted
-            and _files_among(volumes.listed) == _files_among(staged.volumes)
+            and _local_volumes(volumes.listed) == _local_volumes(staged.volumes)
         )
-        if has_named and not volumes.is_impaired:
+        if has_named and not volumes.needs_volumes:
             self._lacking_since_ms = -1
         elif self._lacking_since_ms < 0:
             self._lacking_since_ms = now_ms
         if self._lacking_since_ms >= 0 and now_ms - self._lacking_since_ms < PATIENCE_MS:
             return False  # another replica may still supply the missing volumes
-        if volumes.is_impaired and len(partition.node.conf.voters) > 1:
+        if volumes.needs_volumes and len(partition.node.conf.voters) > 1:
             # No replica has an intact copy of the damaged volumes. Another replica may still have the data
             # that they replaced, but it must become the leader to compact that data.
             self._lacking_since_ms = -1
@@ -523,7 +528,7 @@ class PartitionCompaction:
             self._host.mark(partition)
             return False
         # Replacing the volumes would force a replica that is downloading them to start over.
-        return now_ms - self._read_ms >= READER_PAUSE_MS
+        return now_ms - self._last_download_ms >= READER_PAUSE_MS
 
     @contextmanager
     def reporting_damage(self) -> Iterator[None]:
@@ -536,11 +541,11 @@ class PartitionCompaction:
             self._host.store.damage.add_damaged_file(self._replica_id, str(error.details.get("path")))
             raise
 
-    async def _compact(self, segments: Sequence[Segment], finished: Finished | None = None) -> None:
+    async def _compact(self, segments: Sequence[Segment], finished: RemovableTasks | None = None) -> None:
         partition, volumes = self._partition, self._volumes
         machine = partition.machine
         expired_ms = partition.leader_time_ago(partition.settings.delete_retention_ms)
-        made = await self._make(
+        made = await self._build_volumes(
             volumes.compact(
                 segments,
                 aborted=self._aborted_in(segments),
@@ -560,7 +565,7 @@ class PartitionCompaction:
             finally:
                 await volumes.remove(made)
         elif await volumes.replace(made, machine.log_start):
-            self._name_volumes()
+            self._propose_own_volumes()
         else:
             await volumes.remove(made)
 
@@ -568,7 +573,7 @@ class PartitionCompaction:
         machine = self._partition.machine
         return machine.aborted_in(segments[0].base_offset, segments[-1].end_offset) if segments else []
 
-    async def _make(self, work: Coroutine[Any, Any, list[Volume]]) -> list[Volume] | None:
+    async def _build_volumes(self, work: Coroutine[Any, Any, list[Volume]]) -> list[Volume] | None:
         """Run ``work`` as a cancellable task and return the volume files that it built, or None if leadership
         ended.
         """
@@ -590,16 +595,16 @@ class PartitionCompaction:
 
     # -- finished tasks --------------------------------------------------------------------------------------
 
-    async def _thin_if_due(self) -> None:
+    async def _compact_queues_if_due(self) -> None:
         """Run queue compaction, which removes finished tasks, on a topic that does not use log compaction."""
         partition, staged = self._partition, self._partition.staged
         if (
             staged is None
             or not (staged.queues or staged.volumes)
-            or self._host.feature_level < THINNING_LEVEL
+            or self._host.feature_level < QUEUE_COMPACTION_LEVEL
         ):
             return
-        files = _files_among(staged.volumes)
+        files = _local_volumes(staged.volumes)
         if not files and not (staged.queues and Retention.of(partition.settings).has_limit):
             return
         if files:
@@ -608,15 +613,17 @@ class PartitionCompaction:
             if not self._may_replace_volumes():
                 return
             if self._lacking_since_ms >= 0:
-                await self._make_up_for_lost()
+                await self._recover_lost_volumes()
                 return
             staged = partition.check_serving()
-            segments = _complete(self._log.segments, _end_of(staged), partition.machine.last_stable_offset)
-            due = self.thinning.choose(staged.volumes, segments if self._host.archive is None else [])
+            segments = _sealed_segments(
+                self._log.segments, _end_of(staged), partition.machine.last_stable_offset
+            )
+            due = self.queue_compaction.choose(staged.volumes, segments if self._host.archive is None else [])
             if due is not None:
-                await self._thin(*due)
+                await self._compact_queues(*due)
 
-    async def _make_up_for_lost(self) -> None:
+    async def _recover_lost_volumes(self) -> None:
         """Recover when no replica has the volume files that the state lists, by downloading them from the
         archive or proposing replacements.
         """
@@ -624,26 +631,30 @@ class PartitionCompaction:
         named, end = machine.volumes, _end_of(machine)
         with suppress(DamagedData, FileNotFoundError):
             await self._get_from_archive(named)
-        if await volumes.replace(named, machine.log_start) or volumes.is_impaired:
+        if await volumes.replace(named, machine.log_start) or volumes.needs_volumes:
             return
         own = [each for each in volumes.listed if each.end_offset > machine.log_start]
         start = max(volumes.end_offset, machine.log_start)
-        complete = _complete(self._log.segments, start, machine.last_stable_offset)
+        complete = _sealed_segments(self._log.segments, start, machine.last_stable_offset)
         segments = [each for each in complete if each.base_offset < end]
         if start >= end:
-            self._name_volumes()
+            self._propose_own_volumes()
         elif segments and segments[-1].end_offset >= end:
-            await self._thin(Rewrite(own[:-1], own[-1:], segments), self.thinning.find_finished())
+            await self._compact_queues(
+                Rewrite(own[:-1], own[-1:], segments), self.queue_compaction.find_finished()
+            )
 
-    async def _thin(self, rewrite: Rewrite, finished: Finished | None) -> None:
-        files = await self._make(self._rewrite(rewrite, Runs() if finished is None else finished.offsets))
+    async def _compact_queues(self, rewrite: Rewrite, finished: RemovableTasks | None) -> None:
+        files = await self._build_volumes(
+            self._rewrite(rewrite, Runs() if finished is None else finished.offsets)
+        )
         if files is None:
             return
         try:
             await self._store_copies(files)
-            made, others = files, _files_among((*rewrite.before, *rewrite.after))
+            made, others = files, _local_volumes((*rewrite.before, *rewrite.after))
             size = sum(each.length for each in (*files, *others))
-            if self._host.archive is not None and size > self._volumes.full_bytes:
+            if self._host.archive is not None and size > self._volumes.volume_target_bytes:
                 # Keep large volumes only in the archive, because they may not fit on the disks.
                 made = [msgspec.structs.replace(each, is_archived=True) for each in files]
             await self._commit((*rewrite.before, *made, *rewrite.after), made, finished)
@@ -651,18 +662,18 @@ class PartitionCompaction:
             self._paused_until_ms = self._host.now_ms() + PATIENCE_MS
             raise
         finally:
-            await self._volumes.remove(_files_among(files))
+            await self._volumes.remove(_local_volumes(files))
 
     async def _rewrite(self, rewrite: Rewrite, finished: Runs) -> list[Volume]:
         """Build the new volume files for a rewrite. Archived inputs that must be read are downloaded
         temporarily.
         """
-        inputs = [_as_file(each) if is_read(each, finished) else each for each in rewrite.volumes]
+        inputs = [_as_local(each) if must_be_read(each, finished) else each for each in rewrite.volumes]
         fetched = [each for each in inputs if each not in rewrite.volumes]
         made: list[Volume] = []
         try:
             await self._get_from_archive(fetched)
-            made = await self._volumes.thin(
+            made = await self._volumes.compact_queue(
                 inputs,
                 rewrite.segments,
                 aborted=self._aborted_in(rewrite.segments),
@@ -676,19 +687,19 @@ class PartitionCompaction:
             await self._volumes.remove([each for each in fetched if each.sha256 not in same])
 
     async def _commit(
-        self, volumes: Sequence[Volume], made: Sequence[Volume], finished: Finished | None
+        self, volumes: Sequence[Volume], made: Sequence[Volume], finished: RemovableTasks | None
     ) -> None:
         """Commit ``SetVolumes`` and switch to these volume files, unless a queue now needs tasks that the new
         files omit.
         """
         partition, command = self._partition, SetVolumes(tuple(volumes))
         staged = partition.check_serving()
-        if finished is not None and not self.thinning.still_holds(finished):
+        if finished is not None and not self.queue_compaction.is_still_removable(finished):
             return
         if staged.check_command(command) is not None:
             return  # retention has deleted these records meanwhile
         if finished is not None:
-            self.thinning.note_made(volumes, made, finished)
+            self.queue_compaction.note_made(volumes, made, finished)
         self._propose(staged, command)
         applied: asyncio.Queue[RaftlogError | None] = asyncio.Queue()
         partition.wait_for(staged.applied_index, lambda _, error: applied.put_nowait(error))
@@ -697,7 +708,7 @@ class PartitionCompaction:
 
     # -- proposals -------------------------------------------------------------------------------------------
 
-    def _name_volumes(self) -> None:
+    def _propose_own_volumes(self) -> None:
         """Propose that all replicas switch to the volume files that this leader uses."""
         staged, command = self._partition.check_serving(), SetVolumes(self._volumes.listed)
         if staged.check_command(command) is None:  # otherwise retention has deleted them meanwhile
@@ -733,7 +744,7 @@ def _end_of(state: PartitionState) -> int:
     return max(state.volumes[-1].end_offset if state.volumes else 0, state.log_start)
 
 
-def _complete(segments: Sequence[Segment], start: int, stable: int) -> list[Segment]:
+def _sealed_segments(segments: Sequence[Segment], start: int, stable: int) -> list[Segment]:
     """Return the sealed segments that have records at or after ``start`` and end by the last stable
     offset.
     """
@@ -741,12 +752,12 @@ def _complete(segments: Sequence[Segment], start: int, stable: int) -> list[Segm
     return [each for each in found if each.end_offset > start]
 
 
-def _files_among(volumes: Sequence[Volume]) -> list[Volume]:
+def _local_volumes(volumes: Sequence[Volume]) -> list[Volume]:
     """Return the volumes that are stored on the replicas' disks, rather than only in the archive."""
     return [each for each in volumes if not each.is_archived]
 
 
-def _as_file(volume: Volume) -> Volume:
+def _as_local(volume: Volume) -> Volume:
     return msgspec.structs.replace(volume, is_archived=False)
 
 

@@ -21,8 +21,8 @@ from typing import Any, Final, NamedTuple, Protocol
 from raftlog.broker.partitions.key_order import KeyOrder
 from raftlog.broker.partitions.priorities import Priorities
 from raftlog.broker.partitions.record_replica import RecordReplica, ignore_result
-from raftlog.broker.partitions.task_finder import Found, TaskFinder, batches_of, is_plain
-from raftlog.broker.partitions.task_table import Place, TaskTable
+from raftlog.broker.partitions.task_finder import ScanResult, TaskFinder, batches_of, has_only_due_tasks
+from raftlog.broker.partitions.task_table import TaskState, TaskTable
 from raftlog.broker.partitions.task_times import TaskTimes
 from raftlog.broker.replication.replica import Done
 from raftlog.errors import Busy, DamagedData, RaftlogError, TaskLost
@@ -54,17 +54,17 @@ FILL_MAX: Final = 10_000
 """Maximum number of extra tasks that a worker gets because they are in the same batch as those it asked
 for.
 """
-_READS_MAX: Final = 32
+_READS_PER_SCAN_MAX: Final = 32
 """Maximum number of log reads per scan for tasks. The next scan continues from there."""
-_COUNTED_MAX: Final = 10_000
+_EXACT_COUNT_MAX: Final = 10_000
 _TIMER_S_MAX: Final = 60.0
 """Maximum timer delay, because the wall clock may be adjusted in the meantime."""
 _RESULT_BYTES_MAX: Final = 1 << 20
 """No more results are added to a command once its results exceed this size."""
-_UNAVAILABLE: Final = Place.NO_TASK, Place.HELD, Place.ENDING, Place.STAGED
+_UNAVAILABLE: Final = TaskState.NO_TASK, TaskState.HELD, TaskState.ENDING, TaskState.STAGED
 
 
-class Given(NamedTuple):
+class DeliveredTasks(NamedTuple):
     """The tasks that are delivered to a worker from one partition."""
 
     tasks: Runs
@@ -76,7 +76,7 @@ class Given(NamedTuple):
     """True if this delivery is a single task that may have crashed its previous worker."""
 
 
-class Terms(NamedTuple):
+class DeliveryRules(NamedTuple):
     """Delivery rules for clients that, unlike raftlog's own workers, leave attempt counting to the broker
     (Kafka share groups).
     """
@@ -111,7 +111,7 @@ class Counts(Protocol):
     failed: dict[str, int]
 
 
-class QueueNews(Protocol):
+class QueueListener(Protocol):
     """Receives notifications about the tasks of a queue."""
 
     @property
@@ -124,7 +124,7 @@ class QueueNews(Protocol):
     def lost(self, worker: str, partition: int, tasks: Runs) -> None:
         """Notify a worker that it no longer holds these tasks."""
 
-    def count_of_lost(self, worker: str, tasks: int) -> int:
+    def count_lost_attempts(self, worker: str, tasks: int) -> int:
         """Return how many of the ``tasks`` tasks that a worker has lost should count as failed attempts."""
 
 
@@ -136,8 +136,8 @@ class Deliveries:
         group: the queue's group.
         claims_below: earlier leaders may have delivered tasks below this offset.
         since_ms: when this leader started serving.
-        news: the broker-wide queue object from which workers request tasks.
-        end_before: writes the marker of a producer's previous transaction, if that is still open in this
+        listener: the broker-wide queue object from which workers request tasks.
+        commit_previous_transaction: writes the marker of a producer's previous transaction, if that is still open in this
             partition.
 
     Attributes:
@@ -152,23 +152,23 @@ class Deliveries:
         group: str,
         claims_below: int,
         since_ms: int,
-        news: QueueNews,
+        listener: QueueListener,
         *,
-        end_before: Callable[[Identity, CommittedBefore], None],
+        commit_previous_transaction: Callable[[Identity, CommittedBefore], None],
     ) -> None:
         self.group: Final = group
         self.partition: Final = replica.log.spec.partition
         self._replica = replica
-        self._news = news
-        self._end_before = end_before
+        self._listener = listener
+        self._commit_previous_transaction = commit_previous_transaction
         self._is_closed = False
         queue = self._queue
         self._start = queue.start
         """All state for offsets below this one has been discarded."""
         self._finder = TaskFinder(replica, queue)
         self._table = TaskTable()
-        self._table.move(queue.staged, Place.STAGED)
-        self._free: Final = self._table[Place.FREE]
+        self._table.move(queue.staged, TaskState.STAGED)
+        self._free: Final = self._table[TaskState.FREE]
         self.leases: Final = self._table.leases
         self.keys: KeyOrder | None = None
         self.priorities: Priorities | None = None
@@ -187,10 +187,10 @@ class Deliveries:
         self._progress: dict[int, tuple[float, str]] = {}
         self._due = TaskTimes()
         """The due times of delayed tasks, taken from their headers and measured by the wall clock."""
-        self._pauses = TaskTimes()
-        self._limits = TaskTimes()
+        self._retry_times = TaskTimes()
+        self._lease_deadlines = TaskTimes()
         self._timer: asyncio.TimerHandle | None = None
-        self._next = _Settlement()
+        self._pending_settlement = _Settlement()
         self._claims_below = claims_below
         self._claims_end_max = since_ms + CLAIM_MS_MAX
         self._claims_end = since_ms + CLAIM_MS
@@ -210,7 +210,7 @@ class Deliveries:
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
-        settlement, self._next = self._next, _Settlement()
+        settlement, self._pending_settlement = self._pending_settlement, _Settlement()
         settlement.answer(error)
 
     def arrange(self, *, by_key: bool, by_priority: bool, has_key_rate: bool) -> None:
@@ -218,8 +218,8 @@ class Deliveries:
         leadership ends.
         """
         keys, priorities = self.keys, self.priorities
-        has_lines = keys is not None and keys.is_ordered >= by_key
-        if (has_lines or not (by_key or has_key_rate)) and (priorities is not None or not by_priority):
+        has_key_queues = keys is not None and keys.is_ordered >= by_key
+        if (has_key_queues or not (by_key or has_key_rate)) and (priorities is not None or not by_priority):
             return
         if by_key or has_key_rate or keys is not None:
             self.keys = KeyOrder(is_ordered=by_key or (keys is not None and keys.is_ordered))
@@ -227,9 +227,9 @@ class Deliveries:
             self.priorities = Priorities()
         self._finder.wants_keys = self.keys is not None
         self._finder.wants_priorities = self.priorities is not None
-        self._finder.begin_again(self._queue)
-        for place in (Place.FREE, Place.DELAYED, Place.BEHIND):
-            self._table.move(self._table[place].copy(), Place.UNSEEN)
+        self._finder.restart_scan(self._queue)
+        for place in (TaskState.FREE, TaskState.DELAYED, TaskState.BEHIND):
+            self._table.move(self._table[place].copy(), TaskState.UNSEEN)
 
     # -- scanning --------------------------------------------------------------------------------------------
 
@@ -238,9 +238,9 @@ class Deliveries:
         """An estimate of how many tasks can be delivered now. It is positive whenever there is at least
         one.
         """
-        if self._has_too_many_times:
+        if self._has_too_many_due_times:
             return self._free.size
-        unread = self._finder.count(self._held_below, self._replica.machine.last_stable_offset)
+        unread = self._finder.count(self._withheld_below, self._replica.machine.last_stable_offset)
         return self._free.size + offsets_between(0, unread)
 
     @property
@@ -254,17 +254,17 @@ class Deliveries:
         return self._table.leased.size
 
     @property
-    def _held_below(self) -> int:
+    def _withheld_below(self) -> int:
         """Tasks below this offset are withheld until workers have claimed theirs. With per-key queues, all
         tasks are withheld.
         """
         return OFFSET_MAX - 1 if self._claims_below and self.keys is not None else self._claims_below
 
     @property
-    def _has_too_many_times(self) -> bool:
+    def _has_too_many_due_times(self) -> bool:
         return len(self._due) >= GAPS_MAX
 
-    async def look(self, wanted: int) -> bool:
+    async def scan(self, wanted: int) -> bool:
         """Scan the log until ``wanted`` tasks are free or all committed records are scanned. With priorities,
         scan all records. Return False if another call is needed to finish.
 
@@ -272,11 +272,11 @@ class Deliveries:
             NotLeader, StorageFailed, DamagedData: see :meth:`give`.
         """
         finder = self._finder
-        for number in range(_READS_MAX):
+        for number in range(_READS_PER_SCAN_MAX):
             end = self._replica.machine.last_stable_offset
-            start = finder.first(self._held_below, end)
+            start = finder.first(self._withheld_below, end)
             has_enough = self._free.size >= wanted and self.priorities is None
-            if start is None or has_enough or self._has_too_many_times or self._is_closed:
+            if start is None or has_enough or self._has_too_many_due_times or self._is_closed:
                 return True
             if number:
                 # Yield to the event loop, because reads from the in-memory end of the log never do.
@@ -287,16 +287,16 @@ class Deliveries:
                 if not finder.skip_missing(start):
                     raise
             else:
-                if not self._is_closed and finder.first(self._held_below, end) == start:
-                    found = finder.sort(frames, start, end)
+                if not self._is_closed and finder.first(self._withheld_below, end) == start:
+                    found = finder.classify(frames, start, end)
                     if found is None:
                         return True
-                    self._take_in(found)
+                    self._add_scanned(found)
         return False
 
-    def _take_in(self, found: Found) -> None:
+    def _add_scanned(self, found: ScanResult) -> None:
         queue, host = self._queue, self._replica.host
-        self._table.move(self._table.outside(found.others, *_UNAVAILABLE), Place.NO_TASK)
+        self._table.move(self._table.outside(found.others, *_UNAVAILABLE), TaskState.NO_TASK)
         if self.priorities is not None:
             for priority, offsets in found.priorities.items():
                 self.priorities.add(priority, Runs.of(offsets))
@@ -305,20 +305,22 @@ class Deliveries:
             if due_ms > wall_ms:
                 self._due.set(Runs.of(offsets), due_ms)
         for offset in found.tasks.among(queue.returned):
-            if self._pauses.time_of(offset) is None:
+            if self._retry_times.time_of(offset) is None:
                 self._suspects.add(offset, offset + 1)
                 self._pause(offset, queue.returned[offset][1] - self._replica.leader_time_ms())
         if self.keys is not None:
-            aside = found.tasks.without(self._table.outside(found.tasks, *_UNAVAILABLE))
-            for times in (self._due, self._pauses):
-                aside.update(times.among(found.tasks))
+            unavailable = found.tasks.without(self._table.outside(found.tasks, *_UNAVAILABLE))
+            for times in (self._due, self._retry_times):
+                unavailable.update(times.among(found.tasks))
             priorities = {offset: each for each, offsets in found.priorities.items() for offset in offsets}
-            self.keys.add((each for each in found.keys if not queue.is_done(each[0])), priorities, aside)
-        self._place(found.tasks)
-        if self._table[Place.DELAYED]:
+            self.keys.add(
+                (each for each in found.keys if not queue.is_done(each[0])), priorities, unavailable
+            )
+        self._assign_state(found.tasks)
+        if self._table[TaskState.DELAYED]:
             self._set_timer()
 
-    def _place(self, tasks: Runs) -> None:
+    def _assign_state(self, tasks: Runs) -> None:
         """Move these tasks to the free, delayed or blocked-by-key state, skipping any that are leased or
         finished.
         """
@@ -327,20 +329,20 @@ class Deliveries:
         queue, table = self._queue, self._table
         found = table.outside(Runs(tasks.within(queue.start, OFFSET_MAX)), *_UNAVAILABLE)
         found = found.without(queue.done).without(self._finder.unread)
-        for times in (self._due, self._pauses):
+        for times in (self._due, self._retry_times):
             if delayed := times.among(found):
-                table.move(delayed, Place.DELAYED)
+                table.move(delayed, TaskState.DELAYED)
                 found.subtract(delayed)
         if self.keys is not None and (behind := found.common(self.keys.behind)):
-            table.move(behind, Place.BEHIND)
+            table.move(behind, TaskState.BEHIND)
             found.subtract(behind)
-        table.move(found, Place.FREE)
+        table.move(found, TaskState.FREE)
         if self.priorities is not None:
             self.priorities.offer(found)
 
     # -- delivering ------------------------------------------------------------------------------------------
 
-    def give_new(self, worker: str, frame: Buffer, first: int, end: int, limit_ms: int) -> bool:
+    def deliver_new_batch(self, worker: str, frame: Buffer, first: int, end: int, limit_ms: int) -> bool:
         """Lease all records of a newly committed batch to a worker, without a scan. For ``limit_ms``, see
         :meth:`give`.
 
@@ -358,15 +360,15 @@ class Deliveries:
             or self._free
             or self._finder.first(0, OFFSET_MAX) != first
             or machine.last_stable_offset < end
-            or not is_plain(frame)
+            or not has_only_due_tasks(frame)
         ):
             return False
-        tasks = self._table.outside(Runs([(first, end)]), Place.ENDING, Place.STAGED)
+        tasks = self._table.outside(Runs([(first, end)]), TaskState.ENDING, TaskState.STAGED)
         if tasks.size < end - first:
             return False
         self._finder.unread.remove(first, end)
         self._table.lease(worker, tasks)
-        self._limit(tasks, limit_ms)
+        self._set_time_limit(tasks, limit_ms)
         return True
 
     async def give(
@@ -375,10 +377,10 @@ class Deliveries:
         room: int,
         bytes_max: int,
         limit_ms: int,
-        terms: Terms | None = None,
+        rules: DeliveryRules | None = None,
         *,
         key_rate: float = 0.0,
-    ) -> Given | None:
+    ) -> DeliveredTasks | None:
         """Lease the next free tasks to a worker and read their records. Return None if there are none.
 
         Args:
@@ -386,7 +388,7 @@ class Deliveries:
             room: the maximum number of tasks to deliver.
             bytes_max: a soft limit on the size of the records.
             limit_ms: how long the worker may hold the tasks, or 0 for no limit.
-            terms: the delivery rules, or None for raftlog's own workers, which handle failed tasks
+            rules: the delivery rules, or None for raftlog's own workers, which handle failed tasks
                 themselves.
             key_rate: the maximum number of tasks per key and second, or 0 for no limit.
 
@@ -394,59 +396,59 @@ class Deliveries:
             NotLeader: leadership ended during the call.
             StorageFailed, DamagedData: the records cannot be read now.
         """
-        if not await self.look(room) and (self.priorities is not None or not self._free):
-            self._news.wake()
+        if not await self.scan(room) and (self.priorities is not None or not self._free):
+            self._listener.wake()
             return None
         if self._is_closed:
             return None
         self.flush()  # so that the attempt counts include tasks that were just returned
-        attempts_max = 0 if terms is None else terms.attempts_max
-        write_dead_letters = None if terms is None else terms.write_dead_letters
+        attempts_max = 0 if rules is None else rules.attempts_max
+        write_dead_letters = None if rules is None else rules.write_dead_letters
         if write_dead_letters is not None:
-            self._hand_over_spent(attempts_max, write_dead_letters)
+            self._dead_letter_exhausted(attempts_max, write_dead_letters)
         picked = self._pick(room, attempts_max)
         if self.keys is not None and (key_rate or not self.keys.is_ordered):
-            picked = self._keep_key_rate(self.keys, picked, key_rate)
+            picked = self._apply_key_rate_limit(self.keys, picked, key_rate)
         if not picked:
             return None
-        if terms is not None:
+        if rules is not None:
             self._attempts_max[worker] = attempts_max if write_dead_letters is None else 0
         self._table.lease(worker, picked)
         own = self.leases[worker]
         frames: list[Buffer] = []
         covered, removed, is_read = Runs(), Runs(), False
         try:
-            frames = await self._read_tasks(picked, covered, removed, bytes_max, terms)
+            frames = await self._read_tasks(picked, covered, removed, bytes_max, rules)
             queue = self._queue  # raises if leadership was lost during the read
             is_read = True
-            if terms is not None and terms.fills and frames and self.leases.get(worker) is own:
+            if rules is not None and rules.fills and frames and self.leases.get(worker) is own:
                 rest = self._pick_rest(picked, frames[-1], attempts_max)
                 self._table.lease(worker, rest)
                 covered.update(rest)
         finally:
             if not self._is_closed:
-                self._let_go(worker, removed)
+                self._drop_compacted(worker, removed)
                 self.take_back(worker, picked.without(covered) if is_read else picked)
         if self.leases.get(worker) is not own:
             return None  # the worker left during the read, and others may hold these tasks by now
         given = covered.common(own)
         failed = [(offset, queue.attempts(offset)) for offset in given.among(queue.returned)]
-        self._limit(given, limit_ms)
-        return Given(given, frames, failed, bool(given.common(self._suspects))) if given else None
+        self._set_time_limit(given, limit_ms)
+        return DeliveredTasks(given, frames, failed, bool(given.common(self._suspects))) if given else None
 
     @property
     def priority(self) -> int:
         """The priority of the next task to be delivered."""
         return 0 if self.priorities is None else self.priorities.first(self._free, 1)[0]
 
-    def _hand_over_spent(self, attempts_max: int, write_dead_letters: Callable[[Runs], None]) -> None:
+    def _dead_letter_exhausted(self, attempts_max: int, write_dead_letters: Callable[[Runs], None]) -> None:
         queue = self._queue
-        spent = Runs.of(
+        exhausted = Runs.of(
             each for each in self._free.among(queue.returned) if queue.attempts(each) >= attempts_max
         )
-        if spent:
-            self._table.lease(DEAD_LETTER_WRITER, spent)
-            write_dead_letters(spent)
+        if exhausted:
+            self._table.lease(DEAD_LETTER_WRITER, exhausted)
+            write_dead_letters(exhausted)
 
     def _pick(self, room: int, attempts_max: int) -> Runs:
         """Select up to ``room`` of the first free tasks. A task that may have crashed a worker is only
@@ -470,7 +472,7 @@ class Deliveries:
                 break
         return picked
 
-    def _keep_key_rate(self, keys: KeyOrder, picked: Runs, key_rate: float) -> Runs:
+    def _apply_key_rate_limit(self, keys: KeyOrder, picked: Runs, key_rate: float) -> Runs:
         """Return the picked tasks that their key's rate limit allows to start now, and delay the others."""
         now_ms = self._replica.host.now_ms()
         times = keys.begin(picked, now_ms, 1000 / key_rate if key_rate else 0.0)
@@ -478,9 +480,9 @@ class Deliveries:
             self._pause(offset, due_ms - now_ms)
         waiting = Runs.of(sorted(times))
         if waiting:
-            self._place(waiting)
+            self._assign_state(waiting)
             self._set_timer()
-            self._news.wake()
+            self._listener.wake()
         return picked.without(waiting)
 
     def _find_suspect(self, start: int, end: int, attempts_max: int) -> int | None:
@@ -508,7 +510,7 @@ class Deliveries:
 
     async def measure(self) -> int:
         """Return the size in bytes of the batches that one read returns, starting at the first free task."""
-        await self.look(1)
+        await self.scan(1)
         first = next(iter(self._free), None)
         if first is None or self._is_closed:
             return 0
@@ -516,7 +518,7 @@ class Deliveries:
         return sum(frame_length(buffer, at) - FRAME_HEADER_BYTES for buffer, at in batches)
 
     async def _read_tasks(
-        self, picked: Runs, covered: Runs, removed: Runs, bytes_max: int, terms: Terms | None
+        self, picked: Runs, covered: Runs, removed: Runs, bytes_max: int, rules: DeliveryRules | None
     ) -> list[Buffer]:
         """Read the batches that contain the picked tasks.
 
@@ -540,8 +542,8 @@ class Deliveries:
                         tasks.update(Runs(picked.within(position, base)))
                 if picked.overlaps(max(base, position), following):
                     length = frame_length(buffer, at)
-                    is_too_much = size + length > bytes_max and (frames or not terms or not terms.exceeds)
-                    if terms is not None and is_too_much:
+                    is_too_much = size + length > bytes_max and (frames or not rules or not rules.exceeds)
+                    if rules is not None and is_too_much:
                         return frames
                     frames.append(memoryview(buffer)[at : at + length])
                     covered.update(Runs(picked.within(max(base, position), following)))
@@ -559,26 +561,28 @@ class Deliveries:
         """
         tasks = self._table.end_lease(worker, tasks)
         if tasks:
-            self._forget_work(tasks)
-            self._place(tasks)
-            self._news.wake()
+            self._clear_limit_and_progress(tasks)
+            self._assign_state(tasks)
+            self._listener.wake()
 
-    def _forget_work(self, tasks: Runs) -> None:
-        self._limits.remove(tasks)
+    def _clear_limit_and_progress(self, tasks: Runs) -> None:
+        self._lease_deadlines.remove(tasks)
         for offset in tasks.among(self._progress):
             del self._progress[offset]
 
-    def _let_go(self, worker: str, removed: Runs) -> None:
+    def _drop_compacted(self, worker: str, removed: Runs) -> None:
         """End the lease on tasks that compaction has deleted since they were scanned.
 
         Their offsets are finished together with neighbouring tasks, and no longer block other tasks with the
         same key.
         """
-        removed = self._table.outside(self._table.end_lease(worker, removed), Place.ENDING, Place.STAGED)
+        removed = self._table.outside(
+            self._table.end_lease(worker, removed), TaskState.ENDING, TaskState.STAGED
+        )
         if removed:
-            self._table.move(removed, Place.NO_TASK)
+            self._table.move(removed, TaskState.NO_TASK)
             self._forget(removed)
-            self._news.wake()
+            self._listener.wake()
 
     # -- workers ---------------------------------------------------------------------------------------------
 
@@ -606,11 +610,11 @@ class Deliveries:
         claimed.update(
             Runs.of(each for each in failed if each in by_attempt.get(queue.attempts(each) + 1, ()))
         )
-        claimed = self._table.outside(claimed.without(self._table.leased), Place.NO_TASK)
+        claimed = self._table.outside(claimed.without(self._table.leased), TaskState.NO_TASK)
         lost = tasks.without(claimed)
         lost.update(Runs(named.within(end, OFFSET_MAX)))
         self._table.lease(worker, claimed)
-        self._limit(claimed, limit_ms)
+        self._set_time_limit(claimed, limit_ms)
         if self._claims_below:
             self._claims_end = min(self._replica.host.now_ms() + CLAIM_MS, self._claims_end_max)
         return lost
@@ -636,17 +640,17 @@ class Deliveries:
         queue = self._queue
         failed = tasks.without(queue.done).without(queue.staged)
         failed = Runs(failed.within(queue.start, OFFSET_MAX))
-        self._news.ended.failed[reason] += failed.size
+        self._listener.ended.failed[reason] += failed.size
         if len(queue.returned) >= 2 * FAILED_MAX:
             failed = Runs.of(failed.among(queue.returned))
-        failed = failed.first(self._news.count_of_lost(worker, failed.size))
+        failed = failed.first(self._listener.count_lost_attempts(worker, failed.size))
         self._suspects.update(failed)
-        spent = self._spent(failed, attempts_max)
-        returned = tuple((each, queue.attempts(each) + 1, 0) for each in failed.without(spent).offsets())
-        if returned or spent:
-            command = SettleTasks(self.group, spent.packed(), returned)
+        exhausted = self._exhausted(failed, attempts_max)
+        returned = tuple((each, queue.attempts(each) + 1, 0) for each in failed.without(exhausted).offsets())
+        if returned or exhausted:
+            command = SettleTasks(self.group, exhausted.packed(), returned)
             try:
-                self._replica.queue_command(command, partial(self._given_up, spent))
+                self._replica.queue_command(command, partial(self._on_attempts_counted, exhausted))
             except RaftlogError as error:
                 logger.info(
                     "%s: could not record failed attempts for queue %s: %s",
@@ -655,14 +659,14 @@ class Deliveries:
                     error,
                 )
 
-    def _spent(self, failed: Runs, attempts_max: int) -> Runs:
+    def _exhausted(self, failed: Runs, attempts_max: int) -> Runs:
         """Return the failed tasks for which this was the last allowed attempt."""
         if not attempts_max:
             return Runs()
         queue = self._queue
         return Runs.of(each for each in failed.offsets() if queue.attempts(each) + 1 >= attempts_max)
 
-    def _given_up(self, tasks: Runs, _: Any, error: RaftlogError | None) -> None:
+    def _on_attempts_counted(self, tasks: Runs, _: Any, error: RaftlogError | None) -> None:
         if error is None and tasks:
             self._finished(tasks)
 
@@ -684,20 +688,20 @@ class Deliveries:
         named.update(released)
         named.update(renewed)
         self.check_held(worker, named)
-        self._limit(Runs(renewed.within(queue.start, OFFSET_MAX)), limit_ms)
+        self._set_time_limit(Runs(renewed.within(queue.start, OFFSET_MAX)), limit_ms)
         back = Runs(released.within(queue.start, OFFSET_MAX))
-        spent = self._spent(back, self._attempts_max.get(worker, 0))
-        back.subtract(spent)
-        spent.update(done)
+        exhausted = self._exhausted(back, self._attempts_max.get(worker, 0))
+        back.subtract(exhausted)
+        exhausted.update(done)
         returned = [(each, queue.attempts(each) + 1, 0) for each in back.offsets()]
-        self.settle(worker, spent, returned, answered)
+        self.settle(worker, exhausted, returned, answered)
 
     def check_held(self, worker: str, named: Runs) -> None:
         """Raise TaskLost unless the worker holds all of these tasks. Offsets below the queue's start are
         ignored.
         """
         queue = self._queue
-        own = self._table.of(worker).common(self._table[Place.HELD]).without(queue.done)
+        own = self._table.of(worker).common(self._table[TaskState.HELD]).without(queue.done)
         lost = Runs(named.within(queue.start, OFFSET_MAX)).without(own)
         if lost:
             raise TaskLost(
@@ -712,7 +716,7 @@ class Deliveries:
         return sum(self.leases[each].size for each in self._attempts_max if each in self.leases)
 
     @property
-    def given_end(self) -> int:
+    def delivered_end_offset(self) -> int:
         """The offset from which no task has been delivered yet, as far as this leader knows."""
         queue = self._queue
         return max(queue.start, queue.done.end, self._table.leased.end, max(queue.returned, default=-1) + 1)
@@ -739,9 +743,9 @@ class Deliveries:
         Raises:
             NotLeader: another broker is the leader.
         """
-        if self._next.result_bytes > _RESULT_BYTES_MAX:
+        if self._pending_settlement.result_bytes > _RESULT_BYTES_MAX:
             self.flush()
-        queue, table, settlement = self._queue, self._table, self._next
+        queue, table, settlement = self._queue, self._table, self._pending_settlement
         own = table.of(worker)
         refused = done.common(queue.staged)
         if worker != NO_WORKER:
@@ -758,8 +762,8 @@ class Deliveries:
             else:
                 answered(refused.packed(), None)
             return
-        table.move(accepted, Place.ENDING)
-        self._news.ended.failed[ERROR] += len(counted)
+        table.move(accepted, TaskState.ENDING)
+        self._listener.ended.failed[ERROR] += len(counted)
         if not settlement.answers:
             asyncio.get_running_loop().call_soon(self.flush)
         settlement.add(accepted, counted, results)
@@ -774,7 +778,12 @@ class Deliveries:
         queue, counted, back = self._queue, dict[int, tuple[int, int]](), Runs()
         own, end = self._table.of(worker), self._replica.machine.next_offset
         for offset, failed, delay_ms in returned:
-            if queue.is_done(offset) or offset in done or offset in self._next.done or not 0 <= offset < end:
+            if (
+                queue.is_done(offset)
+                or offset in done
+                or offset in self._pending_settlement.done
+                or not 0 <= offset < end
+            ):
                 continue
             if offset not in own and (offset in queue.staged or offset in self._table.leased):
                 refused.add(offset, offset + 1)
@@ -786,22 +795,22 @@ class Deliveries:
             back.add(offset, offset + 1)
         if back:
             self._suspects.subtract(back)
-            self._forget_work(self._table.end_lease(worker, back))
-            self._place(back)
+            self._clear_limit_and_progress(self._table.end_lease(worker, back))
+            self._assign_state(back)
             self._set_timer()
-            self._news.wake()
+            self._listener.wake()
         return counted
 
     def flush(self) -> None:
         """Propose the collected task outcomes as one command."""
-        settlement = self._next
+        settlement = self._pending_settlement
         if not settlement.answers or self._is_closed:
             return
-        self._next, leader_ms = _Settlement(), self._replica.leader_time_ms()
+        self._pending_settlement, leader_ms = _Settlement(), self._replica.leader_time_ms()
         returned = tuple(
             (offset, count, leader_ms + ms) for offset, (count, ms) in settlement.returned.items()
         )
-        extended = self._with_others(settlement.done)
+        extended = self._extend_over_non_tasks(settlement.done)
         command = SettleTasks(self.group, extended.packed(), returned)
         if settlement.results:
             command = SettleWithResults(self.group, command.done, returned, tuple(settlement.results.items()))
@@ -811,27 +820,27 @@ class Deliveries:
             self._resume(settlement.done)
             settlement.answer(error)
         else:
-            self._table.move(extended.without(settlement.done), Place.DONE)
+            self._table.move(extended.without(settlement.done), TaskState.DONE)
 
-    def _with_others(self, done: Runs) -> Runs:
+    def _extend_over_non_tasks(self, done: Runs) -> Runs:
         """Extend these ranges over adjacent offsets that are not tasks, such as transaction markers."""
-        others = self._table[Place.NO_TASK]
+        others = self._table[TaskState.NO_TASK]
         return Runs((others.start_of(start), others.end_of(end)) for start, end in done) if others else done
 
     def _resume(self, tasks: Runs) -> None:
         """Restore tasks whose completion failed or was aborted, to their worker or else to the queue."""
         held = tasks.common(self._table.leased)
-        self._table.move(held, Place.HELD)
-        self._table.move(tasks.without(held), Place.UNSEEN)
+        self._table.move(held, TaskState.HELD)
+        self._table.move(tasks.without(held), TaskState.UNSEEN)
         if self._replica.staged is not None:
-            self._place(tasks)
-            self._news.wake()
+            self._assign_state(tasks)
+            self._listener.wake()
 
     def _settled(self, settlement: _Settlement, _: Any, error: RaftlogError | None) -> None:
         if error is None:
             for worker, tasks, _refused, _answered in settlement.answers:
                 self._table.end_lease(worker, tasks)
-            self._news.ended.finished += settlement.done.size
+            self._listener.ended.finished += settlement.done.size
             self._finished(settlement.done)
         settlement.answer(error)
 
@@ -840,22 +849,22 @@ class Deliveries:
         one.
         """
         for worker, lost in self._table.end_leases(done).items():
-            self._news.lost(worker, self.partition, lost)
-        self._table.move(done, Place.DONE)
+            self._listener.lost(worker, self.partition, lost)
+        self._table.move(done, TaskState.DONE)
         self._finder.unread.subtract(done)
         self._forget(done)
 
     def _forget(self, tasks: Runs) -> None:
         """Discard the timers, priorities and per-key state of tasks that will never be delivered again."""
         self._suspects.subtract(tasks)
-        self._forget_work(tasks)
+        self._clear_limit_and_progress(tasks)
         self._due.remove(tasks)
-        self._pauses.remove(tasks)
+        self._retry_times.remove(tasks)
         if self.priorities is not None:
             self.priorities.finish(tasks)
         if self.keys is not None:
-            self._place(self.keys.finish(tasks))
-            self._news.wake()
+            self._assign_state(self.keys.finish(tasks))
+            self._listener.wake()
 
     def stage(
         self, worker: str, producer: Identity, before: CommittedBefore | None, tasks: Runs, answered: Done
@@ -876,20 +885,20 @@ class Deliveries:
                     offsets=list(lost.packed()),
                 )
         if before is not None:
-            self._end_before(producer, before)
+            self._commit_previous_transaction(producer, before)
         command = StageTasks(*producer, self.group, tasks.packed())
         refusal = self._replica.check_leading().check_command(command)
         if refusal is not None:
             self._replica.reply_when_confirmed(None, refusal, answered)
             return
         self._replica.queue_command(command, partial(self._staged, tasks, answered))
-        self._table.move(tasks, Place.ENDING)
+        self._table.move(tasks, TaskState.ENDING)
         if worker == NO_WORKER:
             self._cancelling.update(tasks)
 
     def _staged(self, tasks: Runs, answered: Done, _: Any, error: RaftlogError | None) -> None:
         if error is None:
-            self._table.move(tasks.common(self._table[Place.ENDING]), Place.STAGED)
+            self._table.move(tasks.common(self._table[TaskState.ENDING]), TaskState.STAGED)
         answered((), error)
 
     def entries_applied(self) -> None:
@@ -899,60 +908,64 @@ class Deliveries:
         queue = self._replica.machine.queues.by_group.get(self.group)
         if queue is None:
             return
-        if self._table[Place.STAGED]:
+        if self._table[TaskState.STAGED]:
             self._end_transactions(queue)
         if queue.start > self._start:
             passed, self._start = Runs([(self._start, queue.start)]), queue.start
             self._finished(passed)
 
     def _end_transactions(self, queue: QueueState) -> None:
-        ended = self._table[Place.STAGED].without(queue.staged)
+        ended = self._table[TaskState.STAGED].without(queue.staged)
         if not ended:
             return
         aborted = Runs(ended.within(queue.start, OFFSET_MAX)).without(queue.done)
         done = ended.without(aborted)
         if done:
             self._table.end_leases(done.without(self._cancelling))
-            self._news.ended.finished += done.size
+            self._listener.ended.finished += done.size
             self._finished(done)
         self._cancelling.subtract(ended)
         if aborted:
             self._resume(aborted)
 
-    def finish_gone(self) -> None:
+    def finish_non_tasks(self) -> None:
         """Finish offsets that are not tasks and are adjacent to finished tasks, so that retention can advance
         past them.
         """
         queue = self._queue
         found = Runs(
             (start, end)
-            for start, end in self._table[Place.NO_TASK]
+            for start, end in self._table[TaskState.NO_TASK]
             if start <= queue.start or end in queue.done or queue.is_done(start - 1)
         )
         if found:
             self._replica.queue_command(SettleTasks(self.group, found.packed()), ignore_result)
-            self._table.move(found, Place.DONE)
+            self._table.move(found, TaskState.DONE)
 
     # -- timers ----------------------------------------------------------------------------------------------
 
-    def _limit(self, tasks: Runs, limit_ms: int) -> None:
+    def _set_time_limit(self, tasks: Runs, limit_ms: int) -> None:
         """Set the time limit for the leases on these tasks. A ``limit_ms`` of 0 means no limit."""
         if not limit_ms or not tasks:
             return
-        self._limits.set(tasks, self._replica.host.now_ms() + limit_ms)
+        self._lease_deadlines.set(tasks, self._replica.host.now_ms() + limit_ms)
         self._set_timer()
 
     def _pause(self, offset: int, pause_ms: int) -> None:
         task = Runs([(offset, offset + 1)])
         if pause_ms > 0:
-            self._pauses.set(task, self._replica.host.now_ms() + pause_ms)
+            self._retry_times.set(task, self._replica.host.now_ms() + pause_ms)
         else:
-            self._pauses.remove(task)
+            self._retry_times.remove(task)
 
     def _set_timer(self) -> None:
         """Set the timer for the earliest due time, retry time, lease expiry or end of the claim period."""
         host = self._replica.host
-        times = [self._pauses.next_ms, self._limits.next_ms, self._claims_end if self._claims_below else None]
+        times = [
+            self._retry_times.next_ms,
+            self._lease_deadlines.next_ms,
+            self._claims_end if self._claims_below else None,
+        ]
         if self._due.next_ms is not None:
             times.append(self._due.next_ms - host.wall_ms() + host.now_ms())
         next_ms = min((each for each in times if each is not None), default=None)
@@ -961,59 +974,59 @@ class Deliveries:
             self._timer = None
         if next_ms is not None and not self._is_closed:
             delay_s = min(max(next_ms - host.now_ms(), 1) / 1000, _TIMER_S_MAX)
-            self._timer = asyncio.get_running_loop().call_later(delay_s, self._time_came)
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
 
-    def _time_came(self) -> None:
+    def _on_timer(self) -> None:
         host = self._replica.host
         now_ms = host.now_ms()
         if self._claims_below and now_ms >= self._claims_end:
             self._claims_below = 0
-        overdue = self._limits.take_overdue(now_ms)
+        overdue = self._lease_deadlines.take_overdue(now_ms)
         try:
-            self._place(self._pauses.take_overdue(now_ms))
-            self._place(self._due.take_overdue(host.wall_ms()))
+            self._assign_state(self._retry_times.take_overdue(now_ms))
+            self._assign_state(self._due.take_overdue(host.wall_ms()))
             for worker, tasks in list(self.leases.items()) if overdue else ():
                 late = tasks.common(overdue)
                 if late:
-                    self._take_away(worker, late)
+                    self._revoke_expired(worker, late)
         except RaftlogError as error:  # leadership is ending
             logger.debug("%s: %s", self._replica.name, error)
             return
         self._set_timer()
-        self._news.wake()
+        self._listener.wake()
 
-    def _take_away(self, worker: str, tasks: Runs) -> None:
+    def _revoke_expired(self, worker: str, tasks: Runs) -> None:
         """Revoke leases that exceeded their time limit, and count a failed attempt for those tasks."""
         self.flush()
         queue = self._queue
         tasks = tasks.without(queue.done).without(queue.staged)
-        self._news.lost(worker, self.partition, tasks)
+        self._listener.lost(worker, self.partition, tasks)
         self._count_attempts(worker, tasks, TIME_LIMIT, self._attempts_max.get(worker, 0))
         self.take_back(worker, tasks)
 
     # -- describe --------------------------------------------------------------------------------------------
 
-    async def look_at_end(self) -> None:
+    async def scan_for_count(self) -> None:
         """Scan the remaining offsets, so that the task count excludes those that are not tasks. Skip this for
         a long backlog, where an estimate is good enough.
         """
-        if self.available - self._free.size <= _COUNTED_MAX:
-            await self.look(self._free.size + _COUNTED_MAX + 1)
+        if self.available - self._free.size <= _EXACT_COUNT_MAX:
+            await self.scan(self._free.size + _EXACT_COUNT_MAX + 1)
 
     @property
     def counts(self) -> tuple[int, int, int]:
         """The numbers of (waiting, running, delayed) tasks."""
         table, end = self._table, self._replica.machine.last_stable_offset
         unread = self._finder.count(0, end) - table.leased.common(self._finder.unread).size
-        waiting = self._free.size + table[Place.BEHIND].size + offsets_between(0, max(unread, 0))
-        return waiting, table.leased.size, table[Place.DELAYED].size
+        waiting = self._free.size + table[TaskState.BEHIND].size + offsets_between(0, max(unread, 0))
+        return waiting, table.leased.size, table[TaskState.DELAYED].size
 
     @property
     def is_full(self) -> bool:
         """Whether the queue has reached a limit on its bookkeeping, so that only the oldest tasks are
         delivered.
         """
-        return _is_full(self._queue) or self._has_too_many_times
+        return _is_full(self._queue) or self._has_too_many_due_times
 
     def describe(self, offset: int) -> TaskRow:
         """Return the state of the task at this offset."""
@@ -1023,9 +1036,9 @@ class Deliveries:
             return TaskRow(self.partition, offset, FINISHED, failed)
         if offset in self._table.leased:
             return TaskRow(self.partition, offset, RUNNING, failed, progress=self._progress.get(offset))
-        if self._table.place_of(offset) is not Place.DELAYED:
+        if self._table.state_of(offset) is not TaskState.DELAYED:
             return TaskRow(self.partition, offset, WAITING, failed)
-        due_ms, pause_ms = self._due.time_of(offset), self._pauses.time_of(offset)
+        due_ms, pause_ms = self._due.time_of(offset), self._retry_times.time_of(offset)
         left_ms = max((due_ms or 0) - host.wall_ms(), (pause_ms or 0) - host.now_ms(), 0)
         return TaskRow(self.partition, offset, DELAYED, failed, left_ms)
 

@@ -16,13 +16,13 @@ from typing import Final, TypeAlias
 
 from raftlog.record.runs import Runs
 
-LineName: TypeAlias = tuple[bytes, int]
+KeyQueueName: TypeAlias = tuple[bytes, int]
 """Identifies a per-key queue by key and priority."""
-_BEGUN_MIN: Final = 1_000
+_LAST_DELIVERY_KEYS_MIN: Final = 1_000
 """The last delivery times of at least this many keys are kept before the outdated ones are pruned."""
 
 
-class _Line:
+class _KeyQueue:
     """A per-key queue: the offset of one key's first task, and the offsets of those waiting behind it."""
 
     __slots__ = ("at", "first", "offsets")
@@ -55,42 +55,44 @@ class KeyOrder:
         behind: the tasks that are waiting for another task with the same key.
     """
 
-    __slots__ = ("_begun", "_begun_max", "_lines", "_names", "behind", "is_ordered")
+    __slots__ = ("_key_queues", "_last_delivery_ms", "_names", "_prune_threshold", "behind", "is_ordered")
 
     def __init__(self, *, is_ordered: bool) -> None:
         self.is_ordered: Final = is_ordered
         self.behind: Final = Runs()
-        self._lines: dict[LineName, _Line] = {}
-        self._names: dict[int, LineName] = {}
+        self._key_queues: dict[KeyQueueName, _KeyQueue] = {}
+        self._names: dict[int, KeyQueueName] = {}
         """The (key, priority) of each unfinished task that is not waiting behind another."""
-        self._begun: dict[bytes, float] = {}
+        self._last_delivery_ms: dict[bytes, float] = {}
         """When a task of each key was last given out."""
-        self._begun_max = _BEGUN_MIN
+        self._prune_threshold = _LAST_DELIVERY_KEYS_MIN
 
-    def add(self, tasks: Iterable[tuple[int, bytes]], priorities: Mapping[int, int], aside: Runs) -> None:
+    def add(
+        self, tasks: Iterable[tuple[int, bytes]], priorities: Mapping[int, int], unavailable: Runs
+    ) -> None:
         """Add unfinished tasks to their per-key queues, in the given order.
 
         Args:
             tasks: pairs of offset and key.
             priorities: the priority by offset, for tasks that have one.
-            aside: tasks that cannot be delivered now for other reasons.
+            unavailable: tasks that cannot be delivered now for other reasons.
         """
         behind = []
         for offset, key in tasks:
             name = key, 0 if self.is_ordered else priorities.get(offset, 0)
-            if not self.is_ordered and offset in aside:
+            if not self.is_ordered and offset in unavailable:
                 self._names[offset] = name
             elif self._join(name, offset):
                 behind.append(offset)
         self.behind.update(Runs.of(behind))
 
-    def _join(self, name: LineName, offset: int) -> bool:
+    def _join(self, name: KeyQueueName, offset: int) -> bool:
         """Add a task to a per-key queue, and return whether it has to wait behind another task."""
-        line = self._lines.get(name)
-        if line is None:
-            self._lines[name], self._names[offset] = _Line(offset), name
-        elif line.first != offset:
-            line.offsets.append(offset)
+        key_queue = self._key_queues.get(name)
+        if key_queue is None:
+            self._key_queues[name], self._names[offset] = _KeyQueue(offset), name
+        elif key_queue.first != offset:
+            key_queue.offsets.append(offset)
             self._names.pop(offset, None)
             return True
         return False
@@ -111,32 +113,34 @@ class KeyOrder:
         times: dict[int, int] = {}
         for offset in tasks.among(self._names):
             name = self._names[offset]
-            last_ms = self._begun.get(name[0]) if interval_ms else None
+            last_ms = self._last_delivery_ms.get(name[0]) if interval_ms else None
             if last_ms is not None and last_ms + interval_ms > now_ms:
                 is_behind = self._join(name, offset)
                 times[offset] = now_ms if is_behind else math.ceil(last_ms + interval_ms)
                 self.behind.add(offset, offset + is_behind)
                 continue
             if interval_ms:
-                self._begun[name[0]] = now_ms
+                self._last_delivery_ms[name[0]] = now_ms
             if not self.is_ordered and (following := self._leave(name, offset)) is not None:
                 times[following] = math.ceil(now_ms + interval_ms)
-        if len(self._begun) > self._begun_max:
-            self._begun = {key: each for key, each in self._begun.items() if each + interval_ms > now_ms}
-            self._begun_max = 2 * len(self._begun) + _BEGUN_MIN
+        if len(self._last_delivery_ms) > self._prune_threshold:
+            self._last_delivery_ms = {
+                key: each for key, each in self._last_delivery_ms.items() if each + interval_ms > now_ms
+            }
+            self._prune_threshold = 2 * len(self._last_delivery_ms) + _LAST_DELIVERY_KEYS_MIN
         return times
 
-    def _leave(self, name: LineName, offset: int) -> int | None:
+    def _leave(self, name: KeyQueueName, offset: int) -> int | None:
         """If this task is first in its per-key queue, remove it and return the task that takes its place, if
         any.
         """
-        line = self._lines.get(name)
-        if line is None or line.first != offset:
+        key_queue = self._key_queues.get(name)
+        if key_queue is None or key_queue.first != offset:
             return None
-        while (following := line.pop()) is not None:
+        while (following := key_queue.pop()) is not None:
             if following in self.behind:  # otherwise it was cancelled
                 self.behind.remove(following, following + 1)
-                line.first, self._names[following] = following, name
+                key_queue.first, self._names[following] = following, name
                 return following
-        del self._lines[name]
+        del self._key_queues[name]
         return None

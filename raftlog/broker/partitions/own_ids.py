@@ -9,21 +9,21 @@ from __future__ import annotations
 from itertools import chain, islice, takewhile
 from typing import Final
 
-from raftlog.record.task_records import OWN_ID_EPOCH
+from raftlog.record.task_records import CALLER_ID_EPOCH
 from raftlog.state.partition import PartitionState
-from raftlog.state.producers import BatchTrace, ProducerState
+from raftlog.state.producers import ProducerState, RecentBatch
 
-_RESERVE: Final = 200
+_IN_FLIGHT_HEADROOM: Final = 200
 """Headroom for tasks with caller-supplied ids that are still in flight when a partition reports room for one
 more.
 """
-_AHEAD: Final = 10_000
+_EVICTION_LOOKAHEAD: Final = 10_000
 """The leader checks this many of the producers that are next to be evicted, which is more than can arrive
 between two checks.
 """
 
 
-def find_task(state: PartitionState, producer_id: int) -> BatchTrace | None:
+def find_task(state: PartitionState, producer_id: int) -> RecentBatch | None:
     """Return the batch of the task whose id hashes to this producer id, or None if there is none."""
     known = state.producers.get(producer_id)
     return None if known is None else _task_of(known)
@@ -31,11 +31,13 @@ def find_task(state: PartitionState, producer_id: int) -> BatchTrace | None:
 
 def has_room(state: PartitionState) -> bool:
     """Return whether new producers can be added without evicting the id of an unfinished task."""
-    pushed_out = len(state.producers) + _RESERVE - state.PRODUCERS_MAX
-    return not any(_waits(state, each) for each in islice(state.producers.values(), max(pushed_out, 0)))
+    evicted_count = len(state.producers) + _IN_FLIGHT_HEADROOM - state.PRODUCERS_MAX
+    return not any(
+        _is_unfinished_task(state, each) for each in islice(state.producers.values(), max(evicted_count, 0))
+    )
 
 
-class KeptIds:
+class TaskIdKeeper:
     """Finds the caller-supplied ids of unfinished tasks before the partition evicts or expires them."""
 
     __slots__ = ("_left", "_newest")
@@ -47,14 +49,14 @@ class KeptIds:
         when every producer belongs to an unfinished task.
         """
 
-    def in_danger(self, state: PartitionState, before_ms: int | None) -> tuple[int, ...]:
+    def find_ids_to_refresh(self, state: PartitionState, before_ms: int | None) -> tuple[int, ...]:
         """Return the producer ids of unfinished tasks that are next to be evicted, or were last used before
         the log time ``before_ms``.
         """
         producers = state.producers
         if next(reversed(producers)) != self._newest:
             self._left = len(producers)
-        first = max(min(len(producers) + _AHEAD - state.PRODUCERS_MAX, self._left), 0)
+        first = max(min(len(producers) + _EVICTION_LOOKAHEAD - state.PRODUCERS_MAX, self._left), 0)
         looked_at = chain(
             islice(producers.items(), first),
             takewhile(
@@ -62,17 +64,19 @@ class KeptIds:
                 islice(producers.items(), first, None),
             ),
         )
-        kept = tuple(producer_id for producer_id, producer in looked_at if _waits(state, producer))
+        kept = tuple(
+            producer_id for producer_id, producer in looked_at if _is_unfinished_task(state, producer)
+        )
         self._newest = kept[-1] if kept else next(reversed(producers))
         self._left = self._left - len(kept) if kept else 0
         return kept
 
 
-def _task_of(producer: ProducerState) -> BatchTrace | None:
-    return producer.batches[0] if producer.epoch == OWN_ID_EPOCH and producer.window else None
+def _task_of(producer: ProducerState) -> RecentBatch | None:
+    return producer.batches[0] if producer.epoch == CALLER_ID_EPOCH and producer.window else None
 
 
-def _waits(state: PartitionState, producer: ProducerState) -> bool:
+def _is_unfinished_task(state: PartitionState, producer: ProducerState) -> bool:
     task = _task_of(producer)
     queues = state.queues.by_group.values()
     return task is not None and any(each.keeps and not each.is_done(task.base_offset) for each in queues)

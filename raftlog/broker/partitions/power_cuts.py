@@ -18,13 +18,13 @@ from raftlog.raft.raw_node import RawNode
 from raftlog.raft.types import Entry, Role
 from raftlog.storage.replica_log import ReplicaLog
 
-UNCLEAN_AFTER: Final = 30
+UNCLEAN_AFTER_ELECTION_TIMEOUTS: Final = 30
 """After this many election timeouts without a leader, an unclean election, which may lose records, is
 preferred to staying unavailable.
 """
 
 
-class PowerCutLosses:
+class PowerFailureLosses:
     """Tracks whether one replica may have lost acknowledged records in a power failure.
 
     Attributes:
@@ -34,12 +34,12 @@ class PowerCutLosses:
             end of the log are then not out of range, because the gap will soon cover them.
     """
 
-    __slots__ = ("_is_loose", "_node", "has_forgotten", "is_leaving_gap")
+    __slots__ = ("_flushes_by_interval", "_node", "has_forgotten", "is_leaving_gap")
 
     def __init__(self, log: ReplicaLog, node: RawNode) -> None:
         self._node = node
-        self._is_loose = log.spec.flush_interval_ms > 0
-        self.has_forgotten = self._is_loose and log.amnesiac
+        self._flushes_by_interval = log.spec.flush_interval_ms > 0
+        self.has_forgotten = self._flushes_by_interval and log.amnesiac
         self.is_leaving_gap = False
 
     def needs_gap(self, now_ms: int, silence_ms: int, *, is_unclean: bool) -> bool:
@@ -51,7 +51,7 @@ class PowerCutLosses:
             is_unclean: whether the topic allows unclean leader election.
         """
         is_silent = now_ms - self._node.leader_heard_ms >= silence_ms
-        return self.has_forgotten or (self._is_loose and is_unclean and is_silent)
+        return self.has_forgotten or (self._flushes_by_interval and is_unclean and is_silent)
 
     def applied(self, entry: Entry) -> None:
         """Clear ``has_forgotten`` if this applied entry shows that a possible loss has been dealt with.
@@ -61,7 +61,7 @@ class PowerCutLosses:
         entries.
         """
         node = self._node
-        if node.was_cured or (node.role is not Role.LEADER and entry.term == node.term):
+        if node.has_caught_up_from_amnesia or (node.role is not Role.LEADER and entry.term == node.term):
             self.has_forgotten = False
 
     def gap_ended(self, *, is_committed: bool) -> None:

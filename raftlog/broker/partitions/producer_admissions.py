@@ -33,11 +33,11 @@ from raftlog.state.transactions import Identity
 class _Waiting:
     """Batches that are waiting for the coordinator's response about their producer."""
 
-    __slots__ = ("batches", "is_void")
+    __slots__ = ("batches", "is_invalidated")
 
     def __init__(self) -> None:
         self.batches: list[tuple[Buffer, Done, bool]] = []
-        self.is_void = False
+        self.is_invalidated = False
         """True if a transaction marker arrived after the coordinator was asked, which invalidates its
         response.
         """
@@ -91,9 +91,9 @@ class ProducerAdmissions:
         refusal: RaftlogError | None = None
         try:
             while True:
-                waiting.is_void = False
+                waiting.is_invalidated = False
                 number = await enlistments.find_number(transaction, identity, (target,))
-                if not waiting.is_void:
+                if not waiting.is_invalidated:
                     break
             if self._waiting.get(identity) is waiting:
                 self._admit(identity, number)
@@ -111,14 +111,14 @@ class ProducerAdmissions:
             except RaftlogError as error:
                 done(None, error)
 
-    def marker_came(self, identity: Identity) -> None:
+    def on_marker(self, identity: Identity) -> None:
         """Revoke a producer's admission, or invalidate the pending request, because one of its transactions
         has ended.
         """
         self._admitted.discard(identity)
         waiting = self._waiting.get(identity)
         if waiting is not None:
-            waiting.is_void = True
+            waiting.is_invalidated = True
 
     def stopped_serving(self, error: RaftlogError) -> None:
         """Fail all waiting batches with ``error``, because the replica is no longer the leader."""

@@ -18,14 +18,14 @@ from raftlog.net.rpc_queues import TaskPermitsRequest, TaskPermitsResponse
 
 logger = logging.getLogger("raftlog.broker")
 
-_TURN_S: Final = 0.05
+_GRANT_WINDOW_S: Final = 0.05
 """Each grant covers at most this many seconds of permits, but at least one permit."""
-_VALID_MS: Final = 100
+_PERMIT_LIFETIME_MS: Final = 100
 """Unused permits expire after this time, or after one task's interval if that is longer. Saving them up would
 allow bursts.
 """
-_ASK_S: Final = 2.0
-_PAUSE_S: Final = 0.2
+_REQUEST_TIMEOUT_S: Final = 2.0
+_BACKOFF_S: Final = 0.2
 
 
 class RateClock:
@@ -41,7 +41,7 @@ class RateClock:
         """Reserve the next permits, and return their number and how long to wait before using them."""
         if rate != self._rate:
             self._rate, self._next_ms = rate, min(self._next_ms, now_ms + 1000 / rate)
-        count = max(1, min(wanted, int(rate * _TURN_S)))
+        count = max(1, min(wanted, int(rate * _GRANT_WINDOW_S)))
         begin_ms = max(self._next_ms, now_ms)
         self._next_ms = begin_ms + count * 1000 / rate
         return TaskPermitsResponse(count, round(begin_ms - now_ms))
@@ -64,7 +64,7 @@ class Permits:
         self._count = 0
         self._until_ms = 0
         self._rate = 0.0
-        self._asking: asyncio.Task[None] | None = None
+        self._request_task: asyncio.Task[None] | None = None
 
     def available(self, rate: float, wanted: int) -> int:
         """Return the number of usable permits. If there are none, request ``wanted`` more in the
@@ -73,11 +73,11 @@ class Permits:
         if self._count > 0 and self._host.now_ms() <= self._until_ms:
             return self._count
         # The pending request used a lower rate, and its permits may be an hour away.
-        if self._asking is not None and rate > self._rate:
-            self._asking.cancel()
-            self._asking = None
-        if self._asking is None and wanted:
-            self._rate, self._asking = rate, self._host.spawn(self._ask(rate, wanted))
+        if self._request_task is not None and rate > self._rate:
+            self._request_task.cancel()
+            self._request_task = None
+        if self._request_task is None and wanted:
+            self._rate, self._request_task = rate, self._host.spawn(self._ask(rate, wanted))
         return 0
 
     def use(self, count: int) -> None:
@@ -87,11 +87,16 @@ class Permits:
     async def _ask(self, rate: float, wanted: int) -> None:
         request = TaskPermitsRequest(self._topic_id, self._group, rate, wanted)
         try:
-            answer = await self._host.router.ask((self._topic_id, 0), request, within=_ASK_S)
+            answer = await self._host.router.send_to_leader(
+                (self._topic_id, 0), request, retry_for_s=_REQUEST_TIMEOUT_S
+            )
         except RaftlogError as error:
             logger.debug("queue %s could not get rate limit permits, and will retry: %s", self._group, error)
-            answer = TaskPermitsResponse(0, int(_PAUSE_S * 1000))
+            answer = TaskPermitsResponse(0, int(_BACKOFF_S * 1000))
         await asyncio.sleep(answer.wait_ms / 1000)
-        self._count, self._until_ms = answer.count, self._host.now_ms() + max(_VALID_MS, int(1000 / rate))
-        self._asking = None
+        self._count, self._until_ms = (
+            answer.count,
+            self._host.now_ms() + max(_PERMIT_LIFETIME_MS, int(1000 / rate)),
+        )
+        self._request_task = None
         self._arrived()

@@ -17,7 +17,7 @@ from raftlog.record.volume import Volume
 from raftlog.state.partition import Command, PartitionState, encode_command
 from raftlog.storage.volumes.replica_volumes import VolumeFrames
 
-_NAMED_MAX: Final = 5000
+_VOLUMES_PER_RESPONSE_MAX: Final = 5000
 """Maximum number of volume files listed in one response."""
 
 
@@ -54,7 +54,7 @@ class RecordReplica(AssignedReplica[PartitionState]):
             lambda volume: volume.is_archived and volume.base_offset < end and not volume.is_lost,
             islice(volumes, first, None),
         )
-        return tuple(islice(some, _NAMED_MAX))
+        return tuple(islice(some, _VOLUMES_PER_RESPONSE_MAX))
 
     def end_segment(self) -> None:
         """Roll the active segment, if it has any records. Only the leader can do this.

@@ -15,7 +15,7 @@ def replica_spec(topic: Topic, index: int, replica_id: int, settings: TopicConfi
         topic=topic.name,
         topic_id=topic.topic_id,
         partition=index,
-        conf=ConfState(voters=topic.partitions[index].founders),
+        conf=ConfState(voters=topic.partitions[index].initial_members),
         segment_bytes=settings.segment_bytes,
         internal=topic.internal,
         flush_interval_ms=settings.flush_interval_ms if settings.flush == "interval" else 0,

@@ -27,14 +27,14 @@ from raftlog.errors import (
     UnknownProducer,
     UnknownTopic,
 )
-from raftlog.names import name_with_ending
+from raftlog.names import name_with_suffix
 from raftlog.net.rpc import ProducePartition, ProduceRequest
 from raftlog.record.codec import BatchBuilder
 from raftlog.record.task_records import (
     DONE,
     FAILED,
     REASON_HEADER,
-    RESULTS_ENDING,
+    RESULTS_SUFFIX,
     STATE_HEADER,
     TOPIC_HEADER,
     result_key,
@@ -46,17 +46,17 @@ logger = logging.getLogger("raftlog.broker")
 
 OUTBOX_BYTES_MAX: Final = 16 << 20
 """A partition accepts no more results while its unwritten results exceed this size."""
-_RECORD_BYTES: Final = 200
+_RECORD_OVERHEAD_BYTES: Final = 200
 """An upper bound for the size of a result record apart from its value, including the batch header."""
 _BATCH_BYTES: Final = 256 << 10
-_COLLECT_S: Final = 0.01
+_WRITE_INTERVAL_S: Final = 0.01
 """Minimum interval between writes of results. Each write needs a disk sync, which delays new tasks."""
-_NOTE_MS: Final = 1_000
+_LOG_PROGRESS_INTERVAL_MS: Final = 1_000
 """Usual interval between the log entries that record which results have been written."""
 _SEQUENCE_MAX: Final = 2**30
-_WRITE_S: Final = 10.0
-_PAUSE_S: Final = 0.1
-_PAUSE_S_MAX: Final = 5.0
+_WRITE_TIMEOUT_S: Final = 10.0
+_BACKOFF_S: Final = 0.1
+_BACKOFF_S_MAX: Final = 5.0
 
 
 class ResultWriter:
@@ -70,9 +70,9 @@ class ResultWriter:
 
     def __init__(self, replica: RecordReplica, writer: int) -> None:
         outbox = replica.check_leading().queues.outbox
-        self.topic: Final = name_with_ending(replica.log.spec.topic, RESULTS_ENDING)
+        self.topic: Final = name_with_suffix(replica.log.spec.topic, RESULTS_SUFFIX)
         self._replica = replica
-        self._own = writer
+        self._producer_id = writer
         self._inherited = len(outbox.results)
         """The number of results at the front of the outbox that must be sent with a previous leader's
         producer id.
@@ -81,7 +81,7 @@ class ResultWriter:
         """The number of results at the front of the outbox that are in the result topic, but not yet recorded
         as written in the log.
         """
-        self._noted_ms = replica.host.now_ms()
+        self._progress_logged_ms = replica.host.now_ms()
         self._limit: tuple[Topic | None, int] = None, 0
         self._changed = asyncio.Event()
         self._has_written = asyncio.Event()
@@ -100,7 +100,7 @@ class ResultWriter:
         """
         replica, host = self._replica, self._replica.host
         _, bytes_max = self._find_topic()
-        if largest + _RECORD_BYTES > bytes_max:
+        if largest + _RECORD_OVERHEAD_BYTES > bytes_max:
             raise RecordTooLarge(f"a result of {largest} bytes is too large for topic {self.topic!r}")
         if replica.check_leading().queues.outbox.size > OUTBOX_BYTES_MAX:
             raise Busy(f"{replica.name} cannot write results to {self.topic!r} as fast as they arrive")
@@ -132,45 +132,48 @@ class ResultWriter:
                     wanted &= self.unwritten
 
     async def _run(self) -> None:
-        pause_s = _PAUSE_S
+        pause_s = _BACKOFF_S
         while True:
             try:
                 await self._step()
-                pause_s = _PAUSE_S
+                pause_s = _BACKOFF_S
             except RaftlogError as error:
-                if pause_s < _PAUSE_S_MAX <= 2 * pause_s:
+                if pause_s < _BACKOFF_S_MAX <= 2 * pause_s:
                     logger.warning(
                         "%s: cannot write task results, and will retry: %s", self._replica.name, error
                     )
                 await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+                pause_s = min(2 * pause_s, _BACKOFF_S_MAX)
 
     async def _step(self) -> None:
         host, outbox = self._replica.host, self._replica.machine.queues.outbox
-        is_own = outbox.writer == self._own
+        is_own = outbox.writer == self._producer_id
         end = len(outbox.results) if is_own else self._inherited * (outbox.writer != NO_WRITER)
         self._changed.clear()
-        is_due = host.now_ms() - self._noted_ms >= _NOTE_MS or 2 * outbox.size > OUTBOX_BYTES_MAX
+        is_due = (
+            host.now_ms() - self._progress_logged_ms >= _LOG_PROGRESS_INTERVAL_MS
+            or 2 * outbox.size > OUTBOX_BYTES_MAX
+        )
         # Pause during an archive cut (cluster snapshot), which must contain both a task's completion and its
         # result, or neither.
-        if host.cut_part.is_held:
-            await asyncio.sleep(_COLLECT_S)
+        if host.cut_participant.is_held:
+            await asyncio.sleep(_WRITE_INTERVAL_S)
         elif (self._written and is_due) or (not is_own and self._written >= end):
-            await self._note(is_own=is_own or self._written >= end)
+            await self._log_progress(is_own=is_own or self._written >= end)
         elif self._written < end:
             await self._write(end)
         else:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_NOTE_MS / 1000 if self._written else None):
+                async with asyncio.timeout(_LOG_PROGRESS_INTERVAL_MS / 1000 if self._written else None):
                     await self._changed.wait()
 
-    async def _note(self, *, is_own: bool) -> None:
+    async def _log_progress(self, *, is_own: bool) -> None:
         """Propose removing the written results from the outbox. If ``is_own`` is true, the rest will use this
         leader's producer id.
         """
         outbox, count = self._replica.machine.queues.outbox, self._written
-        if outbox.writer == self._own and outbox.sequence > _SEQUENCE_MAX:
-            self._renew()
+        if outbox.writer == self._producer_id and outbox.sequence > _SEQUENCE_MAX:
+            self._switch_producer_id()
         noted: asyncio.Future[RaftlogError | None] = asyncio.get_running_loop().create_future()
 
         def done(_: Any, error: RaftlogError | None) -> None:
@@ -179,14 +182,16 @@ class ResultWriter:
             if not noted.done():
                 noted.set_result(error)
 
-        self._replica.queue_command(ResultsWritten(count, self._own if is_own else outbox.writer), done)
-        self._noted_ms = self._replica.host.now_ms()
+        self._replica.queue_command(
+            ResultsWritten(count, self._producer_id if is_own else outbox.writer), done
+        )
+        self._progress_logged_ms = self._replica.host.now_ms()
         if (error := await noted) is not None:
             raise error
 
-    def _renew(self) -> None:
+    def _switch_producer_id(self) -> None:
         """Switch to a new producer id for the results that are not written yet."""
-        self._own, self._inherited = self._own + 1, 0
+        self._producer_id, self._inherited = self._producer_id + 1, 0
 
     def _find_topic(self) -> tuple[Topic, int]:
         """Return the result topic and its maximum batch size."""
@@ -208,18 +213,20 @@ class ResultWriter:
         payload = b"".join(batch.finish().seal(outbox.writer, 0, first))
         try:
             with suppress(DuplicateSequence):
-                await replica.host.router.ask(place, request, payload, within=_WRITE_S, bulk=True)
+                await replica.host.router.send_to_leader(
+                    place, request, payload, retry_for_s=_WRITE_TIMEOUT_S, bulk=True
+                )
             self._written += batch.count
         except (OutOfOrderSequence, UnknownProducer) as error:
             known = error.details.get("expected", 0) - first
             if known > 0:  # a previous leader has already sent some of these results
                 self._written += known
             else:  # the topic was recreated, or has expired this producer
-                self._renew()
+                self._switch_producer_id()
         self._has_written.set()
         self._has_written.clear()
         if self._written >= end:
-            await asyncio.sleep(_COLLECT_S)
+            await asyncio.sleep(_WRITE_INTERVAL_S)
 
     def _encode(self, end: int, bytes_max: int) -> BatchBuilder:
         spec, now_ms = self._replica.log.spec, self._replica.host.wall_ms()
@@ -228,7 +235,7 @@ class ResultWriter:
         batch = BatchBuilder(min(bytes_max, _BATCH_BYTES))
         for offset, value in islice(self._replica.machine.queues.outbox.results, self._written, end):
             # false only if the limit was lowered after the result was accepted
-            fits = len(value) + _RECORD_BYTES <= bytes_max
+            fits = len(value) + _RECORD_OVERHEAD_BYTES <= bytes_max
             key = result_key(spec.partition, offset)
             if batch.append(now_ms, key, value if fits else b"", done if fits else failed) is None:
                 break

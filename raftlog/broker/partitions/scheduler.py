@@ -30,23 +30,23 @@ CORRECTION_MS: Final = 3 * 3_600_000
 twice. A larger jump is treated as a correction, as in Debian's cron, and schedules continue from the new
 time.
 """
-_OWN_HEADERS: Final = frozenset({NAME_HEADER, TIME_HEADER, DUE_HEADER, ID_HEADER})
+_RESERVED_HEADERS: Final = frozenset({NAME_HEADER, TIME_HEADER, DUE_HEADER, ID_HEADER})
 """Headers that a schedule may not set, because their values differ from task to task."""
-_LOOK_MS: Final = 5_000
+_CLOCK_CHECK_INTERVAL_MS: Final = 5_000
 """Maximum interval between checks of the wall clock, since it may be adjusted."""
-_AGAIN_MS: Final = 1_000
+_RETRY_MS: Final = 1_000
 _UNCOMMITTED_MAX: Final = 128
-_IN_TURN: Final = 16
+_SCHEDULES_PER_YIELD: Final = 16
 """Yield to the event loop after this many schedules, because a thousand may be due at midnight."""
 
 
 class _Plan(NamedTuple):
     """The result of checking a schedule. It needs no further check while the wall clock is at or after
-    ``looked_ms`` and before ``until_ms``.
+    ``checked_ms`` and before ``until_ms``.
     """
 
     schedule: Schedule
-    looked_ms: int
+    checked_ms: int
     until_ms: int
     problem: str = ""
 
@@ -83,7 +83,7 @@ class Scheduler:
             raise ConfigError(f"the name of a schedule must have 1 to {NAME_CHARS_MAX} printable characters")
         schedule.check_size()
         for name, _ in schedule.headers:
-            if name in _OWN_HEADERS:
+            if name in _RESERVED_HEADERS:
                 raise ConfigError(
                     f"a schedule cannot set the header {name!r}, because its value must differ for each task"
                 )
@@ -115,14 +115,16 @@ class Scheduler:
             for name in list(self._states):
                 state, plan, now_ms = self._states.get(name), self._plans.get(name), self._host.wall_ms()
                 if state is not None and not (
-                    plan and plan.schedule is state.schedule and plan.looked_ms <= now_ms < plan.until_ms
+                    plan and plan.schedule is state.schedule and plan.checked_ms <= now_ms < plan.until_ms
                 ):
                     self._plans[name] = await self._put_due(state, now_ms)
                     served += 1
-                    if served % _IN_TURN == 0:
+                    if served % _SCHEDULES_PER_YIELD == 0:
                         await asyncio.sleep(0)
             now_ms = self._host.wall_ms()
-            wait_ms = min([_LOOK_MS, *(plan.until_ms - now_ms for plan in self._plans.values())])
+            wait_ms = min(
+                [_CLOCK_CHECK_INTERVAL_MS, *(plan.until_ms - now_ms for plan in self._plans.values())]
+            )
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(wait_ms, 1) / 1000):
                     await self._woken.wait()
@@ -136,7 +138,7 @@ class Scheduler:
         if state.after_ms <= now_ms + CORRECTION_MS:
             return state.after_ms
         plan = self._plans.get(state.schedule.name)
-        return now_ms if plan is None else min(plan.looked_ms, now_ms)
+        return now_ms if plan is None else min(plan.checked_ms, now_ms)
 
     async def _put_due(self, state: ScheduleState, now_ms: int) -> _Plan:
         """Add the tasks that are due for a schedule, and return when to check it next."""
@@ -161,7 +163,7 @@ class Scheduler:
                     schedule.name,
                     error,
                 )
-            again_ms = _AGAIN_MS if error.retriable else _LOOK_MS
+            again_ms = _RETRY_MS if error.retriable else _CLOCK_CHECK_INTERVAL_MS
             return _Plan(schedule, now_ms, now_ms + again_ms, error.message)
         return _Plan(schedule, now_ms, now_ms + CORRECTION_MS if next_ms is None else next_ms)
 
@@ -176,13 +178,15 @@ class Scheduler:
         batch = self._batch(schedule, due_ms)
         announcement = AnnounceOccurrence(schedule.name, due_ms, BatchHeader.parse(batch).crc)
         replica.queue_command(announcement, ignore_result)
-        replica.propose(staged, BATCH, stamped(batch, staged.next_offset, replica.node.term), self._answered)
+        replica.propose(
+            staged, BATCH, stamped(batch, staged.next_offset, replica.node.term), self._on_proposal_done
+        )
         self._uncommitted += 1
         traffic = host.counters.traffic(replica.log.spec.topic)
         traffic.records_in += 1
         traffic.bytes_in += len(batch)
 
-    def _answered(self, _result: Any, _error: RaftlogError | None) -> None:
+    def _on_proposal_done(self, _result: Any, _error: RaftlogError | None) -> None:
         """Count a proposal as completed. Errors can be ignored, because the next leader sees in its log
         whether the task was added.
         """

@@ -22,12 +22,12 @@ from raftlog.storage.segments.segment import batch_base_offset, batch_fields, is
 from raftlog.storage.volumes.replica_volumes import VolumeFrames
 
 _READ_BYTES: Final = 256 << 10
-_KIND_AT: Final = 12
+_FRAME_KIND_POSITION: Final = 12
 _DUE: Final = DUE_HEADER.encode()
 _PRIORITY: Final = PRIORITY_HEADER.encode()
 
 
-class Found:
+class ScanResult:
     """What one scan of the log found at offsets that had not been scanned before.
 
     Attributes:
@@ -67,7 +67,7 @@ class TaskFinder:
         self.wants_keys = False
         self.wants_priorities = False
 
-    def begin_again(self, queue: QueueState) -> None:
+    def restart_scan(self, queue: QueueState) -> None:
         """Restart the scan from the queue's start, because keys or priorities are now needed."""
         self.unread = queue.done.complement(queue.start)
 
@@ -102,13 +102,13 @@ class TaskFinder:
                 return True
         return False
 
-    def sort(self, frames: list[Buffer], start: int, end: int) -> Found | None:
+    def classify(self, frames: list[Buffer], start: int, end: int) -> ScanResult | None:
         """Classify the offsets from ``start`` to ``end`` that these frames cover, and mark them as scanned.
         Return None if the frames contain no batch in that range.
         """
         is_clean = isinstance(frames, VolumeFrames)
         aborted = [] if is_clean else self._replica.machine.aborted_in(start, end)
-        position, found = start, Found()
+        position, found = start, ScanResult()
         for buffer, at in batches_of(frames):
             base = batch_base_offset(buffer, at)
             following, _ = batch_fields(buffer, at)
@@ -129,7 +129,7 @@ class TaskFinder:
         self.unread.remove(start, position)
         return found if position > start else None
 
-    def _read_records(self, batch: memoryview, found: Found) -> None:
+    def _read_records(self, batch: memoryview, found: ScanResult) -> None:
         """Extract due times, priorities and keys from a batch. Most batches need not be decoded, because the
         header names do not occur in their bytes.
         """
@@ -148,7 +148,7 @@ class TaskFinder:
                             found.priorities.setdefault(priority, []).append(record.offset)
 
 
-def is_plain(frame: Buffer) -> bool:
+def has_only_due_tasks(frame: Buffer) -> bool:
     """Return whether all records in this batch are tasks without a delay, judging only by the batch
     itself.
     """
@@ -166,7 +166,7 @@ def batches_of(buffers: list[Buffer]) -> Iterable[tuple[Buffer, int]]:
     for buffer in buffers:
         at, size = 0, len(buffer)
         while at < size:
-            if buffer[at + _KIND_AT] == BATCH:
+            if buffer[at + _FRAME_KIND_POSITION] == BATCH:
                 yield buffer, at
             at += frame_length(buffer, at)
 

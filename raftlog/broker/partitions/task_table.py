@@ -23,7 +23,7 @@ from raftlog.ensure import ensure
 from raftlog.record.runs import Runs
 
 
-class Place(Enum):
+class TaskState(Enum):
     """The delivery state of a task. The table stores nothing for tasks that are UNSEEN or DONE."""
 
     UNSEEN = auto()
@@ -44,16 +44,16 @@ class Place(Enum):
     DONE = auto()
 
 
-_WAITING: Final = frozenset({Place.FREE, Place.DELAYED, Place.BEHIND})
-_ANYWHERE: Final = frozenset({Place.UNSEEN, Place.ENDING, Place.DONE})
-MOVES: Final[dict[Place, frozenset[Place]]] = {
-    Place.NO_TASK: frozenset({Place.ENDING, Place.DONE}),
-    Place.FREE: _ANYWHERE | _WAITING | {Place.HELD},
-    Place.DELAYED: _ANYWHERE | _WAITING | {Place.HELD},
-    Place.BEHIND: _ANYWHERE | _WAITING | {Place.HELD},
-    Place.HELD: _ANYWHERE | {Place.NO_TASK},
-    Place.ENDING: _ANYWHERE | {Place.HELD, Place.STAGED},
-    Place.STAGED: _ANYWHERE | {Place.HELD},
+_WAITING: Final = frozenset({TaskState.FREE, TaskState.DELAYED, TaskState.BEHIND})
+_ALWAYS_ALLOWED: Final = frozenset({TaskState.UNSEEN, TaskState.ENDING, TaskState.DONE})
+MOVES: Final[dict[TaskState, frozenset[TaskState]]] = {
+    TaskState.NO_TASK: frozenset({TaskState.ENDING, TaskState.DONE}),
+    TaskState.FREE: _ALWAYS_ALLOWED | _WAITING | {TaskState.HELD},
+    TaskState.DELAYED: _ALWAYS_ALLOWED | _WAITING | {TaskState.HELD},
+    TaskState.BEHIND: _ALWAYS_ALLOWED | _WAITING | {TaskState.HELD},
+    TaskState.HELD: _ALWAYS_ALLOWED | {TaskState.NO_TASK},
+    TaskState.ENDING: _ALWAYS_ALLOWED | {TaskState.HELD, TaskState.STAGED},
+    TaskState.STAGED: _ALWAYS_ALLOWED | {TaskState.HELD},
 }
 """The allowed transitions from each state. A task whose lease ends is UNSEEN until it is assigned a new
 state.
@@ -69,29 +69,29 @@ class TaskTable:
         leased: the union of all leases.
     """
 
-    __slots__ = ("_places", "leased", "leases")
+    __slots__ = ("_by_state", "leased", "leases")
 
     def __init__(self) -> None:
-        self._places: Final = {place: Runs() for place in MOVES}
+        self._by_state: Final = {state: Runs() for state in MOVES}
         self.leases: Final[dict[str, Runs]] = {}
         self.leased: Final = Runs()
 
-    def __getitem__(self, place: Place) -> Runs:
+    def __getitem__(self, state: TaskState) -> Runs:
         """Return the tasks that are in this state."""
-        return self._places[place]
+        return self._by_state[state]
 
-    def place_of(self, offset: int) -> Place:
+    def state_of(self, offset: int) -> TaskState:
         """Return the state of an unfinished task."""
-        return next((place for place, tasks in self._places.items() if offset in tasks), Place.UNSEEN)
+        return next((state for state, tasks in self._by_state.items() if offset in tasks), TaskState.UNSEEN)
 
-    def outside(self, tasks: Runs, *places: Place) -> Runs:
+    def outside(self, tasks: Runs, *states: TaskState) -> Runs:
         """Return the subset of ``tasks`` that is in none of these states."""
-        for place in places:
-            if self._places[place]:
-                tasks = tasks.without(self._places[place])
+        for state in states:
+            if self._by_state[state]:
+                tasks = tasks.without(self._by_state[state])
         return tasks
 
-    def move(self, tasks: Runs, to: Place) -> None:
+    def move(self, tasks: Runs, to: TaskState) -> None:
         """Move tasks to a new state. ``tasks`` must not be one of the table's own sets, since those are
         modified.
 
@@ -100,15 +100,15 @@ class TaskTable:
         """
         if not tasks:
             return
-        for place, there in self._places.items():
-            if place is to:
+        for state, there in self._by_state.items():
+            if state is to:
                 there.update(tasks)
             elif size := there.size:
                 there.subtract(tasks)
                 ensure(
-                    there.size == size or to in MOVES[place],
+                    there.size == size or to in MOVES[state],
                     "invalid task state transition",
-                    place,
+                    state,
                     to,
                     tasks,
                 )
@@ -121,7 +121,7 @@ class TaskTable:
         self.leased.update(tasks)
         ensure(self.leased.size == size + tasks.size, "tasks are leased to two workers", tasks)
         self.leases.setdefault(worker, Runs()).update(tasks)
-        self.move(self.outside(tasks, Place.ENDING, Place.STAGED), Place.HELD)
+        self.move(self.outside(tasks, TaskState.ENDING, TaskState.STAGED), TaskState.HELD)
 
     def of(self, worker: str) -> Runs:
         """Return the tasks leased to a worker."""
@@ -137,7 +137,7 @@ class TaskTable:
         if not own:
             del self.leases[worker]
         self.leased.subtract(had)
-        self._places[Place.HELD].subtract(had)
+        self._by_state[TaskState.HELD].subtract(had)
         return had
 
     def end_leases(self, tasks: Runs) -> dict[str, Runs]:

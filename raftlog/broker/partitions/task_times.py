@@ -19,40 +19,40 @@ OUTDATED_MAX: Final = 1_000
 class TaskTimes:
     """Maps the tasks of one queue in one partition to deadlines, and finds those that are overdue."""
 
-    __slots__ = ("_due", "_ends", "_starts", "_times")
+    __slots__ = ("_ends", "_heap", "_starts", "_times")
 
     def __init__(self) -> None:
         self._starts: list[int] = []
         self._ends: list[int] = []
         self._times: list[int] = []
         """The deadline of each offset range in ``_starts`` and ``_ends``, which are sorted and disjoint."""
-        self._due: list[tuple[int, int, int]] = []
+        self._heap: list[tuple[int, int, int]] = []
         """A heap of (deadline, start, end). An entry may be stale, if some of its tasks were removed or given
         a new deadline.
         """
 
     def __len__(self) -> int:
         """Return the number of entries in the heap, including stale ones."""
-        return len(self._due)
+        return len(self._heap)
 
     @property
     def next_ms(self) -> int | None:
         """A lower bound for the earliest deadline, or None if there are no deadlines."""
-        return self._due[0][0] if self._due else None
+        return self._heap[0][0] if self._heap else None
 
     def set(self, tasks: Runs, due_ms: int) -> None:
         """Set the deadline of these tasks, replacing any previous one."""
         for start, end in tasks:
-            at = self._cut_out(start, end)
+            at = self._remove_range(start, end)
             self._insert(at, start, end, due_ms)
-            heappush(self._due, (due_ms, start, end))
-        if len(self._due) > 2 * len(self._starts) + OUTDATED_MAX:
-            self._due = sorted(zip(self._times, self._starts, self._ends, strict=True))
+            heappush(self._heap, (due_ms, start, end))
+        if len(self._heap) > 2 * len(self._starts) + OUTDATED_MAX:
+            self._heap = sorted(zip(self._times, self._starts, self._ends, strict=True))
 
     def remove(self, tasks: Runs) -> None:
         """Remove the deadlines of these tasks."""
         for start, end in tasks if self._starts else ():
-            self._cut_out(start, end)
+            self._remove_range(start, end)
 
     def among(self, tasks: Runs) -> Runs:
         """Return the subset of ``tasks`` that has a deadline."""
@@ -71,8 +71,8 @@ class TaskTimes:
     def take_overdue(self, now_ms: int) -> Runs:
         """Remove and return the tasks whose deadline has passed."""
         found: list[tuple[int, int]] = []
-        while self._due and self._due[0][0] <= now_ms:
-            _, start, end = heappop(self._due)
+        while self._heap and self._heap[0][0] <= now_ms:
+            _, start, end = heappop(self._heap)
             low, high = bisect_right(self._ends, start), bisect_left(self._starts, end)
             found += [
                 (self._starts[at], self._ends[at]) for at in range(low, high) if self._times[at] <= now_ms
@@ -81,7 +81,7 @@ class TaskTimes:
         self.remove(overdue)
         return overdue
 
-    def _cut_out(self, start: int, end: int) -> int:
+    def _remove_range(self, start: int, end: int) -> int:
         """Remove these offsets from the ranges, and return the list index at which to insert a range that
         covers them.
         """

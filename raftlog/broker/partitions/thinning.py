@@ -28,7 +28,7 @@ from raftlog.record.volume import Volume
 from raftlog.state.queues import QueueState
 from raftlog.storage.segments.segment import Segment
 
-THINNING_LEVEL: Final = 7
+QUEUE_COMPACTION_LEVEL: Final = 7
 """The feature level from which all brokers can continue archiving after volume files that are stored
 locally.
 """
@@ -38,16 +38,16 @@ the log start simply advances.
 """
 SWEEP_MS: Final = 24 * 3_600_000
 """Interval, in log time, between sweeps that also rewrite files with only a few finished tasks."""
-_KEPT_PER_GAINED: Final = 3
+_KEPT_BYTES_PER_FREED_BYTE: Final = 3
 _SMALL_BYTES: Final = 1 << 20
 """A volume file up to this size is merged into the next one when that is rewritten."""
-_VOLUMES_AT_ONCE: Final = 4
+_VOLUMES_PER_REWRITE_MAX: Final = 4
 """One rewrite produces at most about this many full volume files, since it needs the disk space and delays
 other partitions.
 """
 
 
-class Finished(NamedTuple):
+class RemovableTasks(NamedTuple):
     """The offsets of finished tasks that may be removed, and the queues and settings from which they were
     computed.
     """
@@ -68,28 +68,28 @@ class Rewrite(NamedTuple):
     after: Sequence[Volume] = ()
 
 
-class _Part(NamedTuple):
+class _FileEstimate(NamedTuple):
     """Size estimates for one volume file or segment, assuming that all of its records have the same size."""
 
     base_offset: int
     end_offset: int
     kept_bytes: float
-    gained_bytes: float
+    freed_bytes: float
     fetched_bytes: int
     """The number of bytes that must be downloaded from the archive to rewrite this file."""
 
     @property
     def profit(self) -> float:
-        return _KEPT_PER_GAINED * self.gained_bytes - self.kept_bytes
+        return _KEPT_BYTES_PER_FREED_BYTE * self.freed_bytes - self.kept_bytes
 
 
-class _Look(NamedTuple):
+class _Check(NamedTuple):
     time_ms: int
     expired: int
     kept_from: int
 
 
-class Thinning:
+class QueueCompaction:
     """Plans queue compaction on a partition's leader: chooses the files to rewrite without their finished
     tasks.
 
@@ -102,13 +102,13 @@ class Thinning:
         self._partition = partition
         self._volume_bytes = volume_bytes
         self._expired: tuple[int, TopicConfig | None] = 0, None
-        self._look: _Look | None = None
+        self._last_check: _Check | None = None
         """The last check that found nothing to rewrite, or None if no task is holding back retention."""
-        self._sweeps: int | None = None
+        self._sweep_number: int | None = None
         """The log time of the last check divided by ``SWEEP_MS``. A new sweep starts when this number
         increases.
         """
-        self._swept = OFFSET_MAX
+        self._sweep_offset = OFFSET_MAX
         """The offset that the current daily sweep has reached, or OFFSET_MAX if no sweep is running."""
         self._unremovable: dict[Volume, int] = {}
         """The number of finished records in each volume file that could not be removed, because their batches
@@ -120,7 +120,7 @@ class Thinning:
         needed them.
         """
         if settings != self._expired[1]:
-            self._look = None
+            self._last_check = None
         self._expired = offset, settings
 
     def _held_below(self) -> int:
@@ -130,12 +130,12 @@ class Thinning:
         partition, (expired, settings) = self._partition, self._expired
         kept_from = partition.check_serving().queues.kept_from
         is_held = kept_from is not None and kept_from < expired and settings == partition.settings
-        return expired if is_held and partition.host.feature_level >= THINNING_LEVEL else 0
+        return expired if is_held and partition.host.feature_level >= QUEUE_COMPACTION_LEVEL else 0
 
     def _keeping_queues(self) -> list[QueueState]:
         return [each for each in self._partition.check_serving().queues.by_group.values() if each.keeps]
 
-    def find_finished(self, end: int = OFFSET_MAX) -> Finished | None:
+    def find_finished(self, end: int = OFFSET_MAX) -> RemovableTasks | None:
         """Return the expired, finished tasks below ``end``, or None if no task is holding back retention."""
         end = min(end, self._held_below())
         if not end:
@@ -146,9 +146,9 @@ class Thinning:
             done.add(0, queue.start)
             done.remove(end, OFFSET_MAX)
             found = done if found is None else found.common(done)
-        return Finished(found or Runs(), queues, self._partition.settings)
+        return RemovableTasks(found or Runs(), queues, self._partition.settings)
 
-    def still_holds(self, finished: Finished) -> bool:
+    def is_still_removable(self, finished: RemovableTasks) -> bool:
         """Return whether these records may still be removed.
 
         A queue that was opened or reset since is a new object, and may need them as tasks. In all other
@@ -160,37 +160,41 @@ class Thinning:
 
     def choose(
         self, volumes: Sequence[Volume], segments: Sequence[Segment]
-    ) -> tuple[Rewrite, Finished] | None:
+    ) -> tuple[Rewrite, RemovableTasks] | None:
         """Return the rewrite to perform now and the tasks that it removes, or None if none is due.
 
         Args:
             volumes: all of the partition's volume files.
             segments: the segments after them that may be converted to volumes.
         """
-        partition, look, expired = self._partition, self._look, self._held_below()
+        partition, last_check, expired = self._partition, self._last_check, self._held_below()
         kept_from, now_ms = partition.check_serving().queues.kept_from, partition.host.now_ms()
         if kept_from is None or not expired:
-            self._look = None
+            self._last_check = None
             return None
-        if look is not None and now_ms - look.time_ms < GRACE_MS:
+        if last_check is not None and now_ms - last_check.time_ms < GRACE_MS:
             return None
-        finished = self.find_finished(look.expired) if look is not None and kept_from < look.expired else None
-        if look is not None and finished is not None:
+        finished = (
+            self.find_finished(last_check.expired)
+            if last_check is not None and kept_from < last_check.expired
+            else None
+        )
+        if last_check is not None and finished is not None:
             sweeps = partition.leader_time_ms() // SWEEP_MS
-            if self._sweeps is not None and sweeps > self._sweeps:
-                self._swept = 0
-            self._sweeps = sweeps
+            if self._sweep_number is not None and sweeps > self._sweep_number:
+                self._sweep_offset = 0
+            self._sweep_number = sweeps
             # While the log start is advancing, it will soon pass the file that contains it, so rewriting that
             # part gains nothing.
-            counted_from = 0 if kept_from == look.kept_from else kept_from
-            old = [each for each in segments if each.end_offset <= look.expired]
+            counted_from = 0 if kept_from == last_check.kept_from else kept_from
+            old = [each for each in segments if each.end_offset <= last_check.expired]
             rewrite = self._plan(volumes, old, finished.offsets, counted_from)
             if rewrite is not None:
                 return rewrite, finished
-        self._look, self._swept = _Look(now_ms, expired, kept_from), OFFSET_MAX
+        self._last_check, self._sweep_offset = _Check(now_ms, expired, kept_from), OFFSET_MAX
         return None
 
-    def note_made(self, volumes: Sequence[Volume], made: Sequence[Volume], finished: Finished) -> None:
+    def note_made(self, volumes: Sequence[Volume], made: Sequence[Volume], finished: RemovableTasks) -> None:
         """Update the counts of unremovable records after a rewrite. ``made`` is the subset of ``volumes``
         that it produced.
         """
@@ -215,18 +219,18 @@ class Thinning:
             end = count + self._count_due(parts[count:])
         if first == end:
             return None
-        limit = _VOLUMES_AT_ONCE * self._volume_bytes
+        limit = _VOLUMES_PER_REWRITE_MAX * self._volume_bytes
         sizes = accumulate(part.kept_bytes + part.fetched_bytes for part in parts[first:end])
         end = next((number for number, size in enumerate(sizes, first + 1) if size >= limit), end)
         kept_bytes = sum(part.kept_bytes for part in parts[first:end])
         while first and self._is_merged(volumes[first - 1], parts[first], kept_bytes):
             first -= 1
             kept_bytes += parts[first].kept_bytes
-        if self._swept < OFFSET_MAX:
-            self._swept = max(self._swept, parts[end - 1].end_offset)
+        if self._sweep_offset < OFFSET_MAX:
+            self._sweep_offset = max(self._sweep_offset, parts[end - 1].end_offset)
         return Rewrite(volumes[:first], volumes[first:end], segments[: max(end - count, 0)], volumes[end:])
 
-    def _measure(self, part: Volume | Segment, finished: Runs, counted_from: int) -> _Part:
+    def _measure(self, part: Volume | Segment, finished: Runs, counted_from: int) -> _FileEstimate:
         """Estimate how many bytes a rewrite of this file keeps and frees. Offsets without a record may count
         as unfinished, so the gain is a lower bound.
         """
@@ -238,14 +242,14 @@ class Thinning:
         else:
             size, count, fetched = part.end_position, offsets_between(start, end), 0
         if left >= count:
-            return _Part(start, end, size if count else 0, 0, fetched)
+            return _FileEstimate(start, end, size if count else 0, 0, fetched)
         gone = min(count - left, finished.count(max(start, counted_from), end))
-        return _Part(start, end, size * left / count, size * gone / count, fetched)
+        return _FileEstimate(start, end, size * left / count, size * gone / count, fetched)
 
-    def _is_due(self, part: _Part) -> bool:
-        return part.gained_bytes > 0 and (part.profit >= 0 or part.end_offset > self._swept)
+    def _is_due(self, part: _FileEstimate) -> bool:
+        return part.freed_bytes > 0 and (part.profit >= 0 or part.end_offset > self._sweep_offset)
 
-    def _count_due(self, segments: Sequence[_Part]) -> int:
+    def _count_due(self, segments: Sequence[_FileEstimate]) -> int:
         """Return how many of the leading segments to rewrite.
 
         The log cannot have holes, so a segment with nothing to remove is copied too if enough is gained after
@@ -254,11 +258,11 @@ class Thinning:
         best, found = 0.0, 0
         for count, profit in enumerate(accumulate(each.profit for each in segments), 1):
             last = segments[count - 1]
-            if last.gained_bytes > 0 and (profit >= best or last.end_offset > self._swept):
+            if last.freed_bytes > 0 and (profit >= best or last.end_offset > self._sweep_offset):
                 best, found = max(best, profit), count
         return found
 
-    def _is_merged(self, volume: Volume, following: _Part, kept_bytes: float) -> bool:
+    def _is_merged(self, volume: Volume, following: _FileEstimate, kept_bytes: float) -> bool:
         """Return whether to merge a volume into the rewrite that follows it, which keeps ``kept_bytes``.
 
         Merging only volumes up to twice that size keeps the number of volumes small, while each record is

@@ -24,7 +24,7 @@ from typing import Final, Protocol
 
 from raftlog.archive.volumes import volume_name, volumes_folder
 from raftlog.broker.archiving.archive import Archive
-from raftlog.broker.archiving.removal import KnownCuts, Unneeded, split_marker
+from raftlog.broker.archiving.removal import KnownCuts, UnneededObjects, split_marker
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, DamagedData
 from raftlog.raft.raw_node import RawNode
 from raftlog.record.frame import Buffer
@@ -36,18 +36,18 @@ logger = logging.getLogger("raftlog.broker")
 
 FRESH_S: Final = 60.0
 """How long the result of an archive listing is trusted."""
-LOOK_AGAIN_S: Final = 10.0
+RECHECK_INTERVAL_S: Final = 10.0
 """Minimum interval before listing the archive again, when the last listing does not cover all segments that
 are due for deletion.
 """
-OTHERS_AFTER_S: Final = 60.0
+FOLLOWER_REPAIR_DELAY_S: Final = 60.0
 """Followers give the leader this much time to upload a missing volume file before they try themselves."""
 RETRY_S: Final = 600.0
 """Interval between attempts to rebuild a volume file for which this replica lacks records."""
-_PAUSE_S: Final = 30.0
+_BACKOFF_S: Final = 30.0
 """Backoff after an error from the object store."""
 _DAMAGED: Final = ".damaged"
-_HASTE: Final = 8
+_WRITE_RATE_FACTOR: Final = 8
 
 
 class Partition(Protocol):
@@ -104,8 +104,8 @@ class VolumeUpkeep:
         """The Raft term in which this replica most recently was the leader."""
         self._copied: set[str] = set()
         """The names of locally stored volume files whose archive copies this leader has found or uploaded."""
-        self._unneeded: Unneeded | None = None
-        self._stale: list[str] = []
+        self._unneeded: UnneededObjects | None = None
+        self._stale_markers: list[str] = []
         """The names of obsolete marker objects, to be deleted from the archive."""
         self._missing: dict[Volume, float] = {}
         """Maps each volume file that is missing from the archive to the event loop time at which to upload it
@@ -113,13 +113,13 @@ class VolumeUpkeep:
         """
         self._damaged: set[Volume] = set()
         """Volume files in which this replica has found damage that it has not yet marked in the archive."""
-        self._is_in_doubt = False
+        self._needs_full_check = False
         """True if the archive may be missing a volume file, so that a full check is needed."""
-        self._seen = -FRESH_S, 0
+        self._last_check = -FRESH_S, 0
         """The time of the last archive check, and the log index up to which the archive then had all volume
         files.
         """
-        self._is_asked = False
+        self._is_check_requested = False
         """True if segments are waiting for an archive check before they can be deleted."""
         self._paused_until_s = 0.0
 
@@ -131,7 +131,7 @@ class VolumeUpkeep:
         if archive is not self._archive:
             has_moved, self._archive = self._archive is not None, archive
             self._forget()
-            self._is_in_doubt = has_moved
+            self._needs_full_check = has_moved
         return archive
 
     def repairable(self) -> list[Volume]:
@@ -165,7 +165,7 @@ class VolumeUpkeep:
             found: maps the name of each object in the partition's folder to its size.
         """
         self._current()
-        self._is_in_doubt = bool(self._missing) or not all(
+        self._needs_full_check = bool(self._missing) or not all(
             self._is_whole(volume, found) for volume in self._expected()
         )
         if self._partition.staged is not None:
@@ -192,9 +192,9 @@ class VolumeUpkeep:
         if index < self._log.segments[0].last_index:
             return index  # no segment would be deleted
         self._current()
-        age_s, seen_index = asyncio.get_running_loop().time() - self._seen[0], self._seen[1]
-        if age_s > FRESH_S or (index > seen_index and age_s > LOOK_AGAIN_S):
-            self._is_asked = True
+        age_s, seen_index = asyncio.get_running_loop().time() - self._last_check[0], self._last_check[1]
+        if age_s > FRESH_S or (index > seen_index and age_s > RECHECK_INTERVAL_S):
+            self._is_check_requested = True
         return min(index, seen_index) if age_s <= FRESH_S else 0
 
     # -- periodic work ---------------------------------------------------------------------------------------
@@ -209,35 +209,35 @@ class VolumeUpkeep:
         if archive is None or loop.time() < self._paused_until_s:
             return
         if partition.staged is not None and self._term != partition.node.term:
-            self._term, self._unneeded, self._stale = partition.node.term, None, []
+            self._term, self._unneeded, self._stale_markers = partition.node.term, None, []
             self._copied.clear()  # another leader may have deleted the copies meanwhile
         try:
             if self._damaged:
-                await self._tell_damage(archive)
-            if self._is_in_doubt or self._is_asked:
-                await self._look(archive)
+                await self._write_damage_markers(archive)
+            if self._needs_full_check or self._is_check_requested:
+                await self._check_archive(archive)
             if self._missing:
-                await self._write_again(archive)
+                await self._reupload_missing(archive)
             if partition.staged is not None:
                 await self._remove_unneeded(archive)
         except (ArchiveUnavailable, ArchiveRefused):
-            self._paused_until_s = loop.time() + _PAUSE_S
+            self._paused_until_s = loop.time() + _BACKOFF_S
             raise
 
-    async def _tell_damage(self, archive: Archive) -> None:
+    async def _write_damage_markers(self, archive: Archive) -> None:
         for volume in list(self._damaged):
             archive.chunks.forget(self._name_of(volume))
             if volume in self._partition.machine.volumes:
                 await archive.bucket.put(self._name_of(volume) + _DAMAGED, b"")
-                self._is_in_doubt = True
+                self._needs_full_check = True
             self._damaged.discard(volume)
 
-    async def _look(self, archive: Archive) -> None:
+    async def _check_archive(self, archive: Archive) -> None:
         """List the archive and record which volume files are missing.
 
         Check all volumes if a loss is suspected, and otherwise only those that overlap the local segments.
         """
-        now_s, is_complete = asyncio.get_running_loop().time(), self._is_in_doubt
+        now_s, is_complete = asyncio.get_running_loop().time(), self._needs_full_check
         begin = self._log.start_offset
         volumes = [each for each in self._expected() if is_complete or each.end_offset > begin]
         found: dict[str, int] = {}
@@ -245,11 +245,11 @@ class VolumeUpkeep:
             after = f"{self._folder}/{volumes[0].base_offset:016x}"
             async for part in archive.bucket.list(self._folder, after):
                 found.update((each.name, each.size) for each in part)
-        self._is_asked = False
+        self._is_check_requested = False
         if is_complete:
-            self._is_in_doubt = False
+            self._needs_full_check = False
         index, has_all = 0, True
-        due_s = now_s + (OTHERS_AFTER_S if self._partition.staged is None else 0.0)
+        due_s = now_s + (FOLLOWER_REPAIR_DELAY_S if self._partition.staged is None else 0.0)
         for volume in volumes:
             if self._is_whole(volume, found):
                 self._missing.pop(volume, None)
@@ -258,11 +258,11 @@ class VolumeUpkeep:
                 has_all = has_all and volume.end_offset <= begin
             if has_all:
                 index = volume.last_index
-        self._seen = now_s, index
+        self._last_check = now_s, index
 
     # -- missing volumes -------------------------------------------------------------------------------------
 
-    async def _write_again(self, archive: Archive) -> None:
+    async def _reupload_missing(self, archive: Archive) -> None:
         """Upload each missing volume file again, if this replica has all of its records."""
         spec, loop = self._log.spec, asyncio.get_running_loop()
         for volume in [each for each in self._missing if each not in self._partition.machine.volumes]:
@@ -308,7 +308,7 @@ class VolumeUpkeep:
                         segments,
                         aborted=machine.aborted_in(segments[0].base_offset, segments[-1].end_offset),
                         log_start=log_start,
-                        haste=_HASTE,
+                        rate_factor=_WRITE_RATE_FACTOR,
                     )
                 for made, data in copies:
                     if made.sha256 == volume.sha256:
@@ -354,17 +354,17 @@ class VolumeUpkeep:
         needed = {self._name_of(volume) for volume in (*machine.volumes, *staged.volumes)}
         end = machine.volumes[-1].end_offset if machine.volumes else machine.log_start
         unneeded: dict[str, set[int]] = {}
-        self._stale = []
+        self._stale_markers = []
         for name in found:
-            thing, number = split_marker(name.removesuffix(_DAMAGED))
-            if thing >= f"{self._folder}/{end:016x}":
+            object_name, number = split_marker(name.removesuffix(_DAMAGED))
+            if object_name >= f"{self._folder}/{end:016x}":
                 continue  # this volume may be added to the state soon
-            if thing in found and thing not in needed:
-                unneeded.setdefault(thing, set()).update([number] if number else [])
-            elif number or thing not in found:
-                self._stale.append(name)
+            if object_name in found and object_name not in needed:
+                unneeded.setdefault(object_name, set()).update([number] if number else [])
+            elif number or object_name not in found:
+                self._stale_markers.append(name)
         if self._unneeded is None:
-            self._unneeded = Unneeded(archive)
+            self._unneeded = UnneededObjects(archive)
         self._unneeded.note(unneeded)
 
     async def _remove_unneeded(self, archive: Archive) -> None:
@@ -372,9 +372,9 @@ class VolumeUpkeep:
         cluster can be restored from any of those cuts.
         """
         unneeded, cuts = self._unneeded, self._find_cuts()
-        if self._stale:
-            await archive.remove(self._stale)
-            self._stale = []
+        if self._stale_markers:
+            await archive.remove(self._stale_markers)
+            self._stale_markers = []
         if unneeded is None or not unneeded.has_news(cuts):
             return
         await self._partition.confirm_leadership()

@@ -8,7 +8,7 @@ from typing import Any, Final, Protocol
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.net.rpc import WireError
-from raftlog.net.rpc_queues import UNBEGUN_MS, TakeTasksRequest
+from raftlog.net.rpc_queues import UNSTARTED_RELEASE_MS, TakeTasksRequest
 from raftlog.net.server import Reply, ServerConnection
 from raftlog.record.runs import OFFSET_MAX, Runs
 
@@ -63,17 +63,17 @@ class Session:
         "connection",
         "done",
         "errors",
-        "given_ms",
         "is_watched",
+        "last_delivery_ms",
         "lost",
-        "marked_on",
         "marks",
-        "patience_ms",
+        "marks_connection",
         "poll",
         "reports",
         "rights",
+        "start_timeout_ms",
         "timer",
-        "unbegun",
+        "unstarted",
         "worker",
     )
 
@@ -91,20 +91,20 @@ class Session:
         """The timer that ends the session."""
         self.reports = False
         """Whether the worker reports when it starts a task."""
-        self.unbegun: dict[int, Runs] = {}
+        self.unstarted: dict[int, Runs] = {}
         """The tasks, by partition, that were delivered to the worker but not started. May include some that
         it has since returned.
         """
-        self.given_ms = 0
+        self.last_delivery_ms = 0
         """When the worker last received tasks."""
-        self.patience_ms = UNBEGUN_MS
+        self.start_timeout_ms = UNSTARTED_RELEASE_MS
         """How long after a delivery the worker may take to start its tasks, before they are redelivered."""
         self.is_watched = False
         self.marks: dict[tuple[int, int], bool] = {}
         """The worker's unprocessed notifications (marks), keyed by (partition, offset): True if the task is
         done, False if it has only started.
         """
-        self.marked_on: ServerConnection | None = None
+        self.marks_connection: ServerConnection | None = None
         self.done: dict[int, Runs] = {}
         """The tasks, by partition, that the worker has marked as done. May include some that have since been
         acknowledged.
@@ -124,26 +124,26 @@ class Session:
             self.note_begun(partition, Runs.of(offsets))
             done = Runs.of(offset for offset in offsets if marks[partition, offset])
             self.done.setdefault(partition, Runs()).update(done)
-        self.unbegun, self.done = _among(self.unbegun, leases), _among(self.done, leases)
+        self.unstarted, self.done = _among(self.unstarted, leases), _among(self.done, leases)
 
     def note_begun(self, partition: int, tasks: Runs) -> None:
         """Record that the worker is starting these tasks, possibly for a second time."""
-        for known in (self.unbegun, self.done):
+        for known in (self.unstarted, self.done):
             if partition in known:
                 known[partition].subtract(tasks)
 
     @property
-    def is_heard(self) -> bool:
+    def is_input_drained(self) -> bool:
         """Whether the broker has read everything that the worker has sent so far."""
-        marks = self.marked_on
+        marks = self.marks_connection
         return (
             self.connection is not None
-            and self.connection.is_read
-            and (marks is None or marks.closed or marks.is_read)
+            and self.connection.is_reading
+            and (marks is None or marks.closed or marks.is_reading)
         )
 
     @property
-    def has_news(self) -> bool:
+    def has_notifications(self) -> bool:
         """Whether there are lost tasks or errors to report to the worker."""
         return bool(self.lost or self.errors)
 

@@ -35,35 +35,35 @@ class Backlog:
         self._scheduler = scheduler
         self._store = store
         self._stall_ms: Final = stall_ms
-        self._moment_ms = 0
+        self._next_watermark_ms = 0
         """The time to which the watermark will advance once the current pass through the stages completes."""
-        self._over_ms = 0
+        self._watermark_ms = 0
         self._stage = _PROCESS
         self._since_ms = 0
         """When the current stage began."""
-        self._fence = 0
+        self._marked_at_stage_start = 0
         """The scheduler's count of marked replicas when the current stage began. The stage waits until that
         number of replicas has been processed.
         """
 
-    def over_ms(self, now_ms: int) -> int:
+    def handled_until_ms(self, now_ms: int) -> int:
         """Advance the watermark and return it. Everything received before that time has been fully
         handled.
         """
-        while self._is_stage_over(now_ms):
+        while self._is_stage_complete(now_ms):
             if self._stage == _SEND:
-                self._over_ms = self._moment_ms
-                if self._over_ms == now_ms:
+                self._watermark_ms = self._next_watermark_ms
+                if self._watermark_ms == now_ms:
                     break
-                self._moment_ms = now_ms
+                self._next_watermark_ms = now_ms
             self._stage = (self._stage + 1) % 3
             self._since_ms = now_ms
-            self._fence = self._scheduler.marked
-        return self._over_ms
+            self._marked_at_stage_start = self._scheduler.marked
+        return self._watermark_ms
 
-    def _is_stage_over(self, now_ms: int) -> bool:
+    def _is_stage_complete(self, now_ms: int) -> bool:
         if self._stage != _WRITE:
-            return self._scheduler.processed >= self._fence
+            return self._scheduler.processed >= self._marked_at_stage_start
         store = self._store
         if store.fault is not None:
             # On a full device a write waits until there is space, and peers should not wait with it.

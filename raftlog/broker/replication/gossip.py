@@ -16,10 +16,10 @@ from typing import Final
 from raftlog.broker.replication.contacts import Contacts
 from raftlog.broker.replication.leader_table import LeaderTable
 from raftlog.broker.replication.peers import Address, Peers
-from raftlog.net.rpc import Addresses, Leads
+from raftlog.net.rpc import Addresses, BrokerLeaderships
 
-_COLLECT_S: Final = 0.02
-_COLLECT_EACH_S: Final = 0.002
+_BATCH_DELAY_S: Final = 0.02
+_BATCH_DELAY_PER_BROKER_S: Final = 0.002
 """The additional batching delay for each known broker. A larger cluster has more updates and more recipients,
 but should not spend a larger share of its time on them.
 """
@@ -61,7 +61,9 @@ class Gossip:
         else:
             self.learn(message.brokers)
         self._leaders.heard(broker_id, incarnation, message)
-        if message.kafka is not None and (self._contacts.is_hub or broker_id in self._contacts.missed):
+        if message.kafka is not None and (
+            self._contacts.is_hub or broker_id in self._contacts.unreachable_from_hub
+        ):
             leads = self._leads.setdefault(broker_id, {})
             for topic_id, terms in message.leads.items():
                 leads.setdefault(topic_id, {}).update(terms)
@@ -72,11 +74,11 @@ class Gossip:
         self._peers.tell(broker_id, Addresses(self._peers.addresses))
         if self._leaders.is_open:
             self._peers.tell(broker_id, self._leaders.describe())
-        is_told = self._contacts.is_hub and broker_id not in self._contacts.voters
-        if is_told and (others := self._leaders.describe_others()):
+        needs_relay = self._contacts.is_hub and broker_id not in self._contacts.voters
+        if needs_relay and (others := self._leaders.describe_others()):
             self._peers.tell(broker_id, Addresses({}, relayed=others))
 
-    def pass_on(self, broker_ids: Set[int] | None) -> None:
+    def relay_updates(self, broker_ids: Set[int] | None) -> None:
         """Send all brokers what is known about ``broker_ids`` (about every broker if None), because the hub
         may not have relayed it.
         """
@@ -85,13 +87,15 @@ class Gossip:
             each: address for each, address in self._peers.addresses.items() if each in wanted
         }
         self._leads |= {
-            each: said.leads for each, said in self._leaders.describe_others().items() if each in wanted
+            each: reported.leads
+            for each, reported in self._leaders.describe_others().items()
+            if each in wanted
         }
         self._send_soon()
 
     def _send_soon(self) -> None:
         if self._timer is None:
-            wait_s = _COLLECT_S + _COLLECT_EACH_S * len(self._peers.addresses)
+            wait_s = _BATCH_DELAY_S + _BATCH_DELAY_PER_BROKER_S * len(self._peers.addresses)
             self._timer = self._loop.call_later(wait_s, self._send)
 
     def _send(self) -> None:
@@ -99,12 +103,16 @@ class Gossip:
         contacts, peers = self._contacts, self._peers
         addresses, self._addresses = self._addresses, {}
         leads, self._leads = self._leads, {}
-        if contacts.is_hub or contacts.missed:
-            relayed: dict[int, Leads] = {each: self._leaders.relay(each, leads[each]) for each in leads}
+        if contacts.is_hub or contacts.unreachable_from_hub:
+            relayed: dict[int, BrokerLeaderships] = {
+                each: self._leaders.relay(each, leads[each]) for each in leads
+            }
             if addresses:
                 peers.tell_all(contacts.voters, Addresses(addresses))
             if addresses or relayed:  # Voters are connected to every broker, so they need no relayed leaders.
-                peers.tell_all(contacts.paces.keys() - contacts.voters, Addresses(addresses, relayed=relayed))
+                peers.tell_all(
+                    contacts.heartbeat_rates.keys() - contacts.voters, Addresses(addresses, relayed=relayed)
+                )
         elif addresses:
             hubs = contacts.voters if contacts.leader is None else (contacts.leader,)
             peers.tell_all(hubs, Addresses(addresses))

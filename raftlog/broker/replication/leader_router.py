@@ -34,9 +34,9 @@ R = TypeVar("R", bound=Struct)
 Serve: TypeAlias = Callable[[Request[Any], memoryview, Reply], None]
 
 METADATA_LOG: Final[Target] = METADATA_TOPIC_ID, 0
-_PAUSE_S: Final = 0.02
+_BACKOFF_S: Final = 0.02
 _TIMEOUT_MIN_S: Final = 0.1
-_NO_LEADER_THERE: Final = (
+_TRY_ANOTHER_BROKER_ERRORS: Final = (
     ConnectionLost,
     IncompatibleVersion,
     LeadershipLost,
@@ -47,7 +47,7 @@ _NO_LEADER_THERE: Final = (
 """Errors which suggest that the broker is not the leader, so that the next attempt goes to another broker."""
 
 
-def has_not_happened(error: RaftlogError) -> bool:
+def is_retriable_and_not_applied(error: RaftlogError) -> bool:
     """Return whether the error is retriable and the request was certainly not applied."""
     return error.retriable and not error.indeterminate
 
@@ -84,16 +84,16 @@ class LeaderRouter:
 
     # -- logs ------------------------------------------------------------------------------------------------
 
-    async def ask(
+    async def send_to_leader(
         self,
         log: Target,
         request: Request[R],
         payload: Buffer = b"",
         *,
-        within: float,
+        retry_for_s: float,
         timeout: float | None = None,
-        again: Callable[[RaftlogError], bool] = has_not_happened,
-        pause: float = _PAUSE_S,
+        should_retry: Callable[[RaftlogError], bool] = is_retriable_and_not_applied,
+        backoff_s: float = _BACKOFF_S,
         bulk: bool = False,
     ) -> R:
         """Send a request to the leader of a log, retrying as needed, and return the response.
@@ -105,44 +105,44 @@ class LeaderRouter:
             log: The (topic id, partition) of the log.
             request: A request that only a leader executes.
             payload: The request's payload.
-            within: No attempt starts later than this number of seconds from now. With 0, there is only one
+            retry_for_s: No attempt starts later than this number of seconds from now. With 0, there is only one
                 attempt.
             timeout: The seconds to wait for a response from another broker. The default is the remainder of
-                ``within``.
-            again: Returns whether to retry after the given error.
-            pause: The backoff between attempts, in seconds.
+                ``retry_for_s``.
+            should_retry: Returns whether to retry after the given error.
+            backoff_s: The backoff between attempts, in seconds.
             bulk: Whether to use the bulk connection, so that a large payload does not delay heartbeats.
 
         Raises:
             RaftlogError: The request was rejected, or the last attempt failed with this error.
         """
         loop = asyncio.get_running_loop()
-        end, is_sent_on = loop.time() + within, False
+        end, was_redirected = loop.time() + retry_for_s, False
         while True:
-            asked: int | None = None
+            broker_id: int | None = None
             wait = max(end - loop.time(), _TIMEOUT_MIN_S) if timeout is None else timeout
             try:
                 # This raises the retriable UnknownReplica while this broker's metadata lacks a new topic.
-                asked = self.choose(log)
-                return (await self._exchange(asked, request, payload, wait, bulk=bulk))[0]
+                broker_id = self.choose_broker(log)
+                return (await self._exchange(broker_id, request, payload, wait, bulk=bulk))[0]
             except RaftlogError as error:
-                if asked is not None:
-                    self.missed(log, asked, error)
-                is_sent_on = not is_sent_on and _named_in(error) not in (None, asked)
-                if not is_sent_on and not (again(error) and loop.time() + pause < end):
+                if broker_id is not None:
+                    self.report_failure(log, broker_id, error)
+                was_redirected = not was_redirected and _redirect_target(error) not in (None, broker_id)
+                if not was_redirected and not (should_retry(error) and loop.time() + backoff_s < end):
                     raise
-            if not is_sent_on:
-                await asyncio.sleep(pause)
+            if not was_redirected:
+                await asyncio.sleep(backoff_s)
 
-    def choose(self, log: Target) -> int:
+    def choose_broker(self, log: Target) -> int:
         """Return the broker to which the next request for a log's leader should go.
 
-        This is for callers that have their own retry loop. They must report each error to :meth:`missed`.
+        This is for callers that have their own retry loop. They must report each error to :meth:`report_failure`.
 
         Raises:
             UnknownReplica: This broker does not know the log yet, or no longer knows it.
         """
-        known = self._leaders.to_ask(*log)
+        known = self._leaders.find_request_target(*log)
         if known is not None:
             return known
         members = self._members(log)
@@ -150,20 +150,22 @@ class LeaderRouter:
             raise UnknownReplica(f"broker {self._broker_id} does not know the partition")
         return members[0]
 
-    def missed(self, log: Target, asked: int, error: RaftlogError) -> None:
-        """Report that a request to the broker ``asked`` failed.
+    def report_failure(self, log: Target, broker_id: int, error: RaftlogError) -> None:
+        """Report that a request to the broker ``broker_id`` failed.
 
         If the error suggests that the broker is not the leader, the next request goes to the leader that the
         error names, or else to the next broker that has a replica.
         """
-        if not isinstance(error, _NO_LEADER_THERE) or self._leaders.to_ask(*log) not in (None, asked):
+        if not isinstance(error, _TRY_ANOTHER_BROKER_ERRORS) or self._leaders.find_request_target(
+            *log
+        ) not in (None, broker_id):
             return  # The error is unrelated to leadership, or the table has been updated in the meantime.
-        named, members = _named_in(error), self._members(log)
-        if named is not None:
-            self._leaders.doubt(*log, named)
+        redirect, members = _redirect_target(error), self._members(log)
+        if redirect is not None:
+            self._leaders.set_fallback(*log, redirect)
         elif members:
-            following = members.index(asked) + 1 if asked in members else 0
-            self._leaders.doubt(*log, members[following % len(members)])
+            following = members.index(broker_id) + 1 if broker_id in members else 0
+            self._leaders.set_fallback(*log, members[following % len(members)])
 
     def _members(self, log: Target) -> list[int]:
         """Return the brokers that may know who leads a log."""
@@ -176,7 +178,7 @@ class LeaderRouter:
 
     # -- brokers ---------------------------------------------------------------------------------------------
 
-    async def ask_broker(self, broker_id: int, request: Request[R], *, timeout: float) -> R:
+    async def send_to_broker(self, broker_id: int, request: Request[R], *, timeout: float) -> R:
         """Send a request to one broker, which may be this one, and return the response.
 
         ``timeout`` is in seconds, and includes the time to connect. It applies only to other brokers.
@@ -186,13 +188,15 @@ class LeaderRouter:
         """
         return (await self._exchange(broker_id, request, b"", timeout, bulk=False))[0]
 
-    async def ask_for_bytes(self, broker_id: int, request: Request[R], *, timeout: float) -> tuple[R, Buffer]:
-        """Send a request to one broker like :meth:`ask_broker`, and also return the response's payload, which
+    async def send_for_payload(
+        self, broker_id: int, request: Request[R], *, timeout: float
+    ) -> tuple[R, Buffer]:
+        """Send a request to one broker like :meth:`send_to_broker`, and also return the response's payload, which
         may be large.
         """
         return await self._exchange(broker_id, request, b"", timeout, bulk=True)
 
-    async def ask_here(self, request: Request[R], payload: Buffer = b"") -> tuple[R, Sequence[Buffer]]:
+    async def send_locally(self, request: Request[R], payload: Buffer = b"") -> tuple[R, Sequence[Buffer]]:
         """Handle a request on this broker, and return the response and payload that a native client would
         get.
 
@@ -207,7 +211,7 @@ class LeaderRouter:
         self, broker_id: int, request: Request[R], payload: Buffer, timeout: float, *, bulk: bool
     ) -> tuple[R, Buffer]:
         if broker_id == self._broker_id:
-            answer, buffers = await self.ask_here(request, payload)
+            answer, buffers = await self.send_locally(request, payload)
             return answer, b"".join(buffers)
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -216,7 +220,7 @@ class LeaderRouter:
         return await connection.call(request, (payload,) if payload else (), timeout=remaining)
 
 
-def _named_in(error: RaftlogError) -> int | None:
+def _redirect_target(error: RaftlogError) -> int | None:
     """Return the leader to which a NotLeader error redirects, or None if the error is not a safe redirect."""
     return error.details.get("leader") if isinstance(error, NotLeader) and not error.indeterminate else None
 

@@ -17,10 +17,10 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-from raftlog.net.rpc import Addresses, Leads
+from raftlog.net.rpc import Addresses, BrokerLeaderships
 from raftlog.state.image import Topic
 
-_COLLECT_S: Final = 0.02
+_BATCH_DELAY_S: Final = 0.02
 """Leader changes are batched for this time before they are sent to other brokers."""
 _DELETED_MAX: Final = 10_000
 """The maximum number of deleted topics to remember. Late updates about a topic arrive within seconds of its
@@ -54,13 +54,13 @@ class LeaderTable:
         self._on_learned = on_learned
         self._loop = asyncio.get_running_loop()
         self._leaders: dict[bytes, dict[int, tuple[int, int]]] = {}
-        self._said_by: dict[int, int] = {}
+        self._address_incarnations: dict[int, int] = {}
         """Maps a broker id to the incarnation (broker epoch) that reported its Kafka address."""
-        self._detours: dict[bytes, dict[int, int]] = {}
+        self._fallbacks: dict[bytes, dict[int, int]] = {}
         """Maps topic id and partition to a fallback broker, which gets the requests while the last known
         leader is suspect.
         """
-        self._news: dict[bytes, dict[int, int]] = {}
+        self._pending_updates: dict[bytes, dict[int, int]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._changed: dict[bytes, dict[int, int]] = {}
         """Maps topic id and partition to the revision at which the local replica last changed, in order of
@@ -85,24 +85,24 @@ class LeaderTable:
         """
         return self.find(topic.topic_id, partition) or (-1, topic.partitions[partition].replicas[0][1])
 
-    def to_ask(self, topic_id: bytes, partition: int) -> int | None:
+    def find_request_target(self, topic_id: bytes, partition: int) -> int | None:
         """Return the broker that should get requests for the partition's leader, or None if any broker with a
         replica will do.
         """
-        detours = self._detours.get(topic_id)
-        if detours and partition in detours:
-            return detours[partition]
+        fallbacks = self._fallbacks.get(topic_id)
+        if fallbacks and partition in fallbacks:
+            return fallbacks[partition]
         known = self.find(topic_id, partition)
         return None if known is None else known[1]
 
-    def doubt(self, topic_id: bytes, partition: int, instead: int) -> None:
-        """Route the partition's requests to the broker ``instead``, because the last known leader may no
+    def set_fallback(self, topic_id: bytes, partition: int, fallback: int) -> None:
+        """Route the partition's requests to the broker ``fallback``, because the last known leader may no
         longer lead.
 
         This fallback lasts until a leader is reported. Kafka clients are not told about it.
         """
         if topic_id not in self._deleted:
-            self._detours.setdefault(topic_id, {})[partition] = instead
+            self._fallbacks.setdefault(topic_id, {})[partition] = fallback
 
     def kafka_server(self, broker_id: int) -> str:
         """Return a broker's Kafka address as "host:port", or an empty string if it is unknown."""
@@ -116,15 +116,15 @@ class LeaderTable:
         leaders = self._leaders.setdefault(topic_id, {})
         known = leaders.get(partition, (0, -1))
         if (term, broker_id) >= known:
-            self._detours.get(topic_id, {}).pop(partition, None)
+            self._fallbacks.get(topic_id, {}).pop(partition, None)
         if (term, broker_id) <= known:
             return
         leaders[partition] = term, broker_id
         self.revision += 1
         if broker_id == self._broker_id and self.is_open:
-            self._news.setdefault(topic_id, {})[partition] = term
+            self._pending_updates.setdefault(topic_id, {})[partition] = term
             if self._timer is None:
-                self._timer = self._loop.call_later(_COLLECT_S, self._send_news)
+                self._timer = self._loop.call_later(_BATCH_DELAY_S, self._broadcast_updates)
 
     def replica_changed(self, topic_id: bytes, partition: int) -> None:
         """Record that the local replica's view of its leader has changed, even if the table already has that
@@ -146,9 +146,9 @@ class LeaderTable:
             found.append(partition)
         return found
 
-    def _send_news(self) -> None:
+    def _broadcast_updates(self) -> None:
         self._timer = None
-        news, self._news = self._news, {}
+        news, self._pending_updates = self._pending_updates, {}
         self._broadcast(Addresses({}, self.kafka_addresses[self._broker_id], news))
 
     def open(self, address: tuple[str, int], remembered: Mapping[int, tuple[str, int]]) -> None:
@@ -179,18 +179,20 @@ class LeaderTable:
         others = {**self.kafka_addresses}
         return Addresses({}, others.pop(self._broker_id), leads, others)
 
-    def describe_others(self) -> dict[int, Leads]:
+    def describe_others(self) -> dict[int, BrokerLeaderships]:
         """Return the Kafka address and the led partitions of each other broker that has reported them."""
-        found = {broker_id: self.relay(broker_id, {}) for broker_id in self._said_by}
+        found = {broker_id: self.relay(broker_id, {}) for broker_id in self._address_incarnations}
         for topic_id, leaders in self._leaders.items() if found else ():
             for index, (term, leader) in leaders.items():
                 if leader in found:
                     found[leader].leads.setdefault(topic_id, {})[index] = term
         return found
 
-    def relay(self, broker_id: int, leads: dict[bytes, dict[int, int]]) -> Leads:
+    def relay(self, broker_id: int, leads: dict[bytes, dict[int, int]]) -> BrokerLeaderships:
         """Wrap an update from ``broker_id`` so that it can be relayed to a third broker."""
-        return Leads(self._said_by[broker_id], self.kafka_addresses[broker_id], leads)
+        return BrokerLeaderships(
+            self._address_incarnations[broker_id], self.kafka_addresses[broker_id], leads
+        )
 
     def heard(self, broker_id: int, incarnation: int, message: Addresses) -> None:
         """Handle another broker's full or incremental update about leaders and Kafka addresses."""
@@ -198,16 +200,16 @@ class LeaderTable:
         if message.kafka is not None:
             others = message.kafka_others
             self._learn_addresses({each: others[each] for each in others if each not in self.kafka_addresses})
-            self._take(broker_id, Leads(incarnation, message.kafka, message.leads))
-        for other, said in message.relayed.items():
+            self._apply_report(broker_id, BrokerLeaderships(incarnation, message.kafka, message.leads))
+        for other, reported in message.relayed.items():
             if other != self._broker_id:
-                self._take(other, said)
+                self._apply_report(other, reported)
 
-    def _take(self, broker_id: int, said: Leads) -> None:
-        if said.incarnation >= self._said_by.get(broker_id, 0):
-            self._said_by[broker_id] = said.incarnation
-            self._learn_addresses({broker_id: said.kafka})
-        for topic_id, terms in said.leads.items():
+    def _apply_report(self, broker_id: int, reported: BrokerLeaderships) -> None:
+        if reported.incarnation >= self._address_incarnations.get(broker_id, 0):
+            self._address_incarnations[broker_id] = reported.incarnation
+            self._learn_addresses({broker_id: reported.kafka})
+        for topic_id, terms in reported.leads.items():
             for partition, term in terms.items():
                 self.learn(topic_id, partition, term, broker_id)
 
@@ -220,7 +222,7 @@ class LeaderTable:
         existing = frozenset(topic_ids)
         for topic_id in self._existing - existing:
             self._leaders.pop(topic_id, None)
-            self._detours.pop(topic_id, None)
+            self._fallbacks.pop(topic_id, None)
             self._changed.pop(topic_id, None)
             self._deleted[topic_id] = None
         while len(self._deleted) > _DELETED_MAX:

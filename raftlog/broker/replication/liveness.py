@@ -44,32 +44,32 @@ from raftlog.raft.node import NEVER
 from raftlog.raft.types import Role
 from raftlog.storage.store import BrokerStore
 
-_TURN_S: Final = 0.01
+_TIME_SLICE_S: Final = 0.01
 """The time slice for ticking replicas. When it is used up, the event loop reads incoming messages before the
 remaining replicas are ticked.
 """
-_TOLD_AT_ONCE: Final = 100
+_EARLY_HEARTBEATS_PER_ROUND: Final = 100
 """The maximum number of brokers per round that get an early heartbeat because another broker has become
 unreachable or has come back.
 """
 
 
-class _Heard:
+class _PeerState:
     """The state of another broker, according to its latest heartbeats."""
 
     __slots__ = (
         "answered_ms",
-        "asked",
+        "answered_peer_time_ms",
         "at_ms",
-        "deaf_ms",
         "full",
+        "handled_until_ms",
         "incarnation",
         "is_transient",
-        "over_ms",
+        "oldest_unacknowledged_ms",
         "pause_ms",
         "retired",
-        "sent",
         "silent",
+        "unacknowledged_for_ms",
         "unanswered",
     )
 
@@ -88,17 +88,17 @@ class _Heard:
         """Every message that this broker sent to the peer until this time has either been answered or never
         will be.
         """
-        self.over_ms = 0
+        self.handled_until_ms = 0
         """The peer has fully handled everything that it received before this time, by its own clock."""
-        self.asked: int | None = None
+        self.oldest_unacknowledged_ms: int | None = None
         """The ``sent_ms`` of the oldest heartbeat to the peer that the peer has not acknowledged, or None if
         there is none.
         """
-        self.deaf_ms = 0
-        """How long the peer has been processing its input without acknowledging the heartbeat ``asked``. A
+        self.unacknowledged_for_ms = 0
+        """How long the peer has been processing its input without acknowledging the heartbeat ``oldest_unacknowledged_ms``. A
         high value means that this broker's messages do not reach it.
         """
-        self.sent = 0
+        self.answered_peer_time_ms = 0
         """This broker has answered everything that the peer sent up to this time, by the peer's clock."""
         self.unanswered: tuple[int, int] | None = None
         """The (arrival time, ``sent_ms``) of a heartbeat from the peer, while this broker has not yet
@@ -111,26 +111,28 @@ class _Heard:
         """
         return min(now_ms, self.at_ms + self.pause_ms)
 
-    def take(self, message: BrokerHeartbeat, step_ms: int) -> None:
+    def record_progress(self, message: BrokerHeartbeat, step_ms: int) -> None:
         """Record the processing progress that the peer reports in a heartbeat.
 
         At most ``step_ms`` of the time since its last heartbeat is counted. If the peer was stalled, it has
         yet to read the messages that arrived in the meantime.
         """
-        if self.asked is not None and message.answered_ms >= self.asked:
-            self.asked = None
-        self.deaf_ms = (
-            0 if self.asked is None else self.deaf_ms + min(message.sent_ms - self.over_ms, step_ms)
+        if self.oldest_unacknowledged_ms is not None and message.answered_ms >= self.oldest_unacknowledged_ms:
+            self.oldest_unacknowledged_ms = None
+        self.unacknowledged_for_ms = (
+            0
+            if self.oldest_unacknowledged_ms is None
+            else self.unacknowledged_for_ms + min(message.sent_ms - self.handled_until_ms, step_ms)
         )
-        self.over_ms = message.sent_ms
+        self.handled_until_ms = message.sent_ms
 
-    def answered_until(self, over_ms: int) -> int:
+    def answered_until(self, handled_until_ms: int) -> int:
         """Return the ``answered_ms`` to report to the peer, given that this broker has handled everything
-        received before ``over_ms``.
+        received before ``handled_until_ms``.
         """
-        if self.unanswered is not None and over_ms > self.unanswered[0]:
-            self.sent, self.unanswered = self.unanswered[1], None
-        return self.sent
+        if self.unanswered is not None and handled_until_ms > self.unanswered[0]:
+            self.answered_peer_time_ms, self.unanswered = self.unanswered[1], None
+        return self.answered_peer_time_ms
 
 
 class BrokerLiveness:
@@ -179,29 +181,33 @@ class BrokerLiveness:
         self._ticks: list[tuple[int, int, Replica[Any]]] = []
         """A heap of the upcoming ticks. An entry is stale if its time differs from the one in ``_awake``."""
         self._sequence = 0
-        self._heard: dict[int, _Heard] = {}
+        self._heard: dict[int, _PeerState] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._due_ms = 0
         self._heartbeat_due_ms = 0
         self._closed = False
         self._backlog: Backlog | None = None
         self._rounds: Final = self._silence_ms // self._heartbeat_ms
-        self._every: Final = {rpc.OFTEN: 1, rpc.CALMLY: -(-self._rounds // 2), rpc.RARELY: self._rounds}
+        self._rounds_per_heartbeat: Final = {
+            rpc.HEARTBEAT_RATE_FULL: 1,
+            rpc.HEARTBEAT_RATE_REDUCED: -(-self._rounds // 2),
+            rpc.HEARTBEAT_RATE_MINIMAL: self._rounds,
+        }
         """Maps each heartbeat rate to the number of rounds between two heartbeats at that rate."""
         self._round = 0
-        self._due: list[list[int]] = []
+        self._recipients_by_round: list[list[int]] = []
         """For each heartbeat round within an election timeout, the brokers that get a heartbeat in that
         round.
         """
         self._revision = -1
-        """The revision of the contacts from which the heartbeat schedule ``_due`` was built."""
-        self._since_ms: dict[int, int] = {}
+        """The revision of the contacts from which the heartbeat schedule ``_recipients_by_round`` was built."""
+        self._contact_since_ms: dict[int, int] = {}
         """Maps a broker id to the time since which this broker has been exchanging heartbeats with it."""
-        self._away: frozenset[int] | None = None
+        self._reported_unreachable: frozenset[int] | None = None
         """The brokers that this one reports as unreachable in its heartbeats, or None if it is not a metadata
         voter.
         """
-        self._untold: list[int] = []
+        self._pending_notification: list[int] = []
         """The brokers that have not yet been sent the latest set of unreachable brokers."""
 
     @property
@@ -245,7 +251,7 @@ class BrokerLiveness:
     def _tick_replicas(self, now_ms: int) -> None:
         """Tick the replicas that are due, for at most one time slice."""
         ticks, awake = self._ticks, self._awake
-        end = self._clock_s() + _TURN_S
+        end = self._clock_s() + _TIME_SLICE_S
         while ticks and ticks[0][0] <= now_ms and self._clock_s() < end:
             at_ms, _, replica = heapq.heappop(ticks)
             if awake.get(replica) != at_ms:
@@ -341,15 +347,18 @@ class BrokerLiveness:
         contacts.update(now_ms, self.is_heard, self._awake)
         if contacts.revision != self._revision:
             self._contacts_changed(now_ms)
-        if contacts.unreached != self._away:
+        if contacts.unreachable != self._reported_unreachable:
             # All brokers should learn immediately when one comes back. It is enough that one voter, the hub,
             # tells them.
-            self._away, self._untold = contacts.unreached, sorted(contacts.paces) if contacts.is_hub else []
+            self._reported_unreachable, self._pending_notification = (
+                contacts.unreachable,
+                sorted(contacts.heartbeat_rates) if contacts.is_hub else [],
+            )
         self._round = (self._round + 1) % self._rounds
-        due = self._due[self._round]
-        if self._untold:
-            due = list(dict.fromkeys(due + self._untold[:_TOLD_AT_ONCE]))
-            del self._untold[:_TOLD_AT_ONCE]
+        due = self._recipients_by_round[self._round]
+        if self._pending_notification:
+            due = list(dict.fromkeys(due + self._pending_notification[:_EARLY_HEARTBEATS_PER_ROUND]))
+            del self._pending_notification[:_EARLY_HEARTBEATS_PER_ROUND]
         self._send_to(due, now_ms)
         if not self._round:
             self._peers.close_unused()
@@ -357,25 +366,29 @@ class BrokerLiveness:
         for broker_id, heard in self._heard.items():
             if heard.at_ms + heard.pause_ms <= last_ms and not heard.silent:
                 heard.silent = True
-                contacts.asked_for(broker_id, rpc.NEVER)
-                contacts.cannot_reach(broker_id, None)
-                self._wake_reliant(broker_id, now_ms)
+                contacts.set_requested_rate(broker_id, rpc.NEVER)
+                contacts.set_unreachable_report(broker_id, None)
+                self._wake_dependents(broker_id, now_ms)
 
     def _contacts_changed(self, now_ms: int) -> None:
-        paces = self._contacts.paces
+        heartbeat_rates = self._contacts.heartbeat_rates
         self._revision = self._contacts.revision
-        self._since_ms = {broker_id: self._since_ms.get(broker_id, now_ms) for broker_id in paces}
-        self._due = [[] for _ in range(self._rounds)]
-        for broker_id, pace in sorted(paces.items()):
-            every = self._every[pace]
-            for due in self._due[broker_id % (self._rounds // 2 if pace == rpc.CALMLY else every) :: every]:
+        self._contact_since_ms = {
+            broker_id: self._contact_since_ms.get(broker_id, now_ms) for broker_id in heartbeat_rates
+        }
+        self._recipients_by_round = [[] for _ in range(self._rounds)]
+        for broker_id, rate in sorted(heartbeat_rates.items()):
+            every = self._rounds_per_heartbeat[rate]
+            for due in self._recipients_by_round[
+                broker_id % (self._rounds // 2 if rate == rpc.HEARTBEAT_RATE_REDUCED else every) :: every
+            ]:
                 due.append(broker_id)
 
     def greet(self, broker_id: int) -> None:
         """Send a heartbeat immediately to a contact that has just connected, to tell it which heartbeat rate
         this broker needs.
         """
-        if broker_id in self._contacts.paces:
+        if broker_id in self._contacts.heartbeat_rates:
             self._send_to((broker_id,), self._now_ms())
 
     def _send_to(self, broker_ids: Iterable[int], now_ms: int) -> None:
@@ -383,21 +396,27 @@ class BrokerLiveness:
             return
         store, contacts = self._store, self._contacts
         retired = [*self._retired, *store.out_of_service, *self._halted]
-        over_ms = self._backlog.over_ms(now_ms)
-        away = None if self._away is None else sorted(self._away)
+        handled_until_ms = self._backlog.handled_until_ms(now_ms)
+        away = None if self._reported_unreachable is None else sorted(self._reported_unreachable)
         for broker_id in broker_ids:
             heard = self._heard.get(broker_id)
             answered_ms = 0
             if heard is not None:
-                answered_ms = heard.answered_until(over_ms)
-                heard.asked = heard.asked or over_ms
+                answered_ms = heard.answered_until(handled_until_ms)
+                heard.oldest_unacknowledged_ms = heard.oldest_unacknowledged_ms or handled_until_ms
             heartbeat = BrokerHeartbeat(
                 retired,
                 store.fault is not None,
-                over_ms,
+                handled_until_ms,
                 answered_ms,
-                contacts.need(broker_id),
-                (self._every[contacts.paces.get(broker_id, rpc.RARELY)] - 1) * self._heartbeat_ms,
+                contacts.needed_rate(broker_id),
+                (
+                    self._rounds_per_heartbeat[
+                        contacts.heartbeat_rates.get(broker_id, rpc.HEARTBEAT_RATE_MINIMAL)
+                    ]
+                    - 1
+                )
+                * self._heartbeat_ms,
                 self._is_transient,
                 away,
             )
@@ -409,18 +428,18 @@ class BrokerLiveness:
         heard = self._heard.get(broker_id)
         is_first = heard is None or heard.silent or incarnation > heard.incarnation
         if heard is None or incarnation > heard.incarnation:
-            self._wake_reliant(broker_id, now)
-            heard = self._heard[broker_id] = _Heard(incarnation, now)
+            self._wake_dependents(broker_id, now)
+            heard = self._heard[broker_id] = _PeerState(incarnation, now)
         elif incarnation < heard.incarnation:
             return
         heard.at_ms = now
         heard.silent = False
         heard.full = message.full
         heard.is_transient = message.is_transient
-        heard.take(message, 2 * self._heartbeat_ms)
+        heard.record_progress(message, 2 * self._heartbeat_ms)
         # A broker of an older release does not report its progress, and a broker that does not receive this
         # one's messages will never respond.
-        may_answer = message.sent_ms and heard.deaf_ms < 2 * self._silence_ms
+        may_answer = message.sent_ms and heard.unacknowledged_for_ms < 2 * self._silence_ms
         answered_ms = message.answered_ms if may_answer else now - self._silence_ms
         if message.pause_ms:
             # The peer could not respond before its connection was up. At its lower heartbeat rate it would
@@ -430,15 +449,17 @@ class BrokerLiveness:
         if heard.unanswered is None:
             heard.unanswered = now, message.sent_ms
         contacts = self._contacts
-        contacts.asked_for(broker_id, message.wanted if message.wanted in self._every else rpc.NEVER)
-        contacts.cannot_reach(broker_id, message.away)
+        contacts.set_requested_rate(
+            broker_id, message.wanted if message.wanted in self._rounds_per_heartbeat else rpc.NEVER
+        )
+        contacts.set_unreachable_report(broker_id, message.away)
         if message.retired or heard.retired:
             retired = frozenset(message.retired)
             before, heard.retired = heard.retired, retired
             self._members_retired(retired - before, now)
             self._members_back(before - retired, now)
 
-    def message_came(self, broker_id: int) -> None:
+    def on_raft_messages(self, broker_id: int) -> None:
         """Record that Raft messages arrived from another broker.
 
         They prove that the broker is alive, even if its heartbeat is still unread behind thousands of them.
@@ -464,7 +485,7 @@ class BrokerLiveness:
         The result is never earlier than when this broker started to expect heartbeats from it.
         """
         heard = self._heard.get(broker_id)
-        return max(self._since_ms.get(broker_id, self._now_ms()), 0 if heard is None else heard.at_ms)
+        return max(self._contact_since_ms.get(broker_id, self._now_ms()), 0 if heard is None else heard.at_ms)
 
     def is_transient(self, broker_id: int) -> bool:
         """Return whether a broker, which may be this one, has reported that its node may be preempted at any
@@ -492,7 +513,7 @@ class BrokerLiveness:
         heard = self._heard.get(broker_id)
         return heard is not None and not heard.silent and not heard.full
 
-    def _wake_reliant(self, broker_id: int, now_ms: int) -> None:
+    def _wake_dependents(self, broker_id: int, now_ms: int) -> None:
         """Wake the replicas that rely on the given broker, so that they notice that it has gone silent or
         restarted.
         """

@@ -47,11 +47,11 @@ _BACKOFF_REFUSED_S: Final = 4.0
 """The maximum backoff after "connection refused". It can be long, because a restarted broker connects to this
 one by itself, or its new address arrives by gossip.
 """
-_UNUSED_S: Final = 60.0
+_IDLE_CLOSE_S: Final = 60.0
 """An on-demand connection is closed after being unused for this time, which is longer than any request waits
 for its response.
 """
-_LINKS_AT_ONCE: Final = 64
+_LINKS_PER_FLUSH: Final = 64
 """The number of brokers to send to before yielding to the event loop. Sending to them takes a few
 milliseconds.
 """
@@ -71,12 +71,12 @@ class _Link:
         "bulk_out",
         "control",
         "control_out",
+        "first_attempt_done",
         "incarnation",
-        "is_changing",
-        "nudge",
+        "is_switching_to_tls",
+        "one_way_out",
+        "retry_now",
         "task",
-        "told",
-        "tried",
     )
 
     def __init__(self, broker_id: int) -> None:
@@ -87,12 +87,12 @@ class _Link:
         self.bulk: RpcConnection | None = None
         self.control_out: list[Message] = []
         self.bulk_out: list[Message] = []
-        self.told: list[OneWay] = []
-        self.tried = asyncio.Event()
+        self.one_way_out: list[OneWay] = []
+        self.first_attempt_done = asyncio.Event()
         """Set once the first connection attempt has finished, whether it succeeded or not."""
-        self.is_changing = False
+        self.is_switching_to_tls = False
         """True if the connections were closed on purpose, to be reopened with TLS."""
-        self.nudge = asyncio.Event()
+        self.retry_now = asyncio.Event()
         self.task: asyncio.Task[None] | None = None
 
 
@@ -142,7 +142,7 @@ class Peers:
         self._used_s: dict[int, float] = {}
         """Maps a broker id to when its connections were last used. Only on-demand connections are listed."""
         self._is_flush_due = False
-        self._gone: set[int] = set()
+        self._removed: set[int] = set()
         self._closed = False
         self.revision = 0
         self.addresses: dict[int, Address] = {}
@@ -155,7 +155,7 @@ class Peers:
         news = {
             broker_id: address
             for broker_id, address in addresses.items()
-            if address != known(broker_id) and self._is_news(broker_id, address)
+            if address != known(broker_id) and self._is_newer(broker_id, address)
         }
         if news:
             self.addresses.update(news)
@@ -166,10 +166,10 @@ class Peers:
             self._on_learned()
         return news
 
-    def _is_news(self, broker_id: int, address: Address) -> bool:
+    def _is_newer(self, broker_id: int, address: Address) -> bool:
         known = self.addresses.get(broker_id)
         if known is None:
-            return broker_id not in self._gone
+            return broker_id not in self._removed
         return broker_id != self.local.broker_id and address[0] > known[0]
 
     def forget(self, broker_id: int) -> bool:
@@ -177,9 +177,9 @@ class Peers:
 
         Returns False if this was already done.
         """
-        if broker_id in self._gone:
+        if broker_id in self._removed:
             return False
-        self._gone.add(broker_id)
+        self._removed.add(broker_id)
         self.addresses.pop(broker_id, None)
         if self._drop(broker_id):
             self._on_down(broker_id)
@@ -200,9 +200,9 @@ class Peers:
         """
         self._kept.discard(broker_id)
         if broker_id in self._links:
-            self.visit(broker_id)
+            self.connect_temporarily(broker_id)
 
-    def visit(self, broker_id: int) -> None:
+    def connect_temporarily(self, broker_id: int) -> None:
         """Connect to the broker temporarily, if its address is known."""
         if broker_id not in self._links:
             self._dial(broker_id)
@@ -211,7 +211,7 @@ class Peers:
 
     def close_unused(self) -> None:
         """Close the on-demand connections that have not been used for a while."""
-        before_s = asyncio.get_running_loop().time() - _UNUSED_S
+        before_s = asyncio.get_running_loop().time() - _IDLE_CLOSE_S
         for broker_id in [each for each, used_s in self._used_s.items() if used_s < before_s]:
             self._drop(broker_id)
 
@@ -224,14 +224,14 @@ class Peers:
             return False
         self._waiting.pop(link, None)
         link.task.cancel()
-        link.tried.set()
+        link.first_attempt_done.set()
         return True
 
     def connect_now(self, broker_id: int) -> None:
         """Skip the reconnect backoff for a broker that has just connected to this one."""
         link = self._links.get(broker_id)
         if link is not None:
-            link.nudge.set()
+            link.retry_now.set()
 
     def is_up(self, broker_id: int) -> bool:
         """Return whether both connections to the broker are open. This is always true for this broker
@@ -249,19 +249,19 @@ class Peers:
         link = self._links.get(broker_id)
         if link is None:
             return broker_id not in self.addresses
-        return link.bulk is None and link.tried.is_set()
+        return link.bulk is None and link.first_attempt_done.is_set()
 
     async def connect(self, broker_id: int, timeout: float, *, bulk: bool = False) -> RpcConnection:
         """Return a connection like :meth:`connection`, but open it on demand if necessary.
 
         This waits only for the first connection attempt, and for at most ``timeout`` seconds.
         """
-        self.visit(broker_id)
+        self.connect_temporarily(broker_id)
         link = self._links.get(broker_id)
-        if link is not None and not link.tried.is_set():
+        if link is not None and not link.first_attempt_done.is_set():
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout):
-                    await link.tried.wait()
+                    await link.first_attempt_done.wait()
         return self.connection(broker_id, bulk=bulk)
 
     def connection(self, broker_id: int, *, bulk: bool = False) -> RpcConnection:
@@ -285,7 +285,7 @@ class Peers:
         """
         link = self._links.get(broker_id)
         if link is None or link.bulk is None:
-            self.visit(broker_id)
+            self.connect_temporarily(broker_id)
             return
         (link.bulk_out if type(message) in _BULK else link.control_out).append(message)
         self._waiting[link] = None
@@ -299,7 +299,7 @@ class Peers:
         for broker_id in sorted(broker_ids):
             link = self._links.get(broker_id)
             if link is not None and link.control is not None:
-                link.told.append(message)
+                link.one_way_out.append(message)
                 self._waiting[link] = None
         self.flush()
 
@@ -320,7 +320,7 @@ class Peers:
         If there are messages for very many brokers, later event loop iterations send the rest.
         """
         waiting = self._waiting
-        if len(waiting) > _LINKS_AT_ONCE:
+        if len(waiting) > _LINKS_PER_FLUSH:
             self._flush_some()
         elif waiting:
             for link in waiting:
@@ -330,7 +330,7 @@ class Peers:
     def _flush_some(self) -> None:
         if self._is_flush_due:
             return
-        for link in list(islice(self._waiting, _LINKS_AT_ONCE)):
+        for link in list(islice(self._waiting, _LINKS_PER_FLUSH)):
             del self._waiting[link]
             _flush(link)
         self._is_flush_due = True
@@ -350,7 +350,7 @@ class Peers:
             link = self._links[broker_id] = _Link(broker_id)
             link.task = asyncio.get_running_loop().create_task(self._maintain(link))
         else:
-            link.nudge.set()
+            link.retry_now.set()
             if link.control is not None and link.incarnation < self.addresses[broker_id][0]:
                 link.control.close()  # The process at the other end has been replaced by a newer one.
 
@@ -363,7 +363,7 @@ class Peers:
         for link in self._links.values():
             for connection in (link.control, link.bulk):
                 if connection is not None and not connection.peer.uses_tls:
-                    link.is_changing = True
+                    link.is_switching_to_tls = True
                     connection.close()
 
     async def _maintain(self, link: _Link) -> None:
@@ -374,7 +374,7 @@ class Peers:
             try:
                 control, bulk = await self._open_both(link.broker_id, down)
             except (StaleIncarnation, ForeignDataDir) as error:
-                link.tried.set()
+                link.first_attempt_done.set()
                 self._on_replaced(error)
                 return
             except (RaftlogError, ValueError, OverflowError) as error:
@@ -382,24 +382,24 @@ class Peers:
                 logger.debug(
                     "broker %d cannot reach broker %d: %s", self.local.broker_id, link.broker_id, error
                 )
-                link.tried.set()
+                link.first_attempt_done.set()
                 self.revision += 1
-                if link.is_changing:
-                    link.is_changing = False
+                if link.is_switching_to_tls:
+                    link.is_switching_to_tls = False
                     self._on_down(link.broker_id)
-                link.nudge.clear()
+                link.retry_now.clear()
                 is_refused = isinstance(error.__cause__, ConnectionRefusedError)
                 try:
                     async with asyncio.timeout(backoff * self._runtime.random.uniform(0.5, 1.0)):
-                        await link.nudge.wait()
+                        await link.retry_now.wait()
                     backoff = _BACKOFF_MIN_S
                 except TimeoutError:
                     backoff = min(backoff * 2, _BACKOFF_REFUSED_S if is_refused else _BACKOFF_MAX_S)
                 continue
             backoff = _BACKOFF_MIN_S
-            link.is_changing = False
+            link.is_switching_to_tls = False
             link.control, link.bulk = control, bulk
-            link.tried.set()
+            link.first_attempt_done.set()
             self.revision += 1
             incarnation = control.peer.incarnation
             restarted, link.incarnation = incarnation != link.incarnation, incarnation
@@ -409,10 +409,10 @@ class Peers:
             finally:
                 link.control = link.bulk = None
                 self.revision += 1
-                link.control_out, link.bulk_out, link.told = [], [], []
+                link.control_out, link.bulk_out, link.one_way_out = [], [], []
                 control.close()
                 bulk.close()
-            if not self._closed and not link.is_changing:
+            if not self._closed and not link.is_switching_to_tls:
                 self._on_down(link.broker_id)
 
     async def _open_both(self, broker_id: int, down: asyncio.Event) -> tuple[RpcConnection, RpcConnection]:
@@ -468,10 +468,10 @@ def _flush(link: _Link) -> None:
     if link.bulk_out:
         _send_entries(link.bulk, link.bulk_out)
         link.bulk_out = []
-    if link.told:
-        for message in link.told:
+    if link.one_way_out:
+        for message in link.one_way_out:
             _send(link.control, message)
-        link.told = []
+        link.one_way_out = []
 
 
 def _send_entries(connection: RpcConnection | None, messages: Sequence[Message]) -> None:
@@ -488,4 +488,4 @@ def _send_entries(connection: RpcConnection | None, messages: Sequence[Message])
 def _send(connection: RpcConnection | None, message: OneWay, payload: Sequence[Buffer] = ()) -> None:
     """Send a message, or drop it if the connection is down or closing."""
     if connection is not None and not connection.closed:
-        connection.send(message, payload, is_lone=True)
+        connection.send(message, payload, skip_batching=True)

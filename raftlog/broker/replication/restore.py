@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftlog.broker.replication.history_terms import lacks_beginning
+from raftlog.broker.replication.history_terms import lacks_timeline_start
 from raftlog.broker.replication.replica import M
 from raftlog.broker.replication.state_machine import StateMachine
 from raftlog.raft.config import RecoveredLog
@@ -46,18 +46,18 @@ async def recover(log: ReplicaLog, machine: StateMachine) -> RecoveredLog:
     applied = log.snapshot.index if log.snapshot is not None else found.first_index - 1
     commit = min(found.hard_state.commit, found.last_index)
     missing = [part for segment in log.segments for part in segment.missing]
-    is_behind_loss = False
+    is_after_loss = False
     while applied < commit:
         part = next((part for part in missing if part.first_index <= applied + 1 <= part.last_index), None)
         if part is not None:
-            is_behind_loss, applied = True, part.last_index
+            is_after_loss, applied = True, part.last_index
             if isinstance(machine, PartitionState):
                 machine.skip(applied, part.end_offset)
             machine.applied_index = applied
             continue
         for entry in await log.entries(applied + 1, commit + 1, _CHUNK_BYTES):
-            if is_behind_loss:
-                _apply_behind_loss(machine, entry)
+            if is_after_loss:
+                _apply_after_loss(machine, entry)
             else:
                 machine.apply(entry)
             applied = entry.index
@@ -65,9 +65,9 @@ async def recover(log: ReplicaLog, machine: StateMachine) -> RecoveredLog:
             if log.snapshot_due(entry) and log.is_segment_end(applied):
                 conf = confs.at(applied)
                 log.save_snapshot(Snapshot(applied, entry.term, entry.crc, conf, machine.snapshot()))
-    last = log.last_in_memory(applied)
+    last = log.entry_or_checkpoint_at(applied)
     # With this snapshot, the archive does not need the lost entries below it.
-    if is_behind_loss and last is not None:
+    if is_after_loss and last is not None:
         log.save_snapshot(Snapshot(applied, last.term, last.crc, confs.at(applied), machine.snapshot()))
     log.set_committed(applied)
     return RecoveredLog(
@@ -82,17 +82,17 @@ async def recover(log: ReplicaLog, machine: StateMachine) -> RecoveredLog:
         applied=applied,
         last_crc=found.last_crc,
         last_leader_time_ms=found.last_leader_time_ms,
-        amnesiac=log.amnesiac or lacks_beginning(found),
-        is_doubtful=log.is_doubtful and not lacks_beginning(found),
+        amnesiac=log.amnesiac or lacks_timeline_start(found),
+        is_doubtful=log.is_doubtful and not lacks_timeline_start(found),
     )
 
 
-def _apply_behind_loss(machine: StateMachine, entry: Entry) -> None:
+def _apply_after_loss(machine: StateMachine, entry: Entry) -> None:
     """Apply an entry that comes after lost entries, on which it may depend. If it cannot be applied, it is
     skipped.
     """
     if isinstance(machine, PartitionState):
-        machine.apply_behind_loss(entry)
+        machine.apply_after_lost_entries(entry)
         return
     try:
         machine.apply(entry)

@@ -22,7 +22,7 @@ timeout is shorter, to prevent that.
 """
 
 
-class SavedAnswers:
+class ArchiveWaiters:
     """Holds one leader's responses that are waiting for an archive cut (cluster snapshot).
 
     Args:
@@ -39,7 +39,7 @@ class SavedAnswers:
         """Return whether any response is waiting."""
         return bool(self._waiting)
 
-    def after_cut(self, done: Answer) -> Answer:
+    def defer_until_archived(self, done: Answer) -> Answer:
         """Wrap ``done`` so that a successful result is delayed until an archive cut contains everything
         applied by then.
 

@@ -16,9 +16,9 @@ from raftlog.broker.replication.peers import Peers
 from raftlog.broker.replication.replica import Replica
 from raftlog.storage.store import BrokerStore
 
-_AT_ONCE: Final = 64
+_BATCH_SIZE: Final = 64
 """The maximum number of replicas that go through the processing steps together as one batch."""
-_TURN_S: Final = 0.01
+_TIME_SLICE_S: Final = 0.01
 """The time slice for processing replicas. When it is used up, the event loop does other work before the
 remaining replicas are processed.
 """
@@ -94,32 +94,32 @@ class ReplicaScheduler:
         if self._closed:
             return
         peers, processed = self._peers, self._processed
-        end = self._clock_s() + _TURN_S
+        end = self._clock_s() + _TIME_SLICE_S
         followers: dict[Replica[Any], None] = {}
         try:
             while self._marked or followers or self._answers:
                 marked = self._take_marked()
-                persisting = [replica for replica in marked if _take(replica, replica.send_messages)]
+                persisting = [replica for replica in marked if _run_step(replica, replica.send_messages)]
                 peers.flush()
                 for replica in persisting:
-                    _take(replica, replica.persist_entries)
+                    _run_step(replica, replica.persist_entries)
                 for replica in marked:
                     if replica.staged is None:
                         followers[replica] = None
                     else:
-                        _take(replica, replica.apply_committed)
+                        _run_step(replica, replica.apply_committed)
                         processed(replica)
                 self._send_answers()
                 self._store.start_write()
                 # This also counts the replicas of an earlier run that raised an exception.
                 self.processed = self.marked - len(self._marked)
-                is_over = self._clock_s() >= end
-                if is_over or not self._marked:
+                is_slice_used_up = self._clock_s() >= end
+                if is_slice_used_up or not self._marked:
                     for replica in followers:
-                        _take(replica, replica.apply_committed)
+                        _run_step(replica, replica.apply_committed)
                         processed(replica)
                     followers.clear()
-                if is_over:
+                if is_slice_used_up:
                     break
         finally:
             self._is_scheduled = bool(self._marked or self._answers)
@@ -132,8 +132,8 @@ class ReplicaScheduler:
         not copied.
         """
         marked = self._marked
-        if len(marked) > _AT_ONCE:
-            return [marked.popleft() for _ in range(_AT_ONCE)]
+        if len(marked) > _BATCH_SIZE:
+            return [marked.popleft() for _ in range(_BATCH_SIZE)]
         taken = list(marked)
         marked.clear()
         return taken
@@ -144,7 +144,7 @@ class ReplicaScheduler:
             send()
 
 
-def _take(replica: Replica[Any], step: Callable[[], bool | None]) -> bool | None:
+def _run_step(replica: Replica[Any], step: Callable[[], bool | None]) -> bool | None:
     """Run one step of one replica, and take the replica out of service if the step raises an exception.
 
     The exception must not prevent the steps of the other replicas: they are already marked, so nothing would

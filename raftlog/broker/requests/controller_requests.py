@@ -19,7 +19,13 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import RaftlogError
 from raftlog.net.network import Runtime
 from raftlog.net.rpc import BrokerRow
-from raftlog.net.rpc_cluster import ImageRequest, ImageResponse, LedRow, ReportRequest, ReportResponse
+from raftlog.net.rpc_cluster import (
+    ImageRequest,
+    ImageResponse,
+    LedPartitionRow,
+    ReportRequest,
+    ReportResponse,
+)
 from raftlog.net.server import Reply
 from raftlog.record.frame import Buffer
 
@@ -51,7 +57,7 @@ class ControllerRequests:
     def __init__(self, broker: Host, describe: Callable[[], BrokerRow]) -> None:
         self._broker = broker
         self._describe = describe
-        self._asked_at: float | None = None
+        self._last_poll_at: float | None = None
         self.nodes_without_brokers: dict[str, list[str]] = {}
         """The controller's latest explanation of why nodes have no broker, kept for ``raftlog status``."""
         self._free_bytes: int | None = None
@@ -64,10 +70,12 @@ class ControllerRequests:
     @property
     def silent_s(self) -> int:
         """The seconds since a controller last polled this broker, or -1 if none has."""
-        return -1 if self._asked_at is None else int(asyncio.get_running_loop().time() - self._asked_at)
+        return (
+            -1 if self._last_poll_at is None else int(asyncio.get_running_loop().time() - self._last_poll_at)
+        )
 
     def _get_image(self, request: ImageRequest, payload: memoryview, reply: Reply) -> None:
-        self._asked_at = asyncio.get_running_loop().time()
+        self._last_poll_at = asyncio.get_running_loop().time()
         broker = self._broker
         replica, image = broker.metadata.replica, broker.image
         replica.check_leading()
@@ -89,13 +97,13 @@ class ControllerRequests:
 
     def _get_report(self, request: ReportRequest, payload: memoryview, reply: Reply) -> None:
         self.nodes_without_brokers = request.nodes_without_brokers
-        self._asked_at = asyncio.get_running_loop().time()
+        self._last_poll_at = asyncio.get_running_loop().time()
         broker = self._broker
         if self._measuring is None or self._measuring.done():
             self._measuring = broker.spawn(self._measure())
         own = broker.metadata.replica
         rows = [
-            LedRow(
+            LedPartitionRow(
                 replica.replica_id,
                 replica.node.conf.voters,
                 replica.log.size_bytes,
@@ -129,11 +137,11 @@ class ControllerRequests:
             self._free_bytes = await self._broker.free_bytes()
 
 
-def _digest(rows: list[LedRow]) -> bytes:
-    rough = [(row.replica_id, row.voters, _roughly(row.bytes), row.changes) for row in rows]
+def _digest(rows: list[LedPartitionRow]) -> bytes:
+    rough = [(row.replica_id, row.voters, _rounded_size(row.bytes), row.changes) for row in rows]
     return hashlib.blake2b(msgspec.msgpack.encode(rough), digest_size=8).digest()
 
 
-def _roughly(size: int) -> int:
+def _rounded_size(size: int) -> int:
     dropped = max(0, size.bit_length() - _SIZE_BITS)
     return size >> dropped << dropped

@@ -60,7 +60,7 @@ class CoordinatorRequests:
             txn.WriteMarkersRequest: self._write_markers,
             txn.OpenTransactionsRequest: self._open_transactions,
             txn.OutcomesRequest: self._outcomes,
-            txn.FindNumberRequest: self._reply_when_committed(
+            txn.FindTransactionNumberRequest: self._reply_when_committed(
                 TransactionReplica, TransactionReplica.find_number
             ),
         }

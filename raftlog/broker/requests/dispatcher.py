@@ -14,7 +14,7 @@ import msgspec
 from raftlog.broker.broker import Broker
 from raftlog.broker.hosting.archive_upkeep import missing_objects
 from raftlog.broker.metadata.metadata_service import check_topic
-from raftlog.broker.metadata.topic_rows import TopicRows
+from raftlog.broker.metadata.topic_rows import TopicRowCache
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.partitions.record_replica import ignore_result
 from raftlog.broker.replication.message_codec import decode_messages
@@ -24,10 +24,10 @@ from raftlog.broker.requests.coordinator_requests import CoordinatorRequests
 from raftlog.broker.requests.fetch_sessions import FetchSessions
 from raftlog.broker.requests.offsets import list_offsets
 from raftlog.broker.requests.permissions import PERMISSIONS, ROLES, Needs, PerPartition, UserAccess
-from raftlog.broker.requests.produce import BatchAnswer, answer_batch, split_batches
+from raftlog.broker.requests.produce import MultiBatchResponse, answer_batch, split_batches
 from raftlog.broker.requests.producer_claims import ProducerClaim, ProducerClaims
 from raftlog.broker.requests.queue_requests import QueueRequests
-from raftlog.broker.requests.replies import answer, answer_with, failing
+from raftlog.broker.requests.replies import answer, answer_with, fail_reply_on_error
 from raftlog.broker.requests.request_size import check_size
 from raftlog.broker.requests.schedule_requests import ScheduleRequests
 from raftlog.broker.requests.security_requests import SecurityRequests
@@ -69,7 +69,7 @@ FindReplica: TypeAlias = Callable[[bytes, int], PartitionReplica]
 """Returns this broker's replica of a partition, or raises an error that says why it is not served."""
 DISK_TIMEOUT_S: Final = 0.5
 """How long a status request waits for the measurement of free disk space."""
-_ROWS_AT_ONCE: Final = 128
+_ROWS_PER_YIELD: Final = 128
 """The number of replicas to describe, which takes 1 to 2 ms, before yielding to the event loop."""
 
 
@@ -137,10 +137,10 @@ class RequestDispatcher:
         return FetchSessions(broker.replicas.partition, broker.spawn, broker.counters)
 
     @cached_property
-    def _topic_rows(self) -> TopicRows:
+    def _topic_rows(self) -> TopicRowCache:
         """The cache of topic descriptions, created on first use."""
         broker = self._broker
-        return TopicRows(lambda: broker.image.topics, broker.leaders, broker.replicas.by_id)
+        return TopicRowCache(lambda: broker.image.topics, broker.leaders, broker.replicas.by_id)
 
     @cached_property
     def _claims(self) -> ProducerClaims:
@@ -155,7 +155,7 @@ class RequestDispatcher:
             # read.
             raise Busy(f"broker {self._broker.broker_id} is starting")
         peer = connection.peer
-        if self._broker.is_being_saved and peer.role == "client":
+        if self._broker.is_saving_for_shutdown and peer.role == "client":
             raise Busy("the cluster is being shut down")
         if not connection.client.is_trusted and peer.role != "client":
             raise ProtocolError(f"{connection.client.principal} may not connect as a {peer.role}")
@@ -187,7 +187,7 @@ class RequestDispatcher:
             self._partition_handlers[type(request)](request, payload, reply, find)
         elif not isinstance(rule, Needs):
             raise self._broker.access.denial(connection.client, Operation.CLUSTER_ACTION, Resource.CLUSTER)
-        elif self._broker.access.is_free(connection.client):
+        elif self._broker.access.is_unrestricted(connection.client):
             self.serve(request, payload, reply)
         else:
             request, reply = rule.admit(self._access_of(connection), request, reply)
@@ -195,9 +195,11 @@ class RequestDispatcher:
             if claim is None:
                 self.serve(request, payload, reply)
             else:
-                self._broker.spawn(self._serve_if_true(connection.client, claim, request, payload, reply))
+                self._broker.spawn(
+                    self._verify_claim_and_serve(connection.client, claim, request, payload, reply)
+                )
 
-    async def _serve_if_true(
+    async def _verify_claim_and_serve(
         self,
         client: Client,
         claim: ProducerClaim,
@@ -205,7 +207,7 @@ class RequestDispatcher:
         payload: memoryview,
         reply: Reply,
     ) -> None:
-        with failing(reply):
+        with fail_reply_on_error(reply):
             await self._claims.confirm(client, claim)
             self.serve(request, payload, reply)
 
@@ -229,7 +231,7 @@ class RequestDispatcher:
         A fetch checks several times before it responds, so a denial is not audited here. Only the denials in
         the response are.
         """
-        self._access_of(connection).decide_topic_id(Operation.READ, topic_id)
+        self._access_of(connection).check_topic_id_unaudited(Operation.READ, topic_id)
         return self._broker.replicas.partition(topic_id, partition)
 
     def serve(self, request: rpc.Request[Any], payload: memoryview, reply: Reply) -> None:
@@ -295,7 +297,7 @@ class RequestDispatcher:
             replica.produce(payload, partial(answer_batch, reply), to.before, request.counted)
             return
         batches = split_batches(request, payload)
-        answer = BatchAnswer(reply, list(map(len, batches)), self._broker.scheduler)
+        answer = MultiBatchResponse(reply, list(map(len, batches)), self._broker.scheduler)
         for number, (to, batch) in enumerate(zip(partitions, batches, strict=True)):
             try:
                 replica = partition(to.topic_id, to.partition)
@@ -414,12 +416,18 @@ class RequestDispatcher:
         )
 
     def _create_topic(self, request: rpc.CreateTopicRequest, payload: memoryview, reply: Reply) -> None:
-        self._broker.metadata.create_topic(request, partial(self._answer_when_ended, request.name, reply))
+        self._broker.metadata.create_topic(
+            request, partial(self._respond_after_deletion_completes, request.name, reply)
+        )
 
     def _delete_topic(self, request: rpc.DeleteTopicRequest, payload: memoryview, reply: Reply) -> None:
-        self._broker.metadata.delete_topic(request, partial(self._answer_when_ended, request.name, reply))
+        self._broker.metadata.delete_topic(
+            request, partial(self._respond_after_deletion_completes, request.name, reply)
+        )
 
-    def _answer_when_ended(self, name: str, reply: Reply, result: Any, error: RaftlogError | None) -> None:
+    def _respond_after_deletion_completes(
+        self, name: str, reply: Reply, result: Any, error: RaftlogError | None
+    ) -> None:
         """Respond to a request to create or delete a topic, once no deleted topic of that name can accept
         records.
 
@@ -427,7 +435,7 @@ class RequestDispatcher:
         """
 
         async def wait() -> Any:
-            await self._broker.deleted_topics.wait_until_ended(name)
+            await self._broker.deleted_topics.wait_until_fenced(name)
             if error is not None:
                 error.details["version"] = self._broker.image.applied_index
                 raise error
@@ -473,11 +481,11 @@ class RequestDispatcher:
         if len(request.disk_id) != 16:
             raise ProtocolError(f"a disk id must have 16 bytes, got {len(request.disk_id)}")
         broker = self._broker
-        added, founders = await broker.metadata.call(
+        added, initial_members = await broker.metadata.call(
             AddBroker(request.disk_id, request.node_id, request.zone, request.level)
         )
         return rpc.JoinResponse(
-            added.broker_id, added.metadata_replica, founders, dict(broker.peers.addresses)
+            added.broker_id, added.metadata_replica, initial_members, dict(broker.peers.addresses)
         )
 
     # -- repair ----------------------------------------------------------------------------------------------
@@ -493,27 +501,27 @@ class RequestDispatcher:
         )
 
     def _describe_volumes(self, request: VolumesRequest, payload: memoryview, reply: Reply) -> None:
-        reply.ok(self._broker.replicas.with_records(request.replica_id).compaction.describe())
+        reply.ok(self._broker.replicas.partition_replica_by_id(request.replica_id).compaction.describe())
 
     def _serve_volume(self, request: VolumeBytesRequest, payload: memoryview, reply: Reply) -> None:
-        compaction = self._broker.replicas.with_records(request.replica_id).compaction
+        compaction = self._broker.replicas.partition_replica_by_id(request.replica_id).compaction
         self._broker.spawn(_reply_with_bytes(reply, partial(compaction.serve_bytes, request)))
 
     # -- the archive -----------------------------------------------------------------------------------------
 
     def _want_cut(self, request: WantCutRequest, payload: memoryview, reply: Reply) -> None:
         self._broker.metadata.replica.check_leading()  # an archive snapshot needs no local disk space
-        self._broker.cut_part.is_wanted.set()
+        self._broker.cut_participant.is_wanted.set()
         reply.ok(rpc.Empty())
 
     def _take_part_in_cut(self, request: ArchiveRequest, payload: memoryview, reply: Reply) -> None:
-        self._broker.spawn(_reply_with_bytes(reply, partial(self._broker.cut_part.serve, request)))
+        self._broker.spawn(_reply_with_bytes(reply, partial(self._broker.cut_participant.serve, request)))
 
     # -- status ----------------------------------------------------------------------------------------------
 
     def _status(self, request: rpc.BrokerStatusRequest, payload: memoryview, reply: Reply) -> None:
         if request.topics is None:
-            self._broker.spawn(self._reply_with_everything(reply))
+            self._broker.spawn(self._reply_with_full_status(reply))
             return
         wanted = set(request.topics)
         rows = [
@@ -540,13 +548,13 @@ class RequestDispatcher:
             nodes_without_brokers=self._controller.nodes_without_brokers,
         )
 
-    async def _reply_with_everything(self, reply: Reply) -> None:
+    async def _reply_with_full_status(self, reply: Reply) -> None:
         """Describe all replicas and the free disk space. If the disk stalls, respond without the free
         space.
         """
         rows = []
         for number, replica in enumerate(list(self._broker.replicas), 1):
-            if number % _ROWS_AT_ONCE == 0:
+            if number % _ROWS_PER_YIELD == 0:
                 await asyncio.sleep(0)
             rows.append(replica_row(self._broker, replica))
         answer = self._status_of(rows + out_of_service_rows(self._broker))
@@ -556,15 +564,15 @@ class RequestDispatcher:
                 free = await self._broker.free_bytes()
         archive, tls = self._broker.archive, self._broker.server.tls
         expires_ms = 0 if tls is None else await tls.expires_ms()
-        claimed_s = self._broker.cut_part.claimed_s
+        claimed_s = self._broker.cut_participant.claimed_s
         reply.ok(
             msgspec.structs.replace(
                 answer,
                 free_bytes=free,
                 certificate_expires_ms=expires_ms,
                 archive_fault="" if archive is None else archive.fault,
-                unsaved_s=-1 if archive is None else int(self._broker.cut_part.unsaved_s),
-                left_out=self._broker.cut_part.left_out,
+                unsaved_s=-1 if archive is None else int(self._broker.cut_participant.unsaved_s),
+                left_out=self._broker.cut_participant.left_out,
                 archive_taken_by="" if archive is None else archive.taken_by,
                 archive_missing=missing_objects(archive, self._broker.replicas.upkeeps()),
                 archive_rewritten=[] if archive is None else archive.losses.recent(),
@@ -573,7 +581,7 @@ class RequestDispatcher:
                 archive_claimed_s=-1
                 if claimed_s is None
                 else int(asyncio.get_running_loop().time() - claimed_s),
-                knows_no_cut=archive is not None and self._broker.cut_part.saved_s is None,
+                knows_no_cut=archive is not None and self._broker.cut_participant.saved_s is None,
                 settings=shown_settings(self._broker),
             )
         )
@@ -583,6 +591,6 @@ async def _reply_with_bytes(
     reply: Reply, work: Callable[[], Coroutine[Any, Any, tuple[rpc.Struct, bytes]]]
 ) -> None:
     """Send bytes that another broker has requested. If this fails, that broker asks a different one."""
-    with failing(reply):
+    with fail_reply_on_error(reply):
         answer, data = await work()
         reply.ok(answer, (data,))

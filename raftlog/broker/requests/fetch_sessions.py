@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Hashable
 from typing import Any, Final
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.broker.requests.fetch import FetchSession, Room
+from raftlog.broker.requests.fetch import FetchSession, PartitionBudget
 from raftlog.errors import PermissionDenied
 from raftlog.net.rpc import FetchRequest
 from raftlog.net.server import Reply
@@ -29,12 +29,12 @@ BROKER_MAX: Final = 400_000
 class _ConnectionSessions:
     """The sessions of one connection."""
 
-    __slots__ = ("by_number", "is_told", "room")
+    __slots__ = ("budget", "by_number", "has_warned")
 
-    def __init__(self, room: Room) -> None:
+    def __init__(self, budget: PartitionBudget) -> None:
         self.by_number: dict[int, FetchSession] = {}
-        self.room = room
-        self.is_told = False
+        self.budget = budget
+        self.has_warned = False
         """True once a warning has been logged that this connection reached the partition limit."""
 
 
@@ -54,7 +54,7 @@ class FetchSessions:
         self._find = find
         self._spawn = spawn
         self._counters = counters
-        self._room = Room(BROKER_MAX)
+        self._budget = PartitionBudget(BROKER_MAX)
         self._connections: dict[Hashable, _ConnectionSessions] = {}
 
     def fetch(
@@ -80,15 +80,15 @@ class FetchSessions:
             return
         held = self._connections.get(connection)
         if held is None:
-            room = Room(CONNECTION_MAX, self._room)
-            held = self._connections[connection] = _ConnectionSessions(room)
+            budget = PartitionBudget(CONNECTION_MAX, self._budget)
+            held = self._connections[connection] = _ConnectionSessions(budget)
         known = held.by_number.get(request.session)
         session = known or FetchSession(
-            find, self._spawn, self._counters, request.isolation, held.room, refused
+            find, self._spawn, self._counters, request.isolation, held.budget, refused
         )
         session.forget(request.forget)
-        if held.room.is_full and not held.is_told:
-            held.is_told = True
+        if held.budget.is_full and not held.has_warned:
+            held.has_warned = True
             logger.warning(
                 "%r wants more partitions than fetch sessions can remember for one client (%d) or for all "
                 "clients (%d), so it has to keep polling for the rest",
@@ -99,10 +99,10 @@ class FetchSessions:
         self._answer(session, request, reply)
         if known is None and not session.is_empty:
             held.by_number[request.session] = session
-            held.room.take(1)
+            held.budget.take(1)
         elif known is not None and session.is_empty:
             del held.by_number[request.session]
-            held.room.take(-1)
+            held.budget.take(-1)
 
     def _answer(self, session: FetchSession, request: FetchRequest, reply: Reply) -> None:
         for number, wanted in enumerate(request.partitions, request.first):
@@ -116,4 +116,4 @@ class FetchSessions:
             for session in held.by_number.values():
                 session.forget()
                 session.end_wait()
-                held.room.take(-1)
+                held.budget.take(-1)

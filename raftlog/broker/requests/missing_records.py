@@ -12,7 +12,9 @@ from raftlog.record.frame import Buffer
 from raftlog.storage.replica_log import ReplicaLog
 
 
-async def read_around(replica: PartitionReplica, offset: int, bytes_max: int, end: int) -> list[Buffer]:
+async def read_skipping_lost(
+    replica: PartitionReplica, offset: int, bytes_max: int, end: int
+) -> list[Buffer]:
     """Read like :meth:`PartitionReplica.read`, but skip lost records if the topic allows that.
 
     ``end`` is the offset up to which the reader may read.
@@ -28,7 +30,7 @@ async def read_around(replica: PartitionReplica, offset: int, bytes_max: int, en
             raise  # the damage can be repaired from another replica
         following, why = lost
         if replica.settings.unclean_leader_election and following < end:
-            return await read_around(replica, following, bytes_max, end)
+            return await read_skipping_lost(replica, following, bytes_max, end)
         raise _missing(replica.log, offset, following, why) from None
 
 

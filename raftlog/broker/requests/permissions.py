@@ -55,7 +55,7 @@ DESCRIBE_CONFIGS: Final = Operation.DESCRIBE_CONFIGS
 ALTER_CONFIGS: Final = Operation.ALTER_CONFIGS
 IDEMPOTENT_WRITE: Final = Operation.IDEMPOTENT_WRITE
 
-_FOR_PRODUCERS: Final = ("max_message_bytes", "cleanup_policy")
+_SETTINGS_FOR_PRODUCERS: Final = ("max_message_bytes", "cleanup_policy")
 """The topic settings that producers need, which are shown to every user who can see the topic."""
 
 
@@ -92,9 +92,9 @@ class UserAccess:
         """Return True if the user may perform the operation on the resource."""
         return self._access.allows(self._client, operation, resource, name)
 
-    def check_somewhere(self, operation: Operation, resource: Resource) -> None:
+    def check_on_any(self, operation: Operation, resource: Resource) -> None:
         """Raise PermissionDenied unless the user may perform the operation on some resource of this type."""
-        if not self._access.allows_somewhere(self._client, operation, resource):
+        if not self._access.allows_on_any_resource(self._client, operation, resource):
             raise self._access.denial(self._client, operation, resource, ANY_NAME)
 
     def sees_topic(self, name: str) -> bool:
@@ -114,7 +114,7 @@ class UserAccess:
         """
         self.check(operation, Resource.TOPIC, self._name_of(topic_id))
 
-    def decide_topic_id(self, operation: Operation, topic_id: bytes) -> None:
+    def check_topic_id_unaudited(self, operation: Operation, topic_id: bytes) -> None:
         """Check like :meth:`check_topic_id`, but without auditing a denial (:meth:`AccessControl.decide`)."""
         name = self._name_of(topic_id)
         refusal = self._access.decide(self._client, operation, Resource.TOPIC, name)
@@ -124,31 +124,31 @@ class UserAccess:
     def _name_of(self, topic_id: bytes) -> str:
         topic = self.image.topic_by_id(topic_id)
         if topic is None:
-            raise _unknown(topic_id)
+            raise _unknown_topic_error(topic_id)
         return topic.name
 
 
-def _unknown(topic_id: bytes) -> UnknownReplica:
+def _unknown_topic_error(topic_id: bytes) -> UnknownReplica:
     return UnknownReplica(f"this broker knows no topic with id {topic_id.hex()}")
 
 
 # -- what a request needs ------------------------------------------------------------------------------------
 
-Need: TypeAlias = Callable[[UserAccess, Any], None]
+PermissionCheck: TypeAlias = Callable[[UserAccess, Any], None]
 """A check that raises PermissionDenied if the user may not send a request."""
 
 
-def topic(operation: Operation) -> Need:
+def topic(operation: Operation) -> PermissionCheck:
     """Require the permission on the topic that the request names."""
     return lambda user, request: user.check(operation, Resource.TOPIC, request.name)
 
 
-def partition(operation: Operation) -> Need:
+def partition(operation: Operation) -> PermissionCheck:
     """Require the permission on the topic of the request's partition."""
     return lambda user, request: user.check_topic_id(operation, request.topic_id)
 
 
-def topics(operation: Operation, field: str) -> Need:
+def topics(operation: Operation, field: str) -> PermissionCheck:
     """Require the permission on the topics of all partitions in a request field, except deleted topics."""
 
     def check(user: UserAccess, request: Any) -> None:
@@ -160,17 +160,17 @@ def topics(operation: Operation, field: str) -> Need:
     return check
 
 
-def group(operation: Operation) -> Need:
+def group(operation: Operation) -> PermissionCheck:
     """Require the permission on the request's group."""
     return lambda user, request: user.check(operation, Resource.GROUP, request.group_id)
 
 
-def transaction(operation: Operation) -> Need:
+def transaction(operation: Operation) -> PermissionCheck:
     """Require the permission on the request's transactional id."""
     return lambda user, request: user.check(operation, Resource.TRANSACTIONAL_ID, request.transactional_id)
 
 
-def named(operation: Operation, resource: Resource, field: str) -> Need:
+def named(operation: Operation, resource: Resource, field: str) -> PermissionCheck:
     """Require the permission on every resource that is named in a request field."""
 
     def check(user: UserAccess, request: Any) -> None:
@@ -180,12 +180,12 @@ def named(operation: Operation, resource: Resource, field: str) -> Need:
     return check
 
 
-def cluster(operation: Operation) -> Need:
+def cluster(operation: Operation) -> PermissionCheck:
     """Require the permission on the cluster."""
     return lambda user, request: user.check(operation, Resource.CLUSTER)
 
 
-def cluster_or(operation: Operation, other: Need) -> Need:
+def cluster_or(operation: Operation, other: PermissionCheck) -> PermissionCheck:
     """Require either the permission on the cluster, or whatever ``other`` requires."""
 
     def check(user: UserAccess, request: Any) -> None:
@@ -195,12 +195,12 @@ def cluster_or(operation: Operation, other: Need) -> Need:
     return check
 
 
-def anywhere(operation: Operation, resource: Resource) -> Need:
+def anywhere(operation: Operation, resource: Resource) -> PermissionCheck:
     """Require the permission on at least one resource of this type."""
-    return lambda user, request: user.check_somewhere(operation, resource)
+    return lambda user, request: user.check_on_any(operation, resource)
 
 
-def only_if(condition: Callable[[Any], bool], need: Need) -> Need:
+def only_if(condition: Callable[[Any], bool], need: PermissionCheck) -> PermissionCheck:
     """Apply the check ``need`` only to requests for which ``condition`` is true."""
 
     def check(user: UserAccess, request: Any) -> None:
@@ -215,13 +215,13 @@ def _topic_ids(partitions: Iterable[Any] | None) -> Iterable[bytes]:
     return dict.fromkeys(each[0] if isinstance(each, tuple) else each.topic_id for each in partitions or ())
 
 
-def _subscribed_topics(user: UserAccess, request: rpc.GroupHeartbeatRequest) -> None:
+def _check_subscribed_topics(user: UserAccess, request: rpc.GroupHeartbeatRequest) -> None:
     for name in request.topics:
         if not is_pattern(name):
             user.check(READ, Resource.TOPIC, name)
 
 
-def _coordinator_topics(user: UserAccess, request: rpc.MetadataRequest) -> None:
+def _check_coordinator_topics(user: UserAccess, request: rpc.MetadataRequest) -> None:
     """Check that the user may trigger the creation of the internal topics that it asks for.
 
     Clients find coordinators by requesting an internal topic's metadata, and the first request creates the
@@ -230,10 +230,10 @@ def _coordinator_topics(user: UserAccess, request: rpc.MetadataRequest) -> None:
     for name in request.topics or ():
         if name in COORDINATOR_TOPICS and name not in user.image.topics:
             kind = Resource.GROUP if name == GROUPS_TOPIC else Resource.TRANSACTIONAL_ID
-            user.check_somewhere(DESCRIBE, kind)
+            user.check_on_any(DESCRIBE, kind)
 
 
-def _offsets_of_partitions(
+def _check_partitions_exist(
     user: UserAccess, request: rpc.OffsetCommitRequest | rpc.StageOffsetsRequest
 ) -> None:
     """Reject offsets for partitions that do not exist, if the sender is not a member of the group.
@@ -253,7 +253,7 @@ def _offsets_of_partitions(
             )
 
 
-def _own_password_or(other: Need) -> Need:
+def _own_password_or(other: PermissionCheck) -> PermissionCheck:
     """Let existing users change their own password. Require ``other`` for any other change."""
 
     def check(user: UserAccess, request: security.AlterUserRequest) -> None:
@@ -288,26 +288,30 @@ def _resolve_patterns(user: UserAccess, request: rpc.GroupHeartbeatRequest) -> r
     return replace(request, topics=restrict(request.topics, user.image.topics, is_readable))
 
 
-def _begin_next(user: UserAccess, request: txn.EndTransactionRequest) -> txn.EndTransactionRequest:
+def _restrict_next_transaction(
+    user: UserAccess, request: txn.EndTransactionRequest
+) -> txn.EndTransactionRequest:
     """Begin the next transaction with this commit only if the user may still use all its participants.
 
     Otherwise the producer enlists what it needs separately, and gets an error for what is denied.
     """
     if not request.again:
         return request
-    may_go_on = all(
+    may_begin_next = all(
         topic is None or user.allows(operation, Resource.TOPIC, topic.name)
         for operation, partitions in ((WRITE, request.partitions), (READ, request.queues))
         for topic in map(user.image.topic_by_id, _topic_ids(partitions))
     )
-    may_go_on = may_go_on and all(user.allows(READ, Resource.GROUP, name) for name in request.groups)
-    return replace(request, again=may_go_on)
+    may_begin_next = may_begin_next and all(
+        user.allows(READ, Resource.GROUP, name) for name in request.groups
+    )
+    return replace(request, again=may_begin_next)
 
 
 # -- what an answer shows ------------------------------------------------------------------------------------
 
 
-def _shown_metadata(
+def _filter_metadata(
     user: UserAccess, request: rpc.MetadataRequest, response: rpc.MetadataResponse
 ) -> rpc.MetadataResponse:
     refused = {}
@@ -317,9 +321,9 @@ def _shown_metadata(
             refused[name] = encode_error(refusal)
     return replace(
         response,
-        brokers=[_shown_broker(user, each) for each in response.brokers],
+        brokers=[_filter_broker(user, each) for each in response.brokers],
         topics=[
-            _shown_topic(user, each)
+            _filter_topic(user, each)
             for each in response.topics
             if each.internal or user.sees_topic(each.name)
         ],
@@ -328,23 +332,25 @@ def _shown_metadata(
     )
 
 
-def _shown_topic(user: UserAccess, row: rpc.TopicRow) -> rpc.TopicRow:
+def _filter_topic(user: UserAccess, row: rpc.TopicRow) -> rpc.TopicRow:
     if user.allows(DESCRIBE_CONFIGS, Resource.TOPIC, row.name):
         return row
-    return replace(row, config={name: row.config[name] for name in _FOR_PRODUCERS if name in row.config})
+    return replace(
+        row, config={name: row.config[name] for name in _SETTINGS_FOR_PRODUCERS if name in row.config}
+    )
 
 
-def _shown_broker(user: UserAccess, row: rpc.BrokerRow) -> rpc.BrokerRow:
+def _filter_broker(user: UserAccess, row: rpc.BrokerRow) -> rpc.BrokerRow:
     return row if user.allows(DESCRIBE, Resource.CLUSTER) else replace(row, node_id="", pid=0)
 
 
-def _shown_created(
+def _filter_created_topic(
     user: UserAccess, request: rpc.CreateTopicRequest, response: rpc.CreateTopicResponse
 ) -> rpc.CreateTopicResponse:
-    return replace(response, topic=_shown_topic(user, response.topic))
+    return replace(response, topic=_filter_topic(user, response.topic))
 
 
-def _shown_status(
+def _filter_status(
     user: UserAccess, request: rpc.BrokerStatusRequest, response: rpc.BrokerStatusResponse
 ) -> rpc.BrokerStatusResponse:
     shows_all = user.allows(DESCRIBE, Resource.CLUSTER)
@@ -354,17 +360,17 @@ def _shown_status(
         if user.sees_topic(row.topic) or (shows_all and (topic is None or topic.internal)):
             replicas.append(row)
         elif topic is not None and topic.internal:
-            replicas.append(_without_positions(row))  # all users may see if coordinators are healthy
+            replicas.append(_without_offsets_and_sizes(row))  # all users may see if coordinators are healthy
     settings = response.settings if user.allows(Operation.DESCRIBE_CONFIGS, Resource.CLUSTER) else None
     if shows_all:
         return replace(response, replicas=replicas, settings=settings)
-    broker = _shown_broker(user, response.broker)
+    broker = _filter_broker(user, response.broker)
     return rpc.BrokerStatusResponse(
         broker, replicas, [], response.version, response.started_ms, settings=settings
     )
 
 
-def _without_positions(row: rpc.ReplicaRow) -> rpc.ReplicaRow:
+def _without_offsets_and_sizes(row: rpc.ReplicaRow) -> rpc.ReplicaRow:
     """Return the row without the fields that reveal how much data the log holds."""
     return replace(
         row,
@@ -380,25 +386,25 @@ def _without_positions(row: rpc.ReplicaRow) -> rpc.ReplicaRow:
     )
 
 
-def _shown_offsets(
+def _filter_offsets(
     user: UserAccess, request: rpc.OffsetFetchRequest, response: rpc.OffsetFetchResponse
 ) -> rpc.OffsetFetchResponse:
     return replace(response, offsets=[each for each in response.offsets if user.sees_topic_id(each.topic_id)])
 
 
-def _shown_groups(
+def _filter_groups(
     user: UserAccess, request: rpc.DescribeGroupsRequest, response: rpc.DescribeGroupsResponse
 ) -> rpc.DescribeGroupsResponse:
     return rpc.DescribeGroupsResponse(
         [
-            _shown_group(user, row)
+            _filter_group(user, row)
             for row in response.groups
             if user.allows(DESCRIBE, Resource.GROUP, row.group_id)
         ]
     )
 
 
-def _shown_group(user: UserAccess, row: rpc.GroupRow) -> rpc.GroupRow:
+def _filter_group(user: UserAccess, row: rpc.GroupRow) -> rpc.GroupRow:
     def shown(assignment: dict[bytes, tuple[int, ...]]) -> dict[bytes, tuple[int, ...]]:
         return {topic_id: each for topic_id, each in assignment.items() if user.sees_topic_id(topic_id)}
 
@@ -419,7 +425,7 @@ def _shown_group(user: UserAccess, row: rpc.GroupRow) -> rpc.GroupRow:
     )
 
 
-def _shown_transactions(
+def _filter_transactions(
     user: UserAccess, request: txn.DescribeTransactionsRequest, response: txn.DescribeTransactionsResponse
 ) -> txn.DescribeTransactionsResponse:
     return txn.DescribeTransactionsResponse(
@@ -435,7 +441,7 @@ def _shown_transactions(
     )
 
 
-def _shown_queues(
+def _filter_queues(
     user: UserAccess, request: queues.DescribeQueuesRequest, response: queues.DescribeQueuesResponse
 ) -> queues.DescribeQueuesResponse:
     rows = [
@@ -443,11 +449,13 @@ def _shown_queues(
         for row in response.queues
         if user.sees_topic_id(row.topic_id) and user.allows(DESCRIBE, Resource.GROUP, row.group_id)
     ]
-    dead = [row for row in response.dead if all(map(user.sees_topic_id, (row.topic_id, row.letters_id)))]
+    dead = [
+        row for row in response.dead if all(map(user.sees_topic_id, (row.topic_id, row.dead_letter_topic_id)))
+    ]
     return queues.DescribeQueuesResponse(rows, response.tasks if rows else [], dead)
 
 
-def _shown_schedules(
+def _filter_schedules(
     user: UserAccess, request: schedules.DescribeSchedulesRequest, response: schedules.SchedulesResponse
 ) -> schedules.SchedulesResponse:
     """Hide the schedules' values and headers unless the user may read the topic, since they are record
@@ -472,7 +480,7 @@ class PerPartition:
 
 
 @dataclass(frozen=True, slots=True)
-class ForBrokers:
+class TrustedOnly:
     """A rule that denies a request to all users. Only trusted processes with these roles may send it."""
 
     roles: tuple[str, ...] = ("broker",)
@@ -492,7 +500,7 @@ class Needs:
 
     def __init__(
         self,
-        *needs: Need,
+        *needs: PermissionCheck,
         change: Callable[[UserAccess, Any], Any] | None = None,
         show: Callable[[UserAccess, Any, Any], Any] | None = None,
         claim: Callable[[Any], ProducerClaim | None] = lambda request: None,
@@ -514,7 +522,9 @@ class Needs:
         if hasattr(request, "partition"):
             topic = user.image.topic_by_id(request.topic_id)
             if topic is None or not (topic.internal or user.sees_topic(topic.name)):
-                raise _unknown(request.topic_id)  # the handler's error would reveal the topic's name
+                raise _unknown_topic_error(
+                    request.topic_id
+                )  # the handler's error would reveal the topic's name
         if self._show is not None:
             reply = _FilteredReply(reply, user, request, self._show)
         return request if self._change is None else self._change(user, request), reply
@@ -554,7 +564,7 @@ class _FilteredReply:
         return self._reply.refusal(error)
 
 
-PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = {
+PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] = {
     # records
     rpc.ProduceRequest: PerPartition(WRITE),
     rpc.FetchRequest: PerPartition(READ),
@@ -563,8 +573,8 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = 
     rpc.InitProducerRequest: Needs(cluster_or(IDEMPOTENT_WRITE, anywhere(WRITE, Resource.TOPIC))),
     admin.DeleteRecordsRequest: Needs(partition(DELETE)),
     # topics
-    rpc.MetadataRequest: Needs(_coordinator_topics, show=_shown_metadata),
-    rpc.CreateTopicRequest: Needs(cluster_or(CREATE, topic(CREATE)), show=_shown_created),
+    rpc.MetadataRequest: Needs(_check_coordinator_topics, show=_filter_metadata),
+    rpc.CreateTopicRequest: Needs(cluster_or(CREATE, topic(CREATE)), show=_filter_created_topic),
     rpc.DeleteTopicRequest: Needs(topic(DELETE)),
     admin.ConfigureTopicRequest: Needs(topic(ALTER_CONFIGS)),
     admin.AlterTopicRequest: Needs(
@@ -574,12 +584,12 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = 
     # groups
     rpc.GroupHeartbeatRequest: Needs(
         group(READ),
-        only_if(lambda request: request.member_epoch != rpc.LEAVE_EPOCH, _subscribed_topics),
+        only_if(lambda request: request.member_epoch != rpc.LEAVE_EPOCH, _check_subscribed_topics),
         change=_resolve_patterns,
     ),
-    rpc.OffsetCommitRequest: Needs(group(READ), topics(READ, "offsets"), _offsets_of_partitions),
-    rpc.OffsetFetchRequest: Needs(group(DESCRIBE), topics(DESCRIBE, "partitions"), show=_shown_offsets),
-    rpc.DescribeGroupsRequest: Needs(named(DESCRIBE, Resource.GROUP, "groups"), show=_shown_groups),
+    rpc.OffsetCommitRequest: Needs(group(READ), topics(READ, "offsets"), _check_partitions_exist),
+    rpc.OffsetFetchRequest: Needs(group(DESCRIBE), topics(DESCRIBE, "partitions"), show=_filter_offsets),
+    rpc.DescribeGroupsRequest: Needs(named(DESCRIBE, Resource.GROUP, "groups"), show=_filter_groups),
     rpc.DeleteGroupRequest: Needs(group(DELETE)),
     rpc.DeleteOffsetsRequest: Needs(group(DELETE), topics(READ, "partitions")),
     # queues
@@ -587,8 +597,8 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = 
     queues.SettleTasksRequest: Needs(group(READ), partition(READ), claim=_producer_of_tasks),
     queues.ReportTasksRequest: Needs(group(READ), partition(READ)),
     queues.FindTaskRequest: Needs(partition(DESCRIBE)),
-    queues.TaskPermitsRequest: ForBrokers(),
-    queues.DescribeQueuesRequest: Needs(named(DESCRIBE, Resource.GROUP, "groups"), show=_shown_queues),
+    queues.TaskPermitsRequest: TrustedOnly(),
+    queues.DescribeQueuesRequest: Needs(named(DESCRIBE, Resource.GROUP, "groups"), show=_filter_queues),
     queues.AlterQueueRequest: Needs(
         only_if(lambda request: request.action == queues.DELETE, group(DELETE)),
         only_if(lambda request: request.action != queues.DELETE, group(READ)),
@@ -597,7 +607,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = 
     # schedules
     schedules.SetScheduleRequest: Needs(partition(WRITE)),
     schedules.DeleteScheduleRequest: Needs(partition(WRITE)),
-    schedules.DescribeSchedulesRequest: Needs(partition(DESCRIBE), show=_shown_schedules),
+    schedules.DescribeSchedulesRequest: Needs(partition(DESCRIBE), show=_filter_schedules),
     # transactions
     txn.InitTransactionsRequest: Needs(transaction(WRITE)),
     txn.EnlistRequest: Needs(
@@ -607,11 +617,11 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = 
         named(READ, Resource.GROUP, "groups"),
     ),
     rpc.StageOffsetsRequest: Needs(
-        group(READ), topics(READ, "offsets"), _offsets_of_partitions, claim=_producer_of_offsets
+        group(READ), topics(READ, "offsets"), _check_partitions_exist, claim=_producer_of_offsets
     ),
-    txn.EndTransactionRequest: Needs(transaction(WRITE), change=_begin_next),
+    txn.EndTransactionRequest: Needs(transaction(WRITE), change=_restrict_next_transaction),
     txn.DescribeTransactionsRequest: Needs(
-        named(DESCRIBE, Resource.TRANSACTIONAL_ID, "transactional_ids"), show=_shown_transactions
+        named(DESCRIBE, Resource.TRANSACTIONAL_ID, "transactional_ids"), show=_filter_transactions
     ),
     txn.OpenTransactionsRequest: Needs(partition(READ)),
     txn.AbortTransactionRequest: Needs(
@@ -619,7 +629,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = 
         only_if(lambda request: request.hanging is not None, cluster(ALTER)),
     ),
     # the cluster
-    rpc.BrokerStatusRequest: Needs(show=_shown_status),
+    rpc.BrokerStatusRequest: Needs(show=_filter_status),
     admin.DrainRequest: Needs(cluster(ALTER)),
     rpc.UpgradeRequest: Needs(cluster(ALTER)),
     security.DescribeSecurityRequest: Needs(cluster(DESCRIBE)),
@@ -628,27 +638,27 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = 
     security.AlterAclsRequest: Needs(cluster(ALTER)),
     security.AlterQuotaRequest: Needs(cluster(ALTER_CONFIGS)),
     # requests from brokers and the controller
-    rpc.JoinRequest: ForBrokers(("broker", "client", "controller")),
-    rpc.MetadataCommandRequest: ForBrokers(("broker", "controller")),
-    admin.ImageRequest: ForBrokers(("controller",)),
-    admin.ReportRequest: ForBrokers(("controller",)),
-    repair.LogFramesRequest: ForBrokers(),
-    repair.SnapshotBytesRequest: ForBrokers(),
-    repair.VolumesRequest: ForBrokers(),
-    repair.VolumeBytesRequest: ForBrokers(),
-    archive.HoldRequest: ForBrokers(),
-    archive.MarkRequest: ForBrokers(),
-    archive.WriteTailRequest: ForBrokers(),
-    archive.ArchivedRequest: ForBrokers(),
-    archive.WantCutRequest: ForBrokers(),
-    txn.WriteMarkersRequest: ForBrokers(),
-    txn.OutcomesRequest: ForBrokers(),
-    txn.FindNumberRequest: ForBrokers(),
+    rpc.JoinRequest: TrustedOnly(("broker", "client", "controller")),
+    rpc.MetadataCommandRequest: TrustedOnly(("broker", "controller")),
+    admin.ImageRequest: TrustedOnly(("controller",)),
+    admin.ReportRequest: TrustedOnly(("controller",)),
+    repair.LogFramesRequest: TrustedOnly(),
+    repair.SnapshotBytesRequest: TrustedOnly(),
+    repair.VolumesRequest: TrustedOnly(),
+    repair.VolumeBytesRequest: TrustedOnly(),
+    archive.HoldRequest: TrustedOnly(),
+    archive.MarkRequest: TrustedOnly(),
+    archive.WriteTailRequest: TrustedOnly(),
+    archive.ArchivedRequest: TrustedOnly(),
+    archive.WantCutRequest: TrustedOnly(),
+    txn.WriteMarkersRequest: TrustedOnly(),
+    txn.OutcomesRequest: TrustedOnly(),
+    txn.FindTransactionNumberRequest: TrustedOnly(),
     # one-way messages
-    rpc.Addresses: ForBrokers(),
-    rpc.RaftMessages: ForBrokers(),
-    rpc.BrokerHeartbeat: ForBrokers(),
+    rpc.Addresses: TrustedOnly(),
+    rpc.RaftMessages: TrustedOnly(),
+    rpc.BrokerHeartbeat: TrustedOnly(),
 }
 """The permission rule for each type of request or one-way message."""
-ROLES: Final = {kind: rule.roles for kind, rule in PERMISSIONS.items() if isinstance(rule, ForBrokers)}
-"""The roles that may send each request that has a ``ForBrokers`` rule."""
+ROLES: Final = {kind: rule.roles for kind, rule in PERMISSIONS.items() if isinstance(rule, TrustedOnly)}
+"""The roles that may send each request that has a ``TrustedOnly`` rule."""

@@ -50,7 +50,7 @@ def answer_batch(reply: Reply, produced: Produced | None, error: RaftlogError | 
         reply.ok(ProduceResponse([produced]))
 
 
-class BatchAnswer:
+class MultiBatchResponse:
     """Collects the results of a produce request that has several batches, and sends the response.
 
     Args:
@@ -59,7 +59,7 @@ class BatchAnswer:
         scheduler: Calls :meth:`send` at the end of each event loop iteration in which batches were resolved.
     """
 
-    __slots__ = ("_reply", "_scheduler", "_settled", "_sizes", "_unanswered")
+    __slots__ = ("_reply", "_resolved", "_scheduler", "_sizes", "_unanswered")
 
     def __init__(self, reply: Reply, sizes: list[int], scheduler: ReplicaScheduler) -> None:
         self._reply = reply
@@ -67,29 +67,29 @@ class BatchAnswer:
         self._scheduler = scheduler
         self._unanswered = dict.fromkeys(range(len(sizes)))
         """The indexes of the batches whose results have not been sent yet, in order."""
-        self._settled: dict[int, Produced] = {}
+        self._resolved: dict[int, Produced] = {}
         """The results that are known but have not been sent yet, by batch index."""
 
     def settle(self, number: int, produced: Any, error: RaftlogError | None) -> None:
         """Record the result or error of one batch. Respond at once if it was the last one outstanding."""
-        reply, settled = self._reply, self._settled
+        reply, resolved = self._reply, self._resolved
         if reply.is_done:
             return  # the whole request was answered with an internal error
         if error is not None:
             produced = Produced(-1, -1, error=reply.refusal(error))
-        if not settled:
+        if not resolved:
             self._scheduler.settle(self.send)
-        settled[number] = produced
-        if len(settled) == len(self._unanswered):
-            reply.ok(ProduceResponse([settled[each] for each in self._unanswered]))
+        resolved[number] = produced
+        if len(resolved) == len(self._unanswered):
+            reply.ok(ProduceResponse([resolved[each] for each in self._unanswered]))
 
     def send(self) -> None:
         """Send a partial response with the results that are known but have not been sent yet."""
-        settled = self._settled
-        if not settled or self._reply.is_done:
+        resolved = self._resolved
+        if not resolved or self._reply.is_done:
             return
-        self._settled = {}
-        for number in settled:
+        self._resolved = {}
+        for number in resolved:
             del self._unanswered[number]
-        size = sum(self._sizes[number] for number in settled)
-        self._reply.part(ProduceResponse(list(settled.values()), list(settled)), size)
+        size = sum(self._sizes[number] for number in resolved)
+        self._reply.part(ProduceResponse(list(resolved.values()), list(resolved)), size)

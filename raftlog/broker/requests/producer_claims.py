@@ -23,7 +23,7 @@ from raftlog.security.acls import ANY_NAME, Operation, Resource
 from raftlog.security.users import Client
 from raftlog.state.transactions import Identity, Target
 
-_REMEMBERED_MAX: Final = 10_000
+_CACHED_OWNERS_MAX: Final = 10_000
 
 
 class ProducerClaim(NamedTuple):
@@ -59,17 +59,19 @@ class ProducerClaims:
                 UnknownTransactionalId: There is no such transaction.
             Busy: The coordinator does not respond.
         """
-        name = claim.transactional_id or await self._find_own(client, claim.identity.producer_id)
+        name = claim.transactional_id or await self._find_permitted_transactional_id(
+            client, claim.identity.producer_id
+        )
         self._access.check(client, Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
         enlisted = KafkaTransaction(name, is_classic=True)  # only check: the producer has enlisted them
         await self._enlistments.find_number(enlisted, claim.identity, claim.partitions, claim.groups)
 
-    async def _find_own(self, client: Client, producer_id: int) -> str:
+    async def _find_permitted_transactional_id(self, client: Client, producer_id: int) -> str:
         """Return the producer's transactional id if the user may write to it, or raise without
         revealing it.
         """
         need = Operation.WRITE, Resource.TRANSACTIONAL_ID
-        if self._access.allows_somewhere(client, *need):
+        if self._access.allows_on_any_resource(client, *need):
             name = self._owners.get(producer_id) or await self._find_owner(producer_id)
             if name and self._access.allows(client, *need, name):
                 return name
@@ -84,7 +86,7 @@ class ProducerClaims:
             ) from error
         if owner is None:
             return ""
-        if len(self._owners) >= _REMEMBERED_MAX:
+        if len(self._owners) >= _CACHED_OWNERS_MAX:
             self._owners.clear()
         self._owners[producer_id] = owner.transactional_id
         return owner.transactional_id

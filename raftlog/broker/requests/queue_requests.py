@@ -11,7 +11,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftlog.broker.broker import Broker
-from raftlog.broker.hosting.dead_letter_counts import letters_of
+from raftlog.broker.hosting.dead_letter_counts import dead_letter_topic_of
 from raftlog.broker.partitions import own_ids
 from raftlog.broker.partitions.deliveries import Deliveries
 from raftlog.broker.partitions.partition_replica import PartitionReplica
@@ -32,7 +32,7 @@ from raftlog.errors import (
     TaskLost,
     UnknownReplica,
 )
-from raftlog.names import ID_LENGTH_MAX, name_with_ending
+from raftlog.names import ID_LENGTH_MAX, name_with_suffix
 from raftlog.net.rpc import FetchPartition
 from raftlog.net.rpc_cluster import OFFSET_END
 from raftlog.net.rpc_queues import (
@@ -66,8 +66,8 @@ from raftlog.net.rpc_queues import (
 from raftlog.net.server import Reply
 from raftlog.record.frame import FrameHeader
 from raftlog.record.runs import OFFSET_MAX, Runs
-from raftlog.record.task_records import RESULTS_ENDING
-from raftlog.security.reserve import is_reserved
+from raftlog.record.task_records import RESULTS_SUFFIX
+from raftlog.security.reserve import is_only_reserve_left
 from raftlog.state.command import needs_upgrade
 from raftlog.state.image import Topic
 from raftlog.state.partition import KeepProducers
@@ -77,7 +77,7 @@ from raftlog.state.transactions import Identity
 _WORKER_CHARS_MAX: Final = 100
 _DELAY_MS_MAX: Final = 10 * 365 * 86_400_000
 """The cap on retry delays and time limits, which is ten years."""
-_RESULTS_S: Final = 1.0
+_RESULT_WAIT_S: Final = 1.0
 """How long a status query for a finished task waits for the task's result to be written.
 
 Until the result is written, the task is reported as running.
@@ -100,7 +100,7 @@ class QueueRequests:
             TakeTasksRequest: self._take,
             SettleTasksRequest: self._settle,
             ReportTasksRequest: self._report,
-            TaskPermitsRequest: self._permit,
+            TaskPermitsRequest: self._grant_permits,
             FindTaskRequest: self._find_task,
             DescribeQueuesRequest: self._describe,
             AlterQueueRequest: self._alter,
@@ -133,24 +133,24 @@ class QueueRequests:
         self._check(request.topic_id, request.group_id, request.worker)
         if request.worker == NO_WORKER:
             raise ConfigError("a worker id must not be empty")
-        _check_once(request.held)
+        _check_no_duplicate_partitions(request.held)
         for rate in filter(None, (request.rate, request.key_rate)):
             _check_rate(rate)
-        held = [(row.partition, _named(row), row.newest_term) for row in request.held]
-        doubtful = [each for each in held if self._may_be_truncated(request.topic_id, *each)]
-        if doubtful:
-            self._broker.spawn(self._take_after_check(request, reply, doubtful))
+        held = [(row.partition, _held_offsets(row), row.newest_term) for row in request.held]
+        possibly_truncated = [each for each in held if self._may_be_truncated(request.topic_id, *each)]
+        if possibly_truncated:
+            self._broker.spawn(self._take_after_check(request, reply, possibly_truncated))
         else:
             self._take_checked(request, reply, {})
 
     async def _take_after_check(
-        self, request: TakeTasksRequest, reply: Reply, doubtful: list[tuple[int, Runs, int]]
+        self, request: TakeTasksRequest, reply: Reply, possibly_truncated: list[tuple[int, Runs, int]]
     ) -> None:
         lost: dict[int, Runs] = {}
         try:
-            for partition, tasks, term in doubtful:
+            for partition, tasks, term in possibly_truncated:
                 replica = self._broker.replicas.partition(request.topic_id, partition)
-                lost.setdefault(partition, Runs()).update(await _truncated(replica, tasks, term))
+                lost.setdefault(partition, Runs()).update(await _truncated_tasks(replica, tasks, term))
             self._take_checked(request, reply, {each: tasks for each, tasks in lost.items() if tasks})
         except RaftlogError as error:
             reply.fail(error)
@@ -182,7 +182,7 @@ class QueueRequests:
         if not 0 <= request.limit_ms <= _DELAY_MS_MAX:
             request = replace(request, limit_ms=min(max(request.limit_ms, 0), _DELAY_MS_MAX))
         replica = self._broker.replicas.partition(request.topic_id, request.partition)
-        begun = _named(HeldTasks(request.partition, request.begun))
+        begun = _held_offsets(HeldTasks(request.partition, request.begun))
         deliveries = self._broker.queues.deliveries(replica, request.group_id)
         if deliveries is None:
             reply.ok(ReportTasksResponse(begun.packed()))
@@ -192,7 +192,7 @@ class QueueRequests:
         )
         reply.ok(ReportTasksResponse(refused.packed()))
 
-    def _permit(self, request: TaskPermitsRequest, payload: memoryview, reply: Reply) -> None:
+    def _grant_permits(self, request: TaskPermitsRequest, payload: memoryview, reply: Reply) -> None:
         _check_rate(request.rate)
         self._broker.replicas.partition(request.topic_id, 0).check_leading()
         clock = self._broker.queues.queue(request.topic_id, request.group_id).clock
@@ -217,7 +217,7 @@ class QueueRequests:
     def _settle(self, request: SettleTasksRequest, payload: memoryview, reply: Reply) -> None:
         self._check(request.topic_id, request.group_id, request.worker)
         rows = request.partitions
-        _check_once(rows)
+        _check_no_duplicate_partitions(rows)
         answers = [SettledPartition()] * len(rows)
         left, rights = len(rows), self._rights(reply)
 
@@ -250,7 +250,7 @@ class QueueRequests:
             )
         topic = self._broker.image.topic_by_id(request.topic_id)
         assert topic is not None, "it was checked"
-        rights.check_write(name_with_ending(topic.name, RESULTS_ENDING))
+        rights.check_write(name_with_suffix(topic.name, RESULTS_SUFFIX))
 
     def _settle_partition(self, request: SettleTasksRequest, row: SettledTasks, answered: Done) -> None:
         replica = self._broker.replicas.partition(request.topic_id, row.partition)
@@ -271,7 +271,7 @@ class QueueRequests:
         answered: Done,
     ) -> None:
         try:
-            lost = await _truncated(replica, named, row.newest_term)
+            lost = await _truncated_tasks(replica, named, row.newest_term)
             self._settle_checked(replica, request, row, lost, answered)
         except RaftlogError as error:
             answered(None, error)
@@ -284,7 +284,7 @@ class QueueRequests:
         lost: Runs,
         answered: Done,
     ) -> None:
-        await self._broker.cut_part.released()
+        await self._broker.cut_participant.released()
         try:
             self._settle_checked(replica, request, row, lost, answered)
         except RaftlogError as error:
@@ -304,7 +304,7 @@ class QueueRequests:
         the tasks. Otherwise the cut could show a task as finished but lack its result, which was written
         earlier.
         """
-        if request.producer is None and self._broker.cut_part.is_held:
+        if request.producer is None and self._broker.cut_participant.is_held:
             self._broker.spawn(self._settle_after_hold(replica, request, row, lost, answered))
             return
         queue = self._broker.queues.deliveries(replica, request.group_id)
@@ -329,7 +329,7 @@ class QueueRequests:
             if writer is not None:
                 writer.wake()
             if error is None and lost:
-                refused = _joined(lost, refused)
+                refused = _packed_union(lost, refused)
             answered(refused, error)
 
         returned = [
@@ -395,13 +395,13 @@ class QueueRequests:
                 deliveries = self._broker.queues.deliveries(replica, group)
                 if deliveries is None:
                     continue  # the queue is being deleted
-                await deliveries.look_at_end()
+                await deliveries.scan_for_count()
                 oldest_ms = -1 if request.tasks else await _age_of_oldest(replica, queue)
                 rows.append(self._row(replica, group, queue, oldest_ms))
                 tasks += await self._task_rows(replica, deliveries, asked.get(replica.log.spec.partition, ()))
-        return DescribeQueuesResponse(rows, tasks, await self._dead_rows(request))
+        return DescribeQueuesResponse(rows, tasks, await self._dead_letter_rows(request))
 
-    async def _dead_rows(self, request: DescribeQueuesRequest) -> list[DeadLettersRow]:
+    async def _dead_letter_rows(self, request: DescribeQueuesRequest) -> list[DeadLettersRow]:
         broker = self._broker
 
         async def count(topic: Topic, replica: PartitionReplica) -> DeadLettersRow | None:
@@ -441,7 +441,7 @@ class QueueRequests:
                 name = names.get(worker, worker)
                 workers[name] = workers.get(name, 0) + tasks.size
         topic = self._broker.image.topic_by_id(spec.topic_id)
-        letters = None if topic is None else letters_of(self._broker.image, topic)
+        letters = None if topic is None else dead_letter_topic_of(self._broker.image, topic)
         return QueueRow(
             spec.topic_id,
             spec.partition,
@@ -456,7 +456,7 @@ class QueueRequests:
             workers,
             queue.keeps,
             known is not None and known.is_full,
-            self._broker.queues.queue(spec.topic_id, group).idle_ms(replica.led_since[0]),
+            self._broker.queues.queue(spec.topic_id, group).idle_ms(replica.leadership_start[0]),
             0 if letters is None else len(letters.partitions),
         )
 
@@ -468,7 +468,7 @@ class QueueRequests:
         if offsets and replica.machine.queues.outbox.results:
             replica.check_leading()
             writer = self._broker.queues.result_writer(replica)
-            await writer.wait(offsets, _RESULTS_S)
+            await writer.wait(offsets, _RESULT_WAIT_S)
             unwritten = writer.unwritten
         replica.check_leading()
         rows = []
@@ -497,14 +497,16 @@ class QueueRequests:
         known = staged.queues.by_group.get(group)
         if known is None and request.action != DELETE:
             rights.check_room(replica)
-            if request.leaves_reserve and is_reserved(len(staged.queues.by_group), QUEUES_MAX):
+            if request.spares_reserved_slots and is_only_reserve_left(
+                len(staged.queues.by_group), QUEUES_MAX
+            ):
                 raise ConfigError(
                     f"{replica.name} is close to its limit of {QUEUES_MAX} queues", hint="delete some queues"
                 )
         response = AlterQueueResponse(keeps or (known is not None and known.keeps))
         refusal = staged.check_command(command)
         if known is not None and request.action != OPEN:
-            refusal = refusal or self._refuse_in_use(replica, group, request.action)
+            refusal = refusal or self._in_use_error(replica, group, request.action)
 
         def done(_: Any, error: RaftlogError | None) -> None:
             answer(reply, response, error)
@@ -517,7 +519,7 @@ class QueueRequests:
         if request.action != OPEN:
             self._broker.queues.forget(replica, group, Busy(f"queue {group!r} is being reset"))
 
-    def _refuse_in_use(self, replica: PartitionReplica, group: str, action: str) -> RaftlogError | None:
+    def _in_use_error(self, replica: PartitionReplica, group: str, action: str) -> RaftlogError | None:
         """Return an error if workers are using a queue that is to be moved or deleted.
 
         For a deletion, even idle workers count. They would recreate the queue at once, and all finished tasks
@@ -536,7 +538,7 @@ class QueueRequests:
         )
 
 
-def _check_once(rows: Sequence[HeldTasks | SettledTasks]) -> None:
+def _check_no_duplicate_partitions(rows: Sequence[HeldTasks | SettledTasks]) -> None:
     """Reject duplicate partitions, because each row can take time proportional to the gaps in its queue."""
     if len(rows) > 1 and len({row.partition for row in rows}) < len(rows):
         raise ConfigError("a worker's request must not name a partition twice")
@@ -547,7 +549,7 @@ def _check_rate(rate: float) -> None:
         raise ConfigError(f"a rate must be from {RATE_MIN:g} to {RATE_MAX:g} tasks per second, got {rate}")
 
 
-def _named(row: HeldTasks) -> Runs:
+def _held_offsets(row: HeldTasks) -> Runs:
     try:
         return row.named()
     except ValueError as error:
@@ -561,13 +563,13 @@ def _unpack(packed: Any) -> Runs:
         raise ConfigError(f"the worker sent an invalid set of offsets: {error}") from error
 
 
-def _joined(lost: Runs, refused: Any) -> tuple[int, ...]:
+def _packed_union(lost: Runs, refused: Any) -> tuple[int, ...]:
     both = lost.copy()
     both.update(Runs.unpack(refused or ()))
     return both.packed()
 
 
-async def _truncated(replica: PartitionReplica, tasks: Runs, term: int) -> Runs:
+async def _truncated_tasks(replica: PartitionReplica, tasks: Runs, term: int) -> Runs:
     """Return the tasks whose records were lost, and whose offsets may now belong to other records."""
     spec = replica.log.spec
     try:

@@ -14,7 +14,7 @@ from raftlog.broker.metadata.access import AccessControl
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import ConfigError
 from raftlog.security.acls import Operation, Resource
-from raftlog.security.reserve import FEW, is_reserved
+from raftlog.security.reserve import HEAVY_USER_THRESHOLD, is_only_reserve_left
 from raftlog.security.users import Client
 from raftlog.state.queues import QUEUES_MAX
 
@@ -61,14 +61,14 @@ class QueueRights:
         A queue counts as the client's own if the client may read its group.
         """
         groups = replica.check_leading().queues.by_group
-        if self._client is None or self._access.is_free(self._client):
+        if self._client is None or self._access.is_unrestricted(self._client):
             return
-        if not is_reserved(len(groups), QUEUES_MAX):
+        if not is_only_reserve_left(len(groups), QUEUES_MAX):
             return
         own = sum(self._allows(Operation.READ, Resource.GROUP, group) for group in groups)
-        if own >= FEW:
+        if own >= HEAVY_USER_THRESHOLD:
             raise ConfigError(
                 f"{replica.name} has {len(groups)} of at most {QUEUES_MAX} queues, and {own} belong to "
-                f"{self.principal}: the remaining ones are reserved for users with fewer than {FEW}",
+                f"{self.principal}: the remaining ones are reserved for users with fewer than {HEAVY_USER_THRESHOLD}",
                 hint="delete some queues",
             )

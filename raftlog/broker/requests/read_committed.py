@@ -15,7 +15,7 @@ from raftlog.net.rpc import READ_COMMITTED
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameKind, frame_length
 from raftlog.storage.volumes.replica_volumes import VolumeFrames
 
-_KIND_AT: Final = 12
+_KIND_POSITION: Final = 12
 _BATCH: Final = struct.Struct(">q 15x i")
 """Reads the base offset and the last offset delta from the start of a batch."""
 
@@ -41,11 +41,11 @@ def committed_only(
     stable = machine.last_stable_offset
     if stable == machine.next_offset and not machine.aborted:
         return found, []  # most partitions never see a transaction
-    found, end = cut(found, stable)
+    found, end = truncate_before(found, stable)
     return found, machine.aborted_in(offset, end) if end > offset else []
 
 
-def cut(buffers: list[Buffer], end: int) -> tuple[list[Buffer], int]:
+def truncate_before(buffers: list[Buffer], end: int) -> tuple[list[Buffer], int]:
     """Truncate contiguous log entries before the first batch that begins at or above offset ``end``.
 
     Args:
@@ -54,15 +54,15 @@ def cut(buffers: list[Buffer], end: int) -> tuple[list[Buffer], int]:
     Returns:
         The remaining entries, and the offset after their last record, or -1 if they contain no record.
     """
-    behind = -1
+    next_offset = -1
     for number, buffer in enumerate(buffers):
         position, size = 0, len(buffer)
         while position < size:
-            if buffer[position + _KIND_AT] == FrameKind.BATCH:
+            if buffer[position + _KIND_POSITION] == FrameKind.BATCH:
                 base, delta = _BATCH.unpack_from(buffer, position + FRAME_HEADER_BYTES)
                 if base >= end:
                     head = [memoryview(buffer)[:position]] if position else []
-                    return [*buffers[:number], *head], behind
-                behind = base + delta + 1
+                    return [*buffers[:number], *head], next_offset
+                next_offset = base + delta + 1
             position += frame_length(buffer, position)
-    return buffers, behind
+    return buffers, next_offset

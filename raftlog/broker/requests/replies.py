@@ -25,12 +25,12 @@ async def answer_with(reply: Reply, work: Callable[[], Coroutine[Any, Any, Struc
     ``work`` is called here rather than by the caller, because a task that is cancelled before it starts would
     otherwise leave a coroutine that is never awaited.
     """
-    with failing(reply):
+    with fail_reply_on_error(reply):
         reply.ok(await work())
 
 
 @contextmanager
-def failing(reply: Reply) -> Iterator[None]:
+def fail_reply_on_error(reply: Reply) -> Iterator[None]:
     """Fail the request with any error that is raised inside this block."""
     try:
         yield

@@ -59,17 +59,17 @@ class ScheduleRequests:
         known = staged.schedules.by_name.get(schedule.name)
         if known is not None and known.schedule == schedule:
             response = SchedulesResponse([scheduler.describe(known)])
-            replica.reply_when_confirmed(None, None, _answering(replica, reply, lambda: response))
+            replica.reply_when_confirmed(None, None, _respond_when_durable(replica, reply, lambda: response))
         elif (refusal := staged.check_command(command)) is not None:
             replica.reply_when_confirmed(None, refusal, partial(answer, reply))
         else:
-            replica.queue_command(command, _answering(replica, reply, lambda: response))
+            replica.queue_command(command, _respond_when_durable(replica, reply, lambda: response))
             response = SchedulesResponse([scheduler.describe(staged.schedules.by_name[schedule.name])])
             scheduler.wake()
 
     def _delete(self, request: DeleteScheduleRequest, payload: memoryview, reply: Reply) -> None:
         replica = self._find(request.topic_id, request.partition)
-        done = _answering(replica, reply, Empty)
+        done = _respond_when_durable(replica, reply, Empty)
         if request.name in replica.check_leading().schedules.by_name:
             replica.queue_command(DeleteSchedule(request.name), done)
         else:
@@ -88,7 +88,7 @@ class ScheduleRequests:
         return SchedulesResponse(rows)
 
 
-def _answering(
+def _respond_when_durable(
     replica: PartitionReplica, reply: Reply, response: Callable[[], Struct]
 ) -> Callable[[Any, RaftlogError | None], None]:
     """Return a callback that responds once a change is as durable as the topic's records are."""
@@ -96,4 +96,4 @@ def _answering(
     def done(_: Any, error: RaftlogError | None) -> None:
         answer(reply, response(), error)
 
-    return replica.saved_answers.after_cut(done) if replica.settings.flush == "archive" else done
+    return replica.archive_waiters.defer_until_archived(done) if replica.settings.flush == "archive" else done

@@ -108,7 +108,7 @@ class SecurityRequests:
         def decide(staged: MetadataState) -> list[Command]:
             for acl in request.added:
                 check_acl(acl)
-            removed.extend(_choose(staged.acls, request.removed))
+            removed.extend(_match_acls(staged.acls, request.removed))
             gone = {acl for chosen in removed for acl in chosen}.difference(request.added)
             new = tuple(acl for acl in request.added if acl not in staged.acls)
             return [ChangeAcls(new, tuple(sorted(gone)))] if new or gone else []
@@ -138,20 +138,20 @@ class SecurityRequests:
         staged = replica.check_leading()
         connection, audit = reply.connection, self._broker.access.audit
 
-        def noted() -> Any:
+        def respond_and_audit() -> Any:
             response = done()
             # A broker that forwards a Kafka client's request writes the audit entry itself.
             if request is not None and connection is not None and connection.peer.role != "broker":
                 audit.changed(connection.client, describe_change(request, response))
             return response
 
-        propose_changes(replica, lambda: decide(staged), reply, noted)
+        propose_changes(replica, lambda: decide(staged), reply, respond_and_audit)
 
 
 def describe_change(request: Change, response: Any) -> str:
     """Describe what a request has changed, for the audit log. Passwords are never included."""
     if isinstance(request, AlterSecurityRequest):
-        return f"the settings {_list(f'{name}={value}' for name, value in request.config.items())}"
+        return f"the settings {_join_limited(f'{name}={value}' for name, value in request.config.items())}"
     if isinstance(request, AlterUserRequest):
         end = "" if any(request.verifiers.values()) else ", which is removed"
         return f"the password of user {request.name!r}{end}"
@@ -160,20 +160,20 @@ def describe_change(request: Change, response: Any) -> str:
         owner = " and ".join(
             f"{kind} {name!r}" if name else f"each {kind}" for kind, name in names.items() if name is not None
         )
-        return f"the quota of {owner}: {_list(f'{name}={limit}' for name, limit in request.limits.items())}"
+        return f"the quota of {owner}: {_join_limited(f'{name}={limit}' for name, limit in request.limits.items())}"
     removed = [f"removed '{describe_acl(acl)}'" for chosen in response.removed for acl in chosen]
     added = [f"added '{describe_acl(acl)}'" for acl in request.added]
-    return f"ACLs: {_list(removed + added)}"
+    return f"ACLs: {_join_limited(removed + added)}"
 
 
-def _list(items: Iterable[str]) -> str:
+def _join_limited(items: Iterable[str]) -> str:
     """Join the first ``NAMED_MAX`` items, and say how many others there are."""
     named = list(items)
     more = [f"and {len(named) - NAMED_MAX} others"] if len(named) > NAMED_MAX else []
     return ", ".join(named[:NAMED_MAX] + more) or "none"
 
 
-def _choose(acls: Mapping[Acl, None], filters: Sequence[AclFilter]) -> Iterator[list[Acl]]:
+def _match_acls(acls: Mapping[Acl, None], filters: Sequence[AclFilter]) -> Iterator[list[Acl]]:
     """Yield, for each filter, the list of ACLs that it matches."""
     whole = [each.only for each in filters]
     if whole.count(None) * len(acls) > COMPARISONS_MAX:

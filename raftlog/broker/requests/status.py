@@ -22,7 +22,7 @@ from raftlog.raft.quorum import voter_ids
 from raftlog.raft.types import Role
 from raftlog.state.image import Broker as RegisteredBroker
 from raftlog.storage.config import ReplicaSpec
-from raftlog.telemetry.visible import shown_address
+from raftlog.telemetry.visible import redact_address
 
 
 def broker_row(broker: Broker) -> BrokerRow:
@@ -54,7 +54,7 @@ def shown_settings(broker: Broker) -> dict[str, Any]:
     """Return this broker's explicit settings, with any password in the archive URL hidden."""
     settings = broker.config.model_dump(exclude_unset=True, mode="json")
     if settings.get("archive"):
-        settings["archive"] = shown_address(settings["archive"])
+        settings["archive"] = redact_address(settings["archive"])
     return settings
 
 

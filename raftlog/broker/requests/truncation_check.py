@@ -11,7 +11,7 @@ agree only up to the log's last entry with that term or a lower one.
 from __future__ import annotations
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.broker.replication.history_terms import HISTORY_TERMS
+from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
 from raftlog.errors import LogTruncated
 from raftlog.net.rpc import FetchPartition
 from raftlog.record.frame import FrameHeader, FrameKind
@@ -39,7 +39,7 @@ def _may_have_lost_records(replica: PartitionReplica, wanted: FetchPartition) ->
     Replicas that sync before they acknowledge lose nothing, unless a majority of them was lost.
     """
     log = replica.log
-    lossy = log.spec.flush_interval_ms > 0 or replica.node.term >= HISTORY_TERMS
+    lossy = log.spec.flush_interval_ms > 0 or replica.node.term >= TERMS_PER_TIMELINE
     return lossy and wanted.last_term > 0 and wanted.offset > log.start_offset
 
 

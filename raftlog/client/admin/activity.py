@@ -22,7 +22,7 @@ from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC
 from raftlog.client.cluster.metadata_cache import PartitionView
-from raftlog.client.cluster.process_client import Connects
+from raftlog.client.cluster.process_client import HasProcessClient
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import READ_UNCOMMITTED
@@ -42,7 +42,7 @@ class TopicActivity(msgspec.Struct, frozen=True):
     """The groups that read the topic, sorted by descending lag."""
 
 
-def activity_of(log: Connects, timeout: float) -> list[TopicActivity]:
+def activity_of(log: HasProcessClient, timeout: float) -> list[TopicActivity]:
     """Describe all topics and their activity, sorted by name.
 
     Args:

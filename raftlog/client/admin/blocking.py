@@ -58,18 +58,19 @@ class BlockingMethods(ABC):
         """Create a topic, and return when all of its partitions have leaders.
 
         Args:
-            name: 1 to 249 of a-z A-Z 0-9 . _ -
-            partitions: how many. Records are ordered within a partition.
-            replication_factor: replicas of each partition; "auto": 3, or one per broker if there are fewer.
-            config: see :class:`raftlog.config.TopicConfig`.
-            exist_ok: do nothing if there is a topic of that name, whatever its settings. A warning is logged
-                if it has other ``config``, or other numbers of partitions or replicas than are asked for here
-                in the place of the defaults.
-            timeout: seconds.
+            name: The topic's name, made of 1 to 249 of the characters a-z A-Z 0-9 . _ -
+            partitions: The number of partitions. Records are ordered within a partition.
+            replication_factor: The number of replicas of each partition. "auto" means 3, or one per broker if
+                there are fewer than 3 brokers.
+            config: The topic's settings. See :class:`raftlog.config.TopicConfig`.
+            exist_ok: Do nothing if the topic already exists, whatever its settings. A warning is logged if
+                the existing topic differs from ``config``, or from a non-default ``partitions`` or
+                ``replication_factor``.
+            timeout: The timeout in seconds.
 
         Raises:
-            TopicExists, InvalidTopic, ConfigError, InvalidReplicationFactor: the topic was not created.
-            ConnectionLost, RequestTimeout: the cluster did not answer in time, and may have created the
+            TopicExists, InvalidTopic, ConfigError, InvalidReplicationFactor: The topic was not created.
+            ConnectionLost, RequestTimeout: The cluster did not respond in time, and may have created the
                 topic.
         """
         self._call(
@@ -77,11 +78,11 @@ class BlockingMethods(ABC):
         )
 
     def topics(self) -> list[str]:
-        """Names of all topics, in order."""
+        """Return the sorted names of all topics, except internal ones."""
         return self._call(self._admin().topics())
 
     def describe_topic(self, name: str) -> TopicDescription:
-        """Ask the brokers for a topic's partitions: leaders, replicas, offsets, and replicas that are behind.
+        """Describe a topic's partitions: their leaders, replicas, offsets and lagging replicas.
 
         Raises:
             UnknownTopic, ConnectionLost.
@@ -89,158 +90,165 @@ class BlockingMethods(ABC):
         return self._call(self._admin().describe_topic(name))
 
     def delete_topic(self, name: str, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Delete a topic and all of its records. When this returns, no broker takes records for it any more.
+        """Delete a topic and all of its records. Once this method returns, no broker accepts records for the
+        topic.
 
         Raises:
-            UnknownTopic: there is no such topic.
-            ConnectionLost, RequestTimeout: the topic may have been deleted. The message says so if it was,
-                and names brokers that may not know yet.
+            UnknownTopic: The topic does not exist.
+            ConnectionLost, RequestTimeout: The topic may have been deleted. If it was, the message says so
+                and lists the brokers that may not know yet.
         """
         self._call(self._admin().delete_topic(name, timeout))
 
     def add_partitions(
         self, name: str, n: int, allow_key_reorder: bool = False, timeout: float = CALL_TIMEOUT_S
     ) -> int:
-        """Add partitions to a topic, which may be written and read meanwhile.
+        """Add partitions to a topic. The topic stays available for reads and writes.
 
-        Most keys belong to other partitions afterwards. Records that are there stay where they are, so they
-        are not ordered with later records of the same key. Each producer uses the new partitions after some
-        seconds. Consumers read them too, unless they were created with ``assign``. In a compacted topic, and
-        in a :meth:`table`, old values and deleted keys may come back, because the old records stay.
+        Afterwards, most keys map to different partitions. Existing records are not moved, so they are not
+        ordered relative to later records with the same key. Producers start using the new partitions within a
+        few seconds. Consumers read them too, unless they were created with ``assign``. In a compacted topic
+        or a :meth:`table`, old values and deleted keys may reappear, because the old records remain.
 
         Args:
-            name: the topic.
-            n: how many to add.
-            allow_key_reorder: confirms that records of a key may get out of order, or that none has a key.
-            timeout: seconds.
+            name: The topic's name.
+            n: The number of partitions to add.
+            allow_key_reorder: Confirms that records with the same key may be reordered, or that no record has
+                a key.
+            timeout: The timeout in seconds.
 
         Returns:
-            How many partitions the topic has now. All of them have leaders.
+            The topic's new number of partitions. All of them have leaders.
 
         Raises:
-            UnknownTopic, InvalidTopic, ConfigError: nothing was changed.
-            ConnectionLost, RequestTimeout: the partitions may have been added.
+            UnknownTopic, InvalidTopic, ConfigError: Nothing was changed.
+            ConnectionLost, RequestTimeout: The partitions may have been added.
         """
         return self._call(self._admin().add_partitions(name, n, allow_key_reorder, timeout))
 
     def set_replication(
         self, name: str, replication_factor: int | str, timeout: float = CALL_TIMEOUT_S
     ) -> None:
-        """Change how many replicas each partition of a topic should have. The controller adds or removes them
-        later.
+        """Change a topic's replication factor. The controller adds or removes replicas in the background.
 
         Args:
-            name: the topic.
-            replication_factor: how many; "auto": 3 as soon as there are so many brokers, and never fewer than
-                there are now.
-            timeout: seconds.
+            name: The topic's name.
+            replication_factor: The number of replicas per partition. "auto" means 3 as soon as there are
+                enough brokers, and never reduces the current number.
+            timeout: The timeout in seconds.
 
         Raises:
-            UnknownTopic, InvalidTopic, ConfigError, InvalidReplicationFactor: nothing was changed.
-            ConnectionLost, RequestTimeout: the number may have been changed.
+            UnknownTopic, InvalidTopic, ConfigError, InvalidReplicationFactor: Nothing was changed.
+            ConnectionLost, RequestTimeout: The replication factor may have been changed.
         """
         self._call(self._admin().set_replication(name, replication_factor, timeout))
 
     def alter_topic(
         self, name: str, config: Mapping[str, Any] | TopicConfig, timeout: float = CALL_TIMEOUT_S
     ) -> dict[str, Any]:
-        """Change settings of a topic, which may be written and read meanwhile. Brokers use them at once. A
-        producer that is open learns of another ``max_message_bytes`` after some seconds. Until then it may
-        send batches as large as before.
+        """Change a topic's settings. The topic stays available for reads and writes.
 
-        ``segment_bytes`` cannot be changed, and ``flush`` not to or from "interval".
+        Brokers apply the new settings immediately. An open producer learns of a new ``max_message_bytes``
+        within a few seconds, and may send batches of the previous size until then.
+
+        ``segment_bytes`` cannot be changed, and ``flush`` cannot be changed to or from "interval".
 
         Args:
-            name: the topic.
-            config: the settings to change; None resets one to its default. See
+            name: The topic's name.
+            config: The settings to change. A value of None resets a setting to its default. See
                 :class:`raftlog.config.TopicConfig`.
-            timeout: seconds.
+            timeout: The timeout in seconds.
 
         Returns:
-            All of the topic's settings that are not defaults now.
+            All of the topic's non-default settings after the change.
 
         Raises:
-            UnknownTopic, InvalidTopic, ConfigError: nothing was changed.
-            NeedsUpgrade: the cluster has to be upgraded first, with :meth:`upgrade`.
-            ConnectionLost, RequestTimeout: the settings may have been changed.
+            UnknownTopic, InvalidTopic, ConfigError: Nothing was changed.
+            NeedsUpgrade: The cluster must be upgraded first, with :meth:`upgrade`.
+            ConnectionLost, RequestTimeout: The settings may have been changed.
         """
         return self._call(self._admin().alter_topic(name, config, timeout))
 
     def delete_records(
         self, topic: str, before: Before, timeout: float = CALL_TIMEOUT_S
     ) -> dict[TopicPartition, int]:
-        """Delete the oldest records of a topic. Nobody can read them any more when this returns. Their bytes
-        leave the disk as with retention, when all records of a segment are deleted.
+        """Delete the oldest records of a topic.
+
+        Once this method returns, the records can no longer be read. As with retention, disk space is freed
+        only when all records of a segment have been deleted.
 
         Args:
-            topic: its name.
-            before: "latest": delete all records that are there now. A time (an aware datetime, or
-                milliseconds since the epoch): those before the first record of that time or later. Offsets,
-                {(topic, partition): offset}: those below.
-            timeout: seconds.
+            topic: The topic's name.
+            before: Which records to delete. "latest" deletes all current records. A time (an aware datetime,
+                or milliseconds since the epoch) deletes everything before the first record at or after that
+                time. A mapping {(topic, partition): offset} deletes the records below these offsets.
+            timeout: The timeout in seconds.
 
         Returns:
-            The first offset that can still be read, of each partition concerned.
+            The first readable offset of each affected partition.
 
         Raises:
-            OffsetOutOfRange: a partition does not have so many records. Others may have lost theirs already.
-            UnknownTopic, UnknownPartition, InvalidTopic, ConfigError: nothing was deleted.
-            ConnectionLost, RequestTimeout: records may have been deleted.
+            OffsetOutOfRange: An offset is beyond the end of its partition. Records of other partitions may
+                already have been deleted.
+            UnknownTopic, UnknownPartition, InvalidTopic, ConfigError: Nothing was deleted.
+            ConnectionLost, RequestTimeout: Records may have been deleted.
         """
         return self._call(self._admin().delete_records(topic, before, timeout))
 
     def drain(self, brokers: Sequence[int], undo: bool = False, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Move all leaders, and then all replicas, away from brokers that will be removed. This is done when
-        :meth:`describe_cluster` shows no replicas on them. Brokers on nodes that Ray drains are drained
-        automatically.
+        """Move all leaders, and then all replicas, away from brokers that will be removed.
+
+        The drain is complete when :meth:`describe_cluster` shows no replicas on these brokers. When Ray
+        drains a node, its brokers are drained automatically.
 
         Args:
-            brokers: ids.
-            undo: keep the brokers, and let them get their share of replicas again.
-            timeout: seconds.
+            brokers: The ids of the brokers.
+            undo: Cancel the drain, so that the brokers get their share of replicas again.
+            timeout: The timeout in seconds.
 
         Raises:
-            ConfigError: there is no such broker.
+            ConfigError: One of the brokers does not exist.
             ConnectionLost, RequestTimeout.
         """
         self._call(self._admin().drain(brokers, undo, timeout))
 
     def upgrade(self, level: int = 0, timeout: float = CALL_TIMEOUT_S) -> int:
-        """Raise the cluster's feature level, so that it uses what a new release brings. Every broker must run
-        that release, and the level cannot be lowered again.
+        """Raise the cluster's feature level, to enable the features of a new release.
+
+        Every broker must already run that release. The level cannot be lowered again.
 
         Args:
-            level: the feature level; 0: the newest that every broker knows.
-            timeout: seconds.
+            level: The new feature level, or 0 for the highest level that all brokers support.
+            timeout: The timeout in seconds.
 
         Returns:
             The cluster's feature level.
 
         Raises:
-            ConfigError: a broker does not know that level.
+            ConfigError: A broker does not support that level.
             ConnectionLost, RequestTimeout.
         """
         return self._call(self._admin().upgrade(level, timeout))
 
     @property
     def kafka_servers(self) -> str:
-        """What Kafka clients take as ``bootstrap.servers``: "host:port,host:port".
+        """Return the value of ``bootstrap.servers`` for Kafka clients, in the form "host:port,host:port".
 
         Raises:
-            ConfigError: the cluster was started without ``kafka_port``.
+            ConfigError: The cluster was started without ``kafka_port``.
         """
         return self._call(self._admin().kafka_servers())
 
     def describe_cluster(self) -> ClusterDescription:
-        """Ask each broker for its state. A broker that does not answer is "lost"."""
+        """Describe the cluster and the state of each broker. A broker that does not respond is "lost"."""
         return self._call(self._admin().describe_cluster())
 
     def groups(self) -> list[str]:
-        """Names of all consumer groups, in order: those with members, and those with committed offsets."""
+        """Return the sorted names of all consumer groups that have members or committed offsets."""
         return self._call(self._admin().groups())
 
     def describe_group(self, group: str) -> GroupDescription:
-        """Ask for a group's members, and for its committed offset and lag in each partition.
+        """Describe a group's members, and its committed offset and lag in each partition.
 
         Raises:
             UnknownGroup, ConnectionLost, RequestTimeout.
@@ -258,15 +266,17 @@ class BlockingMethods(ABC):
     def commit_offsets(
         self, group: str, offsets: Mapping[PartitionName, Offset], timeout: float = CALL_TIMEOUT_S
     ) -> None:
-        """Commit offsets for a group without members, for programs that assign partitions themselves.
+        """Commit offsets for a group without members. This is for programs that assign partitions themselves.
 
         Args:
-            group: need not exist yet. A warning is logged if it does not, and another one has a similar name.
-            offsets: (topic, partition) -> offset of the next record to read, or (that, metadata).
-            timeout: seconds.
+            group: The group's name. A missing group is created, with a warning if another group has a similar
+                name.
+            offsets: Maps (topic, partition) to the offset of the next record to read, or to an (offset,
+                metadata) pair.
+            timeout: The timeout in seconds.
 
         Raises:
-            GroupNotEmpty: the group has members, which commit themselves.
+            GroupNotEmpty: The group has members, and only they may commit.
             UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
         """
         self._call(self._admin().commit_offsets(group, offsets, timeout))
@@ -280,32 +290,33 @@ class BlockingMethods(ABC):
         *,
         create: bool | None = None,
     ) -> dict[TopicPartition, int]:
-        """Let a group without members read a topic from other offsets.
+        """Reset a group's committed offsets in a topic. The group must have no members.
 
         Args:
-            group: its name.
-            topic: all of its partitions, unless ``to`` names some.
-            to: "earliest", "latest", a time (an aware datetime, or milliseconds since the epoch: the first
-                record of that time or later), or offsets: {(topic, partition): offset}.
-            timeout: seconds.
-            create: whether to create the group if there is none. None: do so, and log a warning.
+            group: The group's name.
+            topic: The topic. All of its partitions are reset, unless ``to`` lists specific ones.
+            to: "earliest", "latest", a time, or a mapping {(topic, partition): offset}. A time is an aware
+                datetime or milliseconds since the epoch, and selects the first record at or after that time.
+            timeout: The timeout in seconds.
+            create: Whether to create the group if it does not exist. With None, the group is created and a
+                warning is logged.
 
         Returns:
             The new offsets.
 
         Raises:
-            UnknownGroup: there is none, and ``create`` is False.
-            GroupNotEmpty: the group has members; close its consumers first.
-            OffsetOutOfRange: a partition has no such offset. Nothing was changed.
+            UnknownGroup: The group does not exist, and ``create`` is False.
+            GroupNotEmpty: The group has members. Close its consumers first.
+            OffsetOutOfRange: An offset is outside its partition's range. Nothing was changed.
             UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
         """
         return self._call(self._admin().reset_offsets(group, topic, to, timeout, create=create))
 
     def describe_queues(self, topic: str | None = None) -> list[QueueDescription]:
-        """Ask the brokers for all queues, by topic and group.
+        """Describe all queues, sorted by topic and group.
 
         Args:
-            topic: only those of this topic.
+            topic: If given, describe only the queues of this topic.
 
         Raises:
             UnknownTopic, ConnectionLost, RequestTimeout.
@@ -321,20 +332,22 @@ class BlockingMethods(ABC):
         return self._call(self._admin().describe_queue(topic, group))
 
     def reset_queue(self, topic: str, to: Literal["earliest", "latest"], group: str = WORKERS) -> None:
-        """Let a queue begin again: with the first record that there is, or with the next one that is written.
-        All that was finished, or has failed, is forgotten.
+        """Restart a queue at the topic's first record ("earliest") or at the next record to be written
+        ("latest").
+
+        The queue forgets which tasks have finished or failed.
 
         Raises:
-            GroupNotEmpty: workers have tasks of it.
+            GroupNotEmpty: Workers currently hold tasks of this queue.
             UnknownQueue, UnknownTopic, ConnectionLost, RequestTimeout.
         """
         self._call(self._admin().reset_queue(topic, to, group))
 
     def delete_queue(self, topic: str, group: str = WORKERS) -> None:
-        """Forget a queue. The records stay, and retention does not spare them any more.
+        """Delete a queue's state. The records stay in the topic, but are no longer protected from retention.
 
         Raises:
-            GroupNotEmpty: workers have tasks of it.
+            GroupNotEmpty: Workers currently hold tasks of this queue.
             UnknownQueue, UnknownTopic, ConnectionLost, RequestTimeout.
         """
         self._call(self._admin().delete_queue(topic, group))
@@ -352,30 +365,33 @@ class BlockingMethods(ABC):
         missed_max: int | None = None,
         headers: Iterable[tuple[str, bytes | None]] | Mapping[str, bytes | None] = (),
     ) -> ScheduleDescription:
-        """Let the brokers put a task into a topic again and again, once for each time at which it is due::
+        """Make the brokers enqueue a recurring task in a topic, once each time that it is due::
 
             log.set_schedule("reports", "daily", b"sales", cron="30 7 * * MON-FRI", timezone="Europe/Berlin")
 
-        It replaces the topic's schedule of this name. If that is the same, nothing changes, so each start of
-        a program may call this.
+        The schedule replaces any schedule of the same name in the topic. Setting an identical schedule
+        changes nothing, so a program can safely call this method on every start.
 
         Args:
-            topic: must exist. Its schedules are deleted with it.
-            name: 1 to 200 characters. It is the key of the tasks.
-            value: of the tasks. With their headers up to 64 KiB.
-            cron: minute, hour, day of the month, month and day of the week, as in Debian's crontab.
-            every: instead, an interval from a second on. It is due at its multiples since 1970: "1h", or
-                3600, is on the hour.
-            timezone: of the cron line, such as "America/New_York".
-            missed: what becomes of tasks that could not be put within a minute, because the brokers were
-                away. "skip": none of them is put. "once": the newest is. "all": the newest ``missed_max``.
-            missed_max: with "all", up to 1,000. Default: 100.
-            headers: of the tasks. They also get ``task.schedule``, the name, and ``task.scheduled``, for
-                which time they are, in milliseconds since the epoch.
+            topic: An existing topic. Deleting the topic also deletes its schedules.
+            name: The schedule's name, 1 to 200 characters long. It is also the key of the tasks.
+            value: The value of the tasks. Value and headers together may take up to 64 KiB.
+            cron: A cron expression as in Debian's crontab: minute, hour, day of the month, month and day of
+                the week.
+            every: An interval of at least one second, as an alternative to ``cron``. Tasks are due at
+                multiples of the interval since 1970, so "1h" or 3600 means on the hour.
+            timezone: The time zone of the cron expression, such as "America/New_York".
+            missed: What to do with tasks that could not be enqueued within a minute because the brokers were
+                down. "skip" drops them, "once" enqueues the newest one, and "all" enqueues the newest
+                ``missed_max``.
+            missed_max: The limit for ``missed="all"``. The default is 100 and the maximum is 1,000.
+            headers: The headers of the tasks. Each task also gets ``task.schedule`` (the schedule's name) and
+                ``task.scheduled`` (its due time, in milliseconds since the epoch).
 
         Raises:
-            ConfigError, InvalidRecord, RecordTooLarge: there can be no such schedule, or the topic has 1,000.
-            NeedsUpgrade: the cluster's feature level is below 7.
+            ConfigError, InvalidRecord, RecordTooLarge: The schedule is invalid, or the topic already has
+                1,000 schedules.
+            NeedsUpgrade: The cluster's feature level is below 7.
             UnknownTopic, ConnectionLost, RequestTimeout.
         """
         return self._call(
@@ -393,10 +409,10 @@ class BlockingMethods(ABC):
         )
 
     def describe_schedules(self, topic: str | None = None) -> list[ScheduleDescription]:
-        """Ask the brokers for all schedules, by topic and name.
+        """Describe all schedules, sorted by topic and name.
 
         Args:
-            topic: only those of this topic.
+            topic: If given, describe only the schedules of this topic.
 
         Raises:
             UnknownTopic, ConnectionLost, RequestTimeout.
@@ -404,10 +420,10 @@ class BlockingMethods(ABC):
         return self._call(self._admin().describe_schedules(topic))
 
     def delete_schedule(self, topic: str, name: str) -> bool:
-        """End a schedule. The tasks that it has put stay.
+        """Delete a schedule. Tasks that it has already enqueued remain.
 
         Returns:
-            Whether there was one of this name.
+            Whether a schedule of this name existed.
 
         Raises:
             UnknownTopic, ConnectionLost, RequestTimeout.
@@ -415,11 +431,11 @@ class BlockingMethods(ABC):
         return self._call(self._admin().delete_schedule(topic, name))
 
     def transactions(self) -> list[TransactionDescription]:
-        """Ask for all transactional ids, in order, with their open transactions."""
+        """Describe all transactional ids and their open transactions, sorted by id."""
         return self._call(self._admin().transactions())
 
     def describe_transaction(self, transactional_id: str) -> TransactionDescription:
-        """Ask for one transactional id and its transaction.
+        """Describe one transactional id and its transaction.
 
         Raises:
             UnknownTransactionalId, ConnectionLost, RequestTimeout.
@@ -435,8 +451,8 @@ class BlockingMethods(ABC):
         self._call(self._admin().abort_transaction(transactional_id, timeout))
 
     def open_transactions(self, topic: str) -> list[OpenTransaction]:
-        """Ask for the transactions that are open in a topic's partitions, and hold up readers of committed
-        records.
+        """List the transactions that are open in a topic's partitions, which block ``read_committed``
+        consumers.
 
         Raises:
             UnknownTopic, ConnectionLost, RequestTimeout.
@@ -446,16 +462,16 @@ class BlockingMethods(ABC):
     def abort_hanging_transaction(
         self, topic: str, partition: int, producer_id: int, epoch: int, timeout: float = CALL_TIMEOUT_S
     ) -> None:
-        """Abort a transaction that is open in a partition and that no coordinator knows.
+        """Abort a hanging transaction, which is open in a partition but unknown to all coordinators.
 
         Raises:
-            InvalidTransaction: a coordinator knows it; use :meth:`abort_transaction`.
+            InvalidTransaction: A coordinator knows the transaction. Use :meth:`abort_transaction` instead.
             UnknownTopic, UnknownPartition, ConnectionLost, RequestTimeout.
         """
         self._call(self._admin().abort_hanging_transaction(topic, partition, producer_id, epoch, timeout))
 
     def describe_security(self, timeout: float = CALL_TIMEOUT_S) -> SecurityDescription:
-        """Ask for the cluster's security settings, its users, ACLs and quotas.
+        """Describe the cluster's security settings, users, ACLs and quotas.
 
         Raises:
             PermissionDenied, ConnectionLost, RequestTimeout.
@@ -463,51 +479,51 @@ class BlockingMethods(ABC):
         return self._call(self._admin().describe_security(timeout))
 
     def alter_security(self, settings: Mapping[str, Any], timeout: float = CALL_TIMEOUT_S) -> SecurityConfig:
-        """Change security settings of the cluster, on all brokers at once and without a restart::
+        """Change the cluster's security settings on all brokers at once, without a restart::
 
             log.alter_security({"tls": "required", "super_users": ["User:root"]})
 
         Args:
-            settings: those to change; None resets one to its default. See
+            settings: The settings to change. A value of None resets a setting to its default. See
                 :class:`raftlog.security.settings.SecurityConfig`.
-            timeout: seconds.
+            timeout: The timeout in seconds.
 
         Returns:
-            All settings as they are now. A warning in the log says if one of them has no effect without
-            another.
+            All settings after the change. A warning is logged if one setting has no effect without another.
 
         Raises:
-            ConfigError, PermissionDenied: nothing was changed.
-            NeedsUpgrade: the cluster has to be upgraded first, with :meth:`upgrade`.
-            ConnectionLost, RequestTimeout: the settings may have been changed.
+            ConfigError, PermissionDenied: Nothing was changed.
+            NeedsUpgrade: The cluster must be upgraded first, with :meth:`upgrade`.
+            ConnectionLost, RequestTimeout: The settings may have been changed.
         """
         return self._call(self._admin().alter_security(settings, timeout))
 
     def add_user(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Create a user who logs in with a password. Only what can check the password leaves this process.
+        """Create a user who logs in with a password. Only a verifier is sent to the cluster, never the
+        password.
 
         Raises:
-            UserExists: :meth:`set_password` gives a user another password.
-            ConfigError, PermissionDenied, NeedsUpgrade: nothing was changed.
-            ConnectionLost, RequestTimeout: the user may have been created.
+            UserExists: The user already exists. Use :meth:`set_password` to change the password.
+            ConfigError, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConnectionLost, RequestTimeout: The user may have been created.
         """
         self._call(self._admin().add_user(name, password, timeout))
 
     def set_password(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Give a user another password. Users may do this for themselves.
+        """Change a user's password. Users may change their own password.
 
         Raises:
-            UnknownUser, ConfigError, PermissionDenied: nothing was changed.
-            ConnectionLost, RequestTimeout: the password may have been changed.
+            UnknownUser, ConfigError, PermissionDenied: Nothing was changed.
+            ConnectionLost, RequestTimeout: The password may have been changed.
         """
         self._call(self._admin().set_password(name, password, timeout))
 
     def remove_user(self, name: str, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Remove a user. ACLs and quotas that name it stay.
+        """Remove a user. ACLs and quotas that refer to the user are kept.
 
         Raises:
-            UnknownUser, PermissionDenied: nothing was changed.
-            ConnectionLost, RequestTimeout: the user may have been removed.
+            UnknownUser, PermissionDenied: Nothing was changed.
+            ConnectionLost, RequestTimeout: The user may have been removed.
         """
         self._call(self._admin().remove_user(name, timeout))
 
@@ -522,28 +538,29 @@ class BlockingMethods(ABC):
         host: str = ANY_HOST,
         timeout: float = CALL_TIMEOUT_S,
     ) -> None:
-        """Allow a user to do something::
+        """Add ACLs that allow a user to perform operations on a resource::
 
             log.allow("ann", "read", "topic", "orders")
             log.allow("ann", "read", "group", "ann-", prefix=True)
             log.allow("everybody", "describe", "topics")
 
-        As long as there are no ACLs, everybody may do everything. From the first one on, users may do what
-        ACLs allow and none denies. Super users and programs in the Ray cluster may always do everything.
+        While there are no ACLs, all users may do everything. Once an ACL exists, users may do only what some
+        ACL allows and no ACL denies. Super users and programs in the Ray cluster may always do everything.
 
         Args:
-            user: its name, or "everybody".
-            operation: "read", "write", "create", "delete", "alter", "describe", "describe-configs",
-                "alter-configs", "idempotent-write", "cluster-action" or "all"; or several.
-            resource: "topic", "group", "transactional-id" or "cluster"; the plural for all of them.
-            name: of the resource.
-            prefix: for all whose names begin with ``name``.
-            host: the address that the user comes from.
-            timeout: seconds.
+            user: The user's name, or "everybody".
+            operation: One or more of "read", "write", "create", "delete", "alter", "describe",
+                "describe-configs", "alter-configs", "idempotent-write", "cluster-action" and "all".
+            resource: "topic", "group", "transactional-id" or "cluster". The plural means all resources of
+                that type.
+            name: The resource's name.
+            prefix: Match all resources whose names begin with ``name``.
+            host: The address from which the user connects.
+            timeout: The timeout in seconds.
 
         Raises:
-            ConfigError, InvalidTopic, PermissionDenied, NeedsUpgrade: nothing was changed.
-            ConnectionLost, RequestTimeout: it may be allowed.
+            ConfigError, InvalidTopic, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConnectionLost, RequestTimeout: The ACLs may have been added.
         """
         self._call(
             self._admin().allow(user, operation, resource, name, prefix=prefix, host=host, timeout=timeout)
@@ -560,21 +577,21 @@ class BlockingMethods(ABC):
         host: str = ANY_HOST,
         timeout: float = CALL_TIMEOUT_S,
     ) -> None:
-        """Deny something to a user, whatever else allows it. See :meth:`allow`."""
+        """Add ACLs that deny operations to a user, overriding any ACL that allows them. See :meth:`allow`."""
         self._call(
             self._admin().deny(user, operation, resource, name, prefix=prefix, host=host, timeout=timeout)
         )
 
     def remove_acls(self, acls: Iterable[Acl], timeout: float = CALL_TIMEOUT_S) -> None:
-        """Remove ACLs. Without any, everybody may do everything.
+        """Remove ACLs. If no ACL remains, all users may do everything.
 
         Args:
-            acls: as in ``describe_security().acls``. Those that are gone already are no error.
-            timeout: seconds.
+            acls: Items of ``describe_security().acls``. ACLs that no longer exist are ignored.
+            timeout: The timeout in seconds.
 
         Raises:
-            ConfigError, PermissionDenied: nothing was changed.
-            ConnectionLost, RequestTimeout: they may have been removed.
+            ConfigError, PermissionDenied: Nothing was changed.
+            ConnectionLost, RequestTimeout: The ACLs may have been removed.
         """
         self._call(self._admin().remove_acls(acls, timeout))
 
@@ -586,22 +603,23 @@ class BlockingMethods(ABC):
         client_id: str | None = None,
         timeout: float = CALL_TIMEOUT_S,
     ) -> dict[str, float]:
-        """Limit what a user, a client id, or both together may use of each broker::
+        """Set a per-broker quota for a user, a client id, or a combination of both::
 
             log.set_quota({"producer_byte_rate": "10MB"}, user="ann")
 
         Args:
-            limits: name -> limit; None removes it. "producer_byte_rate" and "consumer_byte_rate" are bytes
-                per second, "request_percentage" is time of the broker, in percent.
-            user: its name; "" for each user who has no limits of its own.
-            client_id: the same for what clients call themselves.
-            timeout: seconds.
+            limits: The limits by name. A value of None removes a limit. "producer_byte_rate" and
+                "consumer_byte_rate" are in bytes per second, and "request_percentage" is a percentage of the
+                broker's time.
+            user: The user's name, or "" to set the default for users without a quota of their own.
+            client_id: The client id, or "" to set the default for client ids without a quota of their own.
+            timeout: The timeout in seconds.
 
         Returns:
-            All of these limits that there are now.
+            All limits of this quota after the change.
 
         Raises:
-            ConfigError, PermissionDenied, NeedsUpgrade: nothing was changed.
-            ConnectionLost, RequestTimeout: the limits may have been changed.
+            ConfigError, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConnectionLost, RequestTimeout: The limits may have been changed.
         """
         return self._call(self._admin().set_quota(limits, user=user, client_id=client_id, timeout=timeout))

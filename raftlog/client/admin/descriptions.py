@@ -218,7 +218,7 @@ class GroupDescription(Description, frozen=True):
         The value is "not committed" if the group has no committed offsets at all, "partly committed" if some
         partitions with records have none, and an empty string otherwise.
         """
-        return _doubt(self.offsets)
+        return _lag_caveat(self.offsets)
 
 
 class Reader(msgspec.Struct, frozen=True):
@@ -479,7 +479,7 @@ def describe_offsets(
     return found
 
 
-def _doubt(offsets: Sequence[GroupOffsetDescription]) -> str:
+def _lag_caveat(offsets: Sequence[GroupOffsetDescription]) -> str:
     if offsets and not any(each.committed is None and each.lag for each in offsets):
         return ""
     return "not committed" if all(each.committed is None for each in offsets) else "partly committed"
@@ -494,7 +494,7 @@ def readers_by_topic(groups: Iterable[GroupDescription]) -> dict[str, list[Reade
             of_group.setdefault(each.topic, []).append(each)
         for topic, offsets in of_group.items():
             lag = sum(each.lag for each in offsets)
-            found.setdefault(topic, []).append(Reader(group.name, lag, _doubt(offsets)))
+            found.setdefault(topic, []).append(Reader(group.name, lag, _lag_caveat(offsets)))
     for readers in found.values():
         readers.sort(key=lambda each: (-each.lag, each.group))
     return found

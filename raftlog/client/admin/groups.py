@@ -30,7 +30,7 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfClust
 from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, CommitRequest, coordinator
 from raftlog.client.cluster.metadata_cache import PartitionView
-from raftlog.client.cluster.retry import Doubts, is_retriable
+from raftlog.client.cluster.retry import UncertainAttempts, is_retriable
 from raftlog.client.consumer.assigned_partition import is_hidden
 from raftlog.client.consumer.offsets import (
     Offset,
@@ -38,9 +38,9 @@ from raftlog.client.consumer.offsets import (
     PartitionName,
     check_timeout,
     checked_offsets,
-    place_of,
     row_of,
     to_ms,
+    to_topic_partition,
 )
 from raftlog.errors import (
     ConfigError,
@@ -135,7 +135,7 @@ class GroupMethods(ClusterMethods):
         """
         answer = await self._call(group, lambda topic, index: DescribeGroupsRequest(topic, index, [group]))
         if not answer.groups:
-            raise await self._unknown(group)
+            raise await self._unknown_group_error(group)
         row = answer.groups[0]
         topics = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
         names = {topic.topic_id: topic.name for topic in topics}
@@ -159,11 +159,11 @@ class GroupMethods(ClusterMethods):
             for name, view in zip(wanted, views, strict=True)
             if 0 < offsets_between(*spans[name]) <= MARKERS_MAX
         ]
-        nothing_left = await asyncio.gather(*(self._holds_nothing(*each[1:]) for each in behind))
-        read = {name for (name, *_), is_so in zip(behind, nothing_left, strict=True) if is_so}
+        nothing_left = await asyncio.gather(*(self._has_no_readable_records(*each[1:]) for each in behind))
+        read = {name for (name, *_), is_empty in zip(behind, nothing_left, strict=True) if is_empty}
         return _described(row, members, describe_offsets(places, members, spans, read))
 
-    async def _is_read(self, name: TopicPartition, start: int, end: int) -> bool:
+    async def _is_fully_read(self, name: TopicPartition, start: int, end: int) -> bool:
         """Return whether the offset range holds no readable record, or False if the partition has been
         deleted.
         """
@@ -171,9 +171,9 @@ class GroupMethods(ClusterMethods):
             view = await self._partition(name)
         except RaftlogError:
             return False
-        return await self._holds_nothing(view, start, end)
+        return await self._has_no_readable_records(view, start, end)
 
-    async def _offsets_of(self, view: PartitionView) -> list[GroupRow]:
+    async def _groups_with_offsets(self, view: PartitionView) -> list[GroupRow]:
         """Return a coordinator's groups with their offsets, or an empty list if it does not respond."""
         try:
             names = await self._groups_of(view)
@@ -185,7 +185,7 @@ class GroupMethods(ClusterMethods):
             return []
         return answer.groups
 
-    async def _holds_nothing(self, view: PartitionView, start: int, end: int) -> bool:
+    async def _has_no_readable_records(self, view: PartitionView, start: int, end: int) -> bool:
         """Return whether the offset range holds only transaction markers and aborted records."""
         try:
             chunk, aborted = await OffsetFinder(self._cluster).read_at(view, start)
@@ -207,17 +207,17 @@ class GroupMethods(ClusterMethods):
             UnknownGroup, GroupNotEmpty, UnstableOffsets, ConnectionLost, RequestTimeout.
         """
         check_timeout(timeout)
-        doubts = Doubts()
+        attempts = UncertainAttempts()
         try:
             await self._call(
                 group,
                 lambda topic, index: DeleteGroupRequest(topic, index, group),
                 timeout=timeout,
-                retriable=doubts.retriable,
+                retriable=attempts.retriable,
             )
         except UnknownGroup:
-            if not doubts.has_any:
-                raise await self._unknown(group) from None
+            if not attempts.has_any:
+                raise await self._unknown_group_error(group) from None
             # An earlier attempt deleted the group, but its response was lost.
 
     async def commit_offsets(
@@ -242,7 +242,7 @@ class GroupMethods(ClusterMethods):
         is_first = suggestions is not None and isinstance(group, str) and suggestions.is_first_use(group)
         is_new = is_first and await self._is_missing(group, timeout)
         await self._commit(group, offsets, timeout)
-        if is_new and (remark := await self._similar(group)):
+        if is_new and (remark := await self._similar_name_hint(group)):
             log.warning("creating the new group %r%s", group, remark)
 
     async def _commit(self, group: str, offsets: Mapping[PartitionName, Offset], timeout: float) -> None:
@@ -287,7 +287,7 @@ class GroupMethods(ClusterMethods):
         check_timeout(timeout)
         offsets = await self._targets(topic, to)
         if not create and await self._is_missing(group, timeout):
-            unknown = await self._unknown(group)
+            unknown = await self._unknown_group_error(group)
             if create is not None:
                 raise unknown
             log.warning("%s (creating it; pass create=True to silence this warning)", unknown.message)
@@ -305,13 +305,13 @@ class GroupMethods(ClusterMethods):
             return False
         return not answer.groups
 
-    async def _similar(self, group: str) -> str:
+    async def _similar_name_hint(self, group: str) -> str:
         """Return a suffix for a message that suggests a similar group name, or an empty string."""
         suggestions = self._cluster.suggestions
         return "" if suggestions is None else await suggestions.for_group(group, self.groups)
 
-    async def _unknown(self, group: str) -> UnknownGroup:
-        return UnknownGroup(f"there is no group {group!r}{await self._similar(group)}")
+    async def _unknown_group_error(self, group: str) -> UnknownGroup:
+        return UnknownGroup(f"there is no group {group!r}{await self._similar_name_hint(group)}")
 
     async def _targets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:
         """Return the offsets to which :meth:`reset_offsets` would set a group, without changing anything."""
@@ -327,7 +327,7 @@ class GroupMethods(ClusterMethods):
                 )
             found = await self._find(views, OFFSET_EARLIEST if to == "earliest" else OFFSET_LATEST)
         else:
-            found = await OffsetFinder(self._cluster).since_each(views, to_ms(to))
+            found = await OffsetFinder(self._cluster).find_each_by_time(views, to_ms(to))
         return {TopicPartition(topic, view.index): offset for view, offset in zip(views, found, strict=True)}
 
     async def _check(self, topic: str, offsets: Mapping[TopicPartition, Offset]) -> None:
@@ -352,7 +352,7 @@ class GroupMethods(ClusterMethods):
         return await OffsetFinder(self._cluster).find_each(views, what)
 
     async def _partition(self, place: PartitionName) -> PartitionView:
-        name = place_of(place)
+        name = to_topic_partition(place)
         topic = await self._cluster.topic(validate_topic_name(name.topic), timeout=CALL_TIMEOUT_S)
         return partition_of(topic, name.partition)
 
@@ -392,7 +392,9 @@ class GroupAdmin(GroupMethods, OfCluster):
         known = {} if nothing_left is None else nothing_left
         groups = await self._cluster.topic(GROUPS_TOPIC, timeout=CALL_TIMEOUT_S)
         rows = [
-            row for some in await asyncio.gather(*map(self._offsets_of, groups.partitions)) for row in some
+            row
+            for some in await asyncio.gather(*map(self._groups_with_offsets, groups.partitions))
+            for row in some
         ]
         names = {bytes.fromhex(topic.topic_id): topic.name for topic in topics}
         partitions = {
@@ -415,15 +417,15 @@ class GroupAdmin(GroupMethods, OfCluster):
                 for name in partitions_of_group(committed, members, sizes)
             }
             read_by.append((row, members, committed, spans))
-        doubtful = {
+        ranges_to_check = {
             (name, *span)
             for *_, spans in read_by
             for name, span in spans.items()
-            if _may_hold_nothing(partitions[name], span[0])
+            if _may_hold_only_markers(partitions[name], span[0])
         }
-        asked = [each for each in doubtful if each not in known]
-        found = await asyncio.gather(*(self._is_read(*each) for each in asked))
-        answers = {each: known[each] for each in doubtful if each in known} | dict(
+        asked = [each for each in ranges_to_check if each not in known]
+        found = await asyncio.gather(*(self._is_fully_read(*each) for each in asked))
+        answers = {each: known[each] for each in ranges_to_check if each in known} | dict(
             zip(asked, found, strict=True)
         )
         known.clear()
@@ -461,7 +463,7 @@ class GroupAdmin(GroupMethods, OfCluster):
         loop = asyncio.get_running_loop()
         unstable_since: float | None = None
 
-        def worth_it(error: BaseException) -> bool:
+        def should_retry(error: BaseException) -> bool:
             nonlocal unstable_since
             if isinstance(error, UnstableOffsets):
                 unstable_since = loop.time() if unstable_since is None else unstable_since
@@ -472,7 +474,7 @@ class GroupAdmin(GroupMethods, OfCluster):
             group,
             lambda topic, index: OffsetFetchRequest(topic, index, group, list(by_key)),
             timeout=timeout,
-            retriable=worth_it,
+            retriable=should_retry,
         )
         return {by_key[each.topic_id, each.partition]: each for each in answer.offsets}
 
@@ -487,7 +489,7 @@ def _described(
     return GroupDescription(row.group_id, row.state, row.epoch, row.assignor, members, offsets, row.protocol)
 
 
-def _may_hold_nothing(partition: PartitionDescription, offset: int) -> bool:
+def _may_hold_only_markers(partition: PartitionDescription, offset: int) -> bool:
     """Return whether the rest of the partition from ``offset`` could consist only of transaction markers."""
     has_markers = partition.records != offsets_between(partition.start_offset, partition.committed)
     behind = offsets_between(offset, partition.committed)

@@ -24,12 +24,17 @@ from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.queues import QueueAdmin, QueueDescription
 from raftlog.client.admin.shown import Description
 from raftlog.client.admin.topics import Admin
-from raftlog.client.cluster.leaderless import CAUSE, RECOVER, consent, lost_power
-from raftlog.client.cluster.process_client import Connects
+from raftlog.client.cluster.leaderless import (
+    POWER_LOSS_CAUSE,
+    RECOVER_ADVICE,
+    lost_power,
+    unclean_election_command,
+)
+from raftlog.client.cluster.process_client import HasProcessClient
 from raftlog.errors import RaftlogError
-from raftlog.record.task_records import REVIVE_ENDING
+from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
 from raftlog.telemetry.visible import shell_command, visible
-from raftlog.units import about_size, about_span
+from raftlog.units import format_rounded_duration, format_rounded_size
 
 LAG_MAX: Final = 100_000
 """A consumer group is reported as a problem if its lag, summed over all partitions, exceeds this many
@@ -50,9 +55,9 @@ CONTROLLER_SILENT_MAX_S: Final = 30
 """The controller is reported as a problem if it has not contacted any broker for this time. It normally polls
 the brokers every two seconds, and Ray restarts its actor within a few seconds.
 """
-_NAMED_MAX: Final = 3
+_LISTED_NAMES_MAX: Final = 3
 """The maximum number of partitions or brokers that a message lists by name. The rest are only counted."""
-_GROUPS_AT_ONCE: Final = 16
+_CONCURRENT_GROUPS_MAX: Final = 16
 
 Severity: TypeAlias = Literal["failing", "attention"]
 
@@ -110,19 +115,19 @@ def judge(
         lag_max: The largest lag of a group, in records, that is not reported as a problem.
         queues: The result of ``log.describe_queues()``.
     """
-    every, queues = [*topics, *cluster.internal], list(queues)
+    all_topics, queues = [*topics, *cluster.internal], list(queues)
     found = [
         *_metadata(cluster),
-        *_powerless(topics, cluster.name),
-        *_damaged(cluster, every),
-        *_unwritable(cluster, every),
-        *_disks(cluster, every),
-        *_missing(every, cluster.name),
+        *_power_loss_problems(topics, cluster.name),
+        *_damaged(cluster, all_topics),
+        *_unwritable(cluster, all_topics),
+        *_disks(cluster, all_topics),
+        *_missing(all_topics, cluster.name),
         *_controller(cluster),
         *_lost(cluster),
         *_drains(cluster, topics),
-        *_behind(every, cluster),
-        *_single_node_risks(cluster, every),
+        *_behind(all_topics, cluster),
+        *_single_node_risks(cluster, all_topics),
         *certificates(cluster),
         *archive_problems(cluster),
         *_lags(groups, lag_max, cluster.name),
@@ -130,7 +135,7 @@ def judge(
         *_dead_letters(queues, cluster.name),
     ]
     found.sort(key=lambda problem: problem.severity != "failing")
-    return Health(found, _summary(found, cluster, every)) if found else Health(found)
+    return Health(found, _summary(found, cluster, all_topics)) if found else Health(found)
 
 
 # -- one sentence --------------------------------------------------------------------------------------------
@@ -145,8 +150,8 @@ def _summary(
     causes are only counted.
     """
     kind = problems[0].kind
-    if kind in _OF_MISSING_BROKERS:
-        same = [each for each in problems if each.kind in _OF_MISSING_BROKERS]
+    if kind in _UNRESPONSIVE_BROKER_KINDS:
+        same = [each for each in problems if each.kind in _UNRESPONSIVE_BROKER_KINDS]
         text = str(same[0]) if len(same) == 1 else _missing_brokers(same, cluster, topics)
     elif kind in ("disk", "room"):
         same = [each for each in problems if each.kind == kind]
@@ -158,7 +163,7 @@ def _summary(
     return f"{text}; {_count(others, 'more problem')}" if others else text
 
 
-_OF_MISSING_BROKERS: Final = ("metadata", "unwritable", "lost", "behind")
+_UNRESPONSIVE_BROKER_KINDS: Final = ("metadata", "unwritable", "lost", "behind")
 """The kinds of problems that unresponsive brokers cause."""
 
 
@@ -166,28 +171,32 @@ def _missing_brokers(
     problems: Sequence[Problem], cluster: ClusterDescription, topics: Sequence[TopicDescription]
 ) -> str:
     lost = _lost_brokers(cluster)
-    cause = f"{_silent(lost)}, so " if lost else ""
+    cause = f"{_unresponsive_phrase(lost)}, so " if lost else ""
     if problems[0].severity == "failing":
         leaderless, count = _count_partitions(cluster, topics, lambda each: each.leader is None)
         stuck = [leaderless] if count else []
         stuck += ["the metadata"] if problems[0].kind == "metadata" else []
-        do = f"start {_their(lost)}, then `raftlog start`, {_if_lost(cluster)}" if lost else problems[0].do
+        do = (
+            f"start {_nodes_phrase(lost)}, then `raftlog start`, {_recovery_advice(cluster)}"
+            if lost
+            else problems[0].do
+        )
         return f"{cause}{' and '.join(stuck)} cannot be written: {do}"
     behind, count = _count_partitions(cluster, topics, lambda each: bool(each.lagging))
-    return f"{cause}{behind} {_are(count)} under-replicated: {problems[0].do}"
+    return f"{cause}{behind} {_is_or_are(count)} under-replicated: {problems[0].do}"
 
 
 def _count_partitions(
     cluster: ClusterDescription,
     topics: Sequence[TopicDescription],
-    is_meant: Callable[[PartitionDescription], bool],
+    matches: Callable[[PartitionDescription], bool],
 ) -> tuple[str, int]:
-    """Count the partitions that match ``is_meant``, and return the count both as a phrase and as a number.
+    """Count the partitions that match ``matches``, and return the count both as a phrase and as a number.
 
     The phrase mentions internal partitions separately, because they do not appear in topic listings.
     """
-    total = sum(is_meant(each) for topic in topics for each in topic.partitions)
-    internal = sum(is_meant(each) for topic in cluster.internal for each in topic.partitions)
+    total = sum(matches(each) for topic in topics for each in topic.partitions)
+    internal = sum(matches(each) for topic in cluster.internal for each in topic.partitions)
     if 0 < internal == total:
         return _count(internal, "internal partition"), total
     more = f" (and {_count(internal, 'internal partition')})" if internal else ""
@@ -199,7 +208,7 @@ def _several_disks(
 ) -> str:
     if problems[0].kind == "room":
         low = [each.id for each in cluster.brokers if not each.storage_fault and _is_low(each.free_bytes)]
-        return f"the disks of {_brokers(low)} are nearly full: {_MAKE_ROOM}"
+        return f"the disks of {_brokers(low)} are nearly full: {_FREE_SPACE_ADVICE}"
     faulty = {each.id: each.storage_fault for each in cluster.brokers if each.storage_fault}
     are_full = all(fault.startswith("StorageFull") for fault in faulty.values())
     stuck = sum(each.leader in faulty for topic in topics for each in topic.partitions)
@@ -219,15 +228,15 @@ def _metadata(cluster: ClusterDescription) -> Iterator[Problem]:
             "metadata",
             "failing",
             "the metadata has no leader, so topics and brokers cannot be changed",
-            _bring_back(cluster, group.replicas),
+            _restore_brokers_advice(cluster, group.replicas),
         )
 
 
-def _waits_for_consent(partition: PartitionDescription) -> bool:
+def _needs_unclean_election(partition: PartitionDescription) -> bool:
     return partition.leader is None and lost_power(partition.replicas, partition.faults)
 
 
-def _powerless(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Problem]:
+def _power_loss_problems(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Problem]:
     """Report partitions that stay leaderless after a power failure until an operator accepts possible data
     loss.
     """
@@ -235,7 +244,7 @@ def _powerless(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Pro
         f"{topic.name}[{each.index}]": topic
         for topic in topics
         for each in topic.partitions
-        if _waits_for_consent(each)
+        if _needs_unclean_election(each)
     }
     if not stuck:
         return
@@ -245,8 +254,8 @@ def _powerless(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Pro
     yield Problem(
         "power",
         "failing",
-        f"{_listed(stuck)} cannot be written or read: {CAUSE}",
-        f"{consent(asked[0], _named(cluster))} lets {'it' if len(stuck) == 1 else 'them'} continue with "
+        f"{_listed(stuck)} cannot be written or read: {POWER_LOSS_CAUSE}",
+        f"{unclean_election_command(asked[0], _cluster_option(cluster))} lets {'it' if len(stuck) == 1 else 'them'} continue with "
         "the remaining records" + (f"; do the same for {_listed(asked[1:])}" if asked[1:] else "")
         if asked
         else "wait half a minute; the topic settings let these partitions continue with the remaining "
@@ -268,7 +277,7 @@ def _damaged(cluster: ClusterDescription, topics: Sequence[TopicDescription]) ->
     """Report partitions in which no replica can run. Their data is kept on disk."""
     for topic in topics:
         for each in topic.partitions:
-            if _is_damaged(each, cluster) and not _waits_for_consent(each):
+            if _is_damaged(each, cluster) and not _needs_unclean_election(each):
                 broker, fault = next(iter(each.faults.items()))
                 yield Problem(
                     "damaged",
@@ -288,14 +297,14 @@ def _missing(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Probl
                     f"{first} to {end - 1}" if end - first > 1 else f"{first}" for first, end in each.missing
                 ]
                 skip = shell_command(
-                    "raftlog consume", topic.name, skip_unreadable=True, cluster=_named(cluster)
+                    "raftlog consume", topic.name, skip_unreadable=True, cluster=_cluster_option(cluster)
                 )
                 yield Problem(
                     "missing",
                     "attention",
                     f"{topic.name}[{each.index}] has lost the records at offset {_listed(ranges)}, and "
                     "no other replica has them",
-                    f"{skip} reads the remaining records, and {consent(topic.name, _named(cluster))} lets "
+                    f"{skip} reads the remaining records, and {unclean_election_command(topic.name, _cluster_option(cluster))} lets "
                     "all consumers skip the lost ones",
                 )
 
@@ -309,7 +318,7 @@ def _unwritable(cluster: ClusterDescription, topics: Sequence[TopicDescription])
         f"{topic.name}[{each.index}]": each
         for topic in topics
         for each in topic.partitions
-        if each.leader is None and not _waits_for_consent(each) and not _is_damaged(each, cluster)
+        if each.leader is None and not _needs_unclean_election(each) and not _is_damaged(each, cluster)
     }
     if leaderless:
         holders = sorted({broker for each in leaderless.values() for broker in each.replicas})
@@ -318,7 +327,7 @@ def _unwritable(cluster: ClusterDescription, topics: Sequence[TopicDescription])
             "failing",
             f"{_listed_partitions(leaderless, cluster)} cannot be written or read, because there is no "
             "leader",
-            _bring_back(cluster, holders),
+            _restore_brokers_advice(cluster, holders),
         )
 
 
@@ -328,11 +337,11 @@ def _disks(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> I
         for each in topic.partitions:
             led.setdefault(each.leader, []).append(f"{topic.name}[{each.index}]")
     for broker in cluster.brokers:
-        room = "" if broker.free_bytes is None else f", {about_size(broker.free_bytes)} free"
+        room = "" if broker.free_bytes is None else f", {format_rounded_size(broker.free_bytes)} free"
         if not broker.storage_fault:
             if _is_low(broker.free_bytes):
                 what = f"the disk of broker {broker.id} is nearly full{room}"
-                yield Problem("room", "attention", what, _MAKE_ROOM)
+                yield Problem("room", "attention", what, _FREE_SPACE_ADVICE)
             continue
         stuck = led.get(broker.id, [])
         severity: Severity = "failing" if stuck else "attention"
@@ -340,11 +349,11 @@ def _disks(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> I
         if broker.storage_fault.startswith("StorageFull"):
             # The broker periodically retries a failed write, so space may have been freed since the fault was
             # recorded.
-            is_over = (broker.free_bytes or 0) >= ROOM_MIN_BYTES
+            has_space_again = (broker.free_bytes or 0) >= ROOM_MIN_BYTES
             do = (
                 "space is available again, and the broker will resume writing within seconds"
-                if is_over
-                else _MAKE_ROOM
+                if has_space_again
+                else _FREE_SPACE_ADVICE
             )
             yield Problem("disk", severity, f"the disk of broker {broker.id} is full{room}{cannot}", do)
         else:
@@ -354,7 +363,7 @@ def _disks(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> I
             )
 
 
-_MAKE_ROOM: Final = "free some space, add a node, or delete unused topics"
+_FREE_SPACE_ADVICE: Final = "free some space, add a node, or delete unused topics"
 
 
 def _is_low(free_bytes: int | None) -> bool:
@@ -417,9 +426,7 @@ def archive_problems(cluster: ClusterDescription) -> Iterator[Problem]:
         return
     lacking_s = unsaved_s(cluster)
     if lacking_s is not None and lacking_s > UNSAVED_MAX_S:
-        what = (
-            f"the archive lacks the records acknowledged in the last {about_span(lacking_s)}{_doubt(cluster)}"
-        )
+        what = f"the archive lacks the records acknowledged in the last {format_rounded_duration(lacking_s)}{_takeover_warning(cluster)}"
         severity: Severity = "failing" if lacking_s > UNSAVED_FAILING_S else "attention"
         yield Problem(
             "archive",
@@ -443,7 +450,7 @@ def archive_problems(cluster: ClusterDescription) -> Iterator[Problem]:
         yield Problem("archive", "attention", what, do)
 
 
-def _doubt(cluster: ClusterDescription) -> str:
+def _takeover_warning(cluster: ClusterDescription) -> str:
     """Return a clause which warns that another cluster may have taken over the archive.
 
     A cluster that starts elsewhere assumes that this one has stopped if nothing new appears in the archive.
@@ -487,11 +494,11 @@ def _controller(cluster: ClusterDescription) -> Iterator[Problem]:
     """
     silent_s, metadata = cluster.controller_silent_s or 0, cluster.metadata
     if silent_s > CONTROLLER_SILENT_MAX_S and metadata is not None and metadata.leader is not None:
-        start = shell_command("raftlog start", cluster=_named(cluster.name))
+        start = shell_command("raftlog start", cluster=_cluster_option(cluster.name))
         yield Problem(
             "controller",
             "attention",
-            f"the metadata actor has been silent for {about_span(silent_s)}, so brokers that fail are "
+            f"the metadata actor has been silent for {format_rounded_duration(silent_s)}, so brokers that fail are "
             "neither restarted nor replaced",
             f"check Ray's head node; {start} starts the actor if it is gone",
         )
@@ -501,10 +508,10 @@ def _lost(cluster: ClusterDescription) -> Iterator[Problem]:
     lost = _lost_brokers(cluster)
     if lost:
         do = (
-            f"check that Ray is running on {_their(lost)}; a permanently lost broker is replaced "
+            f"check that Ray is running on {_nodes_phrase(lost)}; a permanently lost broker is replaced "
             "automatically"
         )
-        yield Problem("lost", "attention", _silent(lost), do)
+        yield Problem("lost", "attention", _unresponsive_phrase(lost), do)
 
 
 def _lost_brokers(cluster: ClusterDescription) -> list[int]:
@@ -529,7 +536,9 @@ def _drains(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> 
         if staying <= set(each.replicas)
     }
     if stuck:
-        undo = shell_command("raftlog drain", *sorted(stuck), undo=True, cluster=_named(cluster.name))
+        undo = shell_command(
+            "raftlog drain", *sorted(stuck), undo=True, cluster=_cluster_option(cluster.name)
+        )
         yield Problem(
             "drain",
             "attention",
@@ -578,11 +587,11 @@ def _behind(topics: Sequence[TopicDescription], cluster: ClusterDescription) -> 
     }
     if behind:
         brokers = sorted({broker for each in behind.values() for broker in each.lagging})
-        status = shell_command("raftlog status", cluster=_named(cluster.name))
+        status = shell_command("raftlog status", cluster=_cluster_option(cluster.name))
         yield Problem(
             "behind",
             "attention",
-            f"{_listed_partitions(behind, cluster)} {_are(len(behind))} under-replicated",
+            f"{_listed_partitions(behind, cluster)} {_is_or_are(len(behind))} under-replicated",
             f"the replicas on {_brokers(brokers)} will catch up automatically as soon as they can; "
             f"{status} shows why they lag",
         )
@@ -594,18 +603,18 @@ def _lags(groups: Iterable[GroupDescription], lag_max: int, cluster: str) -> Ite
         return
     worst = max(far, key=lambda group: group.lag)
     name = visible(worst.name)
-    look = shell_command("raftlog groups describe", worst.name, cluster=_named(cluster))
+    inspect_command = shell_command("raftlog groups describe", worst.name, cluster=_cluster_option(cluster))
     what = f"group {name} is {worst.lag:,} records behind"
     if len(far) > 1:
         what = f"{len(far)} groups are more than {lag_max:,} records behind, {name} by {worst.lag:,}"
     elif not worst.members:
         what += " and has no members"
-    do = f"start more consumers, or see {look}"
+    do = f"start more consumers, or see {inspect_command}"
     if worst.uncommitted:
         what += f" ({worst.doubt})"
         do = (
             "make its consumers commit their offsets, or the next consumers will start at the first "
-            f"record; see {look}"
+            f"record; see {inspect_command}"
         )
     yield Problem("lag", "attention", what, do)
 
@@ -613,20 +622,22 @@ def _lags(groups: Iterable[GroupDescription], lag_max: int, cluster: str) -> Ite
 def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Iterator[Problem]:
     """Report queues that have tasks but no workers, and queues with too many gaps between finished tasks."""
     for each in queues:
-        if each.group.endswith(REVIVE_ENDING):
+        if each.group.endswith(DEAD_LETTER_GROUP_SUFFIX):
             continue  # dead letters are handled by operators, so this group needs no workers
         name = f"{visible(each.topic)} of group {visible(each.group)}"
-        look = shell_command("raftlog queues describe", each.topic, group=each.group, cluster=_named(cluster))
+        inspect_command = shell_command(
+            "raftlog queues describe", each.topic, group=each.group, cluster=_cluster_option(cluster)
+        )
         if each.is_full:
             yield Problem(
                 "queue",
                 "attention",
                 f"queue {name} has too many gaps between finished tasks, so new tasks have to wait",
-                f"check why the oldest tasks do not finish: {look}",
+                f"check why the oldest tasks do not finish: {inspect_command}",
             )
         elif each.waiting and not each.workers and each.idle_s >= IDLE_S_MAX:
             delete = shell_command(
-                "raftlog queues delete", each.topic, group=each.group, cluster=_named(cluster)
+                "raftlog queues delete", each.topic, group=each.group, cluster=_cluster_option(cluster)
             )
             yield Problem(
                 "queue",
@@ -640,19 +651,19 @@ def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Ite
 def _dead_letters(queues: Iterable[QueueDescription], cluster: str) -> Iterator[Problem]:
     """Report dead letters once per topic, because all groups of a topic share them."""
     for topic, count in {each.topic: each.dead for each in queues if each.dead}.items():
-        look = shell_command("raftlog dead-letters list", topic, cluster=_named(cluster))
+        inspect_command = shell_command("raftlog dead-letters list", topic, cluster=_cluster_option(cluster))
         yield Problem(
             "dead",
             "attention",
             f"queue {visible(topic)} has {_count(count, 'dead letter')}",
-            f"{look} shows why they failed; then retry or remove them",
+            f"{inspect_command} shows why they failed; then retry or remove them",
         )
 
 
 # -- words ---------------------------------------------------------------------------------------------------
 
 
-def _named(cluster: str) -> str | None:
+def _cluster_option(cluster: str) -> str | None:
     """Return the value of ``--cluster`` for a suggested command, or None for the default cluster.
 
     Without this option, the suggested command would act on the wrong cluster.
@@ -660,30 +671,30 @@ def _named(cluster: str) -> str | None:
     return None if cluster == "default" else cluster
 
 
-def _bring_back(cluster: ClusterDescription, holders: Sequence[int]) -> str:
+def _restore_brokers_advice(cluster: ClusterDescription, holders: Sequence[int]) -> str:
     known = {broker.id: broker for broker in cluster.brokers}
     away = [each for each in holders if each not in known or known[each].state == "lost"]
     if not away:
         return "wait a few seconds for an election; if no leader is elected, check the brokers' logs"
-    return f"bring back {_brokers(away)} (start {_their(away)}, then `raftlog start`), {_if_lost(cluster)}"
+    return f"bring back {_brokers(away)} (start {_nodes_phrase(away)}, then `raftlog start`), {_recovery_advice(cluster)}"
 
 
-def _if_lost(cluster: ClusterDescription) -> str:
+def _recovery_advice(cluster: ClusterDescription) -> str:
     if unsaved_s(cluster) is None or (cluster.metadata is not None and cluster.metadata.leader is not None):
-        return RECOVER
-    restore = shell_command("raftlog archive restore", cluster=_named(cluster.name))
-    return f"{RECOVER}; {restore} shows what the archive contains"
+        return RECOVER_ADVICE
+    restore = shell_command("raftlog archive restore", cluster=_cluster_option(cluster.name))
+    return f"{RECOVER_ADVICE}; {restore} shows what the archive contains"
 
 
-def _silent(ids: Sequence[int]) -> str:
+def _unresponsive_phrase(ids: Sequence[int]) -> str:
     return f"{_brokers(ids)} {'does' if len(ids) == 1 else 'do'} not answer"
 
 
-def _their(brokers: Sequence[int]) -> str:
+def _nodes_phrase(brokers: Sequence[int]) -> str:
     return "its node" if len(brokers) == 1 else "their nodes"
 
 
-def _are(count: int) -> str:
+def _is_or_are(count: int) -> str:
     return "is" if count == 1 else "are"
 
 
@@ -709,20 +720,20 @@ def _listed_partitions(names: Collection[str], cluster: ClusterDescription) -> s
 
 def _listed(names: Iterable[str]) -> str:
     names = list(names)
-    more = len(names) - _NAMED_MAX
-    return ", ".join(names[:_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
+    more = len(names) - _LISTED_NAMES_MAX
+    return ", ".join(names[:_LISTED_NAMES_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 # -- asking --------------------------------------------------------------------------------------------------
 
 
-def check(log: Connects, lag_max: int = LAG_MAX, timeout: float = 10.0) -> Health:
+def check(log: HasProcessClient, lag_max: int = LAG_MAX, timeout: float = 10.0) -> Health:
     """Fetch the descriptions of a cluster and evaluate its health. See :func:`raftlog.health`."""
     cluster, topics = look_at(log, timeout)
     return judge(cluster, topics, groups_of(log, cluster, timeout), lag_max, queues_of(log, cluster, timeout))
 
 
-def look_at(log: Connects, timeout: float) -> tuple[ClusterDescription, list[TopicDescription]]:
+def look_at(log: HasProcessClient, timeout: float) -> tuple[ClusterDescription, list[TopicDescription]]:
     """Query all brokers, and return descriptions of the cluster and its topics.
 
     Brokers that do not respond in time are described as lost.
@@ -734,7 +745,7 @@ def look_at(log: Connects, timeout: float) -> tuple[ClusterDescription, list[Top
     return client.io.call(Admin(client.cluster).survey(timeout))
 
 
-def groups_of(log: Connects, cluster: ClusterDescription, timeout: float) -> list[GroupDescription]:
+def groups_of(log: HasProcessClient, cluster: ClusterDescription, timeout: float) -> list[GroupDescription]:
     """Describe the consumer groups of the cluster, given its current description.
 
     Groups whose coordinators do not respond in time are omitted. The coordinators' partitions are then
@@ -746,7 +757,7 @@ def groups_of(log: Connects, cluster: ClusterDescription, timeout: float) -> lis
     return client.io.call(_describe_groups(GroupAdmin(client.cluster), timeout))
 
 
-def queues_of(log: Connects, cluster: ClusterDescription, timeout: float) -> list[QueueDescription]:
+def queues_of(log: HasProcessClient, cluster: ClusterDescription, timeout: float) -> list[QueueDescription]:
     """Describe the task queues of the cluster, omitting those whose brokers do not respond in time."""
     client = log._connected()
     return client.io.call(QueueAdmin(client.cluster).survey(cluster, timeout))
@@ -754,7 +765,7 @@ def queues_of(log: Connects, cluster: ClusterDescription, timeout: float) -> lis
 
 async def _describe_groups(groups: GroupAdmin, timeout: float) -> list[GroupDescription]:
     described: list[GroupDescription] = []
-    slots = asyncio.Semaphore(_GROUPS_AT_ONCE)
+    slots = asyncio.Semaphore(_CONCURRENT_GROUPS_MAX)
 
     async def describe(name: str) -> None:
         async with slots:

@@ -24,7 +24,7 @@ from raftlog.net.rpc import (
     ReplicaRow,
 )
 from raftlog.record.gap import offsets_between
-from raftlog.units import about_size, about_span
+from raftlog.units import format_rounded_duration, format_rounded_size
 
 ReplicaState: TypeAlias = Literal[
     "leader", "in sync", "catching up", "stalled", "unreachable", "out of service", "no leader"
@@ -75,21 +75,23 @@ def describe_replicas(
         rows: Each broker's report on its own replica, by broker id.
         statuses: The status response of each broker that responded, by broker id.
     """
-    led = None if leader is None else rows[leader]
+    leader_row = None if leader is None else rows[leader]
     committed = (
-        led.committed_offset if led else max((row.committed_offset for row in rows.values()), default=0)
+        leader_row.committed_offset
+        if leader_row
+        else max((row.committed_offset for row in rows.values()), default=0)
     )
-    lagging = led.lagging if led else []
-    followers = {each.broker: each for each in led.followers} if led else {}
+    lagging = leader_row.lagging if leader_row else []
+    followers = {each.broker: each for each in leader_row.followers} if leader_row else {}
     described = []
     for broker in dict.fromkeys((*replicas, *lagging)):
         row, seen = rows.get(broker), followers.get(broker)
-        if led and row and not row.fault and broker not in lagging:
+        if leader_row and row and not row.fault and broker not in lagging:
             described.append(ReplicaDescription(broker, "leader" if broker == leader else "in sync"))
             continue
         state, reason = _find_cause(broker, leader, row, statuses.get(broker), seen)
-        is_told = row is not None and row.term > 0
-        lag = offsets_between(row.end_offset, committed) if row and is_told else None
+        has_reported_offsets = row is not None and row.term > 0
+        lag = offsets_between(row.end_offset, committed) if row and has_reported_offsets else None
         entries = None if seen is None or seen.behind < 0 else seen.behind
         described.append(ReplicaDescription(broker, state, lag, entries, reason))
     return described
@@ -112,7 +114,7 @@ def _find_cause(
     if status.storage_fault:
         return "stalled", f"the disk of broker {broker} cannot be written ({status.storage_fault})"
     if status.disk_wait_ms >= SLOW_DISK_MS:
-        waited = about_span(status.disk_wait_ms // 1000)
+        waited = format_rounded_duration(status.disk_wait_ms // 1000)
         return (
             "stalled",
             f"a write to the disk of broker {broker} has been waiting for {waited}",
@@ -140,5 +142,5 @@ def _how_it_catches_up(row: ReplicaRow, seen: FollowerRow | None) -> str:
         return "the replica is new, and is copying the log before it becomes a voter"
     if seen.state == READING:
         return "the leader is reading the missing entries from disk"
-    sent = about_size(seen.in_flight_bytes)
+    sent = format_rounded_size(seen.in_flight_bytes)
     return f"the leader is waiting for the replica to acknowledge {sent}: the link or the broker is slow"

@@ -38,8 +38,8 @@ from raftlog.units import Span, number_in
 Missed: TypeAlias = Literal["skip", "once", "all"]
 
 _MISSED_MAX: Final = 100
-_LEVEL: Final = 7
-_AT_ONCE: Final = 100
+_SCHEDULES_FEATURE_LEVEL: Final = 7
+_CONCURRENT_TOPICS_MAX: Final = 100
 """The number of topics whose schedules are requested concurrently."""
 
 
@@ -125,7 +125,7 @@ class ScheduleMethods(ClusterMethods):
             _missed_max(missed, missed_max),
             *_record(value, headers),
         )
-        view = await self._keeper(topic)
+        view = await self._schedule_partition(topic)
         request = SetScheduleRequest(view.topic_id, view.index, schedule)
         check_request(request)
         schedule.check_size()  # checked here because brokers close the connection on a far oversized request
@@ -133,7 +133,8 @@ class ScheduleMethods(ClusterMethods):
             answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
         except IncompatibleVersion as error:
             raise NeedsUpgrade(
-                f"schedules need feature level {_LEVEL}: {error.message}", needed=_LEVEL
+                f"schedules need feature level {_SCHEDULES_FEATURE_LEVEL}: {error.message}",
+                needed=_SCHEDULES_FEATURE_LEVEL,
             ) from error
         return _describe(topic, answer.schedules[0])
 
@@ -150,8 +151,8 @@ class ScheduleMethods(ClusterMethods):
             return await self._schedules_of(topic)
         rows = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
         names, found = sorted(row.name for row in rows if not row.internal), list[ScheduleDescription]()
-        for at in range(0, len(names), _AT_ONCE):
-            asked = map(self._schedules_of, names[at : at + _AT_ONCE])
+        for at in range(0, len(names), _CONCURRENT_TOPICS_MAX):
+            asked = map(self._schedules_of, names[at : at + _CONCURRENT_TOPICS_MAX])
             for some in await asyncio.gather(*asked, return_exceptions=True):
                 if isinstance(some, list):
                     found += some
@@ -172,13 +173,13 @@ class ScheduleMethods(ClusterMethods):
         # cannot tell whether the schedule existed.
         if name not in [each.name for each in await self._schedules_of(topic)]:
             return False
-        view = await self._keeper(topic)
+        view = await self._schedule_partition(topic)
         request = DeleteScheduleRequest(view.topic_id, view.index, name)
         await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
         return True
 
     async def _schedules_of(self, topic: str) -> list[ScheduleDescription]:
-        view = await self._keeper(topic)
+        view = await self._schedule_partition(topic)
         request = DescribeSchedulesRequest(view.topic_id, view.index)
         try:
             answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
@@ -186,7 +187,7 @@ class ScheduleMethods(ClusterMethods):
             return []
         return [_describe(topic, row) for row in answer.schedules]
 
-    async def _keeper(self, topic: str) -> PartitionView:
+    async def _schedule_partition(self, topic: str) -> PartitionView:
         """Return the partition that stores a topic's schedules.
 
         The metadata is refreshed first, because the cache may still hold a deleted topic of the same name.

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.admin.shown import Description
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.cluster.retry import Doubts
+from raftlog.client.cluster.retry import UncertainAttempts
 from raftlog.client.consumer.offsets import check_timeout
 from raftlog.errors import ConfigError, RaftlogError, UnknownUser, UserExists
 from raftlog.net.rpc import Request
@@ -80,31 +80,33 @@ def find_consequences(
         acls: The complete list of ACLs after the change, or None if they are unchanged.
         settings: The settings after the change, or None if they are unchanged.
     """
-    then_acls = found.acls if acls is None else acls
-    then = found.settings if settings is None else settings
+    new_acls = found.acls if acls is None else acls
+    new_settings = found.settings if settings is None else settings
     texts = []
-    if then_acls and not found.acls:
+    if new_acls and not found.acls:
         texts.append(
             "this is the first ACL: from now on Kafka clients and other users may do only what ACLs allow; "
             "super users and programs in the Ray cluster may still do everything"
         )
-    elif found.acls and not then_acls:
+    elif found.acls and not new_acls:
         texts.append("no ACL will be left, and without ACLs all users may do everything")
-    if then.login == "required" != found.settings.login and not found.users:
+    if new_settings.login == "required" != found.settings.login and not found.users:
         texts.append("password logins will fail, because there are no users yet")
 
-    dropped = [each for each in found.settings.super_users if each not in then.super_users]
-    if dropped and then.super_users:  # the user may have meant to add a super user, not to replace the list
+    dropped = [each for each in found.settings.super_users if each not in new_settings.super_users]
+    if (
+        dropped and new_settings.super_users
+    ):  # the user may have meant to add a super user, not to replace the list
         texts.append(
-            f"{', '.join(dropped)} will lose super user status, leaving only {', '.join(then.super_users)}"
+            f"{', '.join(dropped)} will lose super user status, leaving only {', '.join(new_settings.super_users)}"
         )
 
-    def rules(acls: Iterable[Acl], settings: SecurityConfig) -> bool:
-        is_in = settings.login != "required" or found.me.principal != ANONYMOUS
+    def can_alter_cluster(acls: Iterable[Acl], settings: SecurityConfig) -> bool:
+        can_log_in = settings.login != "required" or found.me.principal != ANONYMOUS
         authorizer = Authorizer(acls, settings.super_users)
-        return is_in and authorizer.allows(found.me, Operation.ALTER, Resource.CLUSTER, CLUSTER_NAME)
+        return can_log_in and authorizer.allows(found.me, Operation.ALTER, Resource.CLUSTER, CLUSTER_NAME)
 
-    if rules(found.acls, found.settings) and not rules(then_acls, then):
+    if can_alter_cluster(found.acls, found.settings) and not can_alter_cluster(new_acls, new_settings):
         texts.append(f"this change locks you out: {found.me.principal} cannot undo it")
     return texts
 
@@ -120,7 +122,7 @@ class SecurityMethods(ClusterMethods):
         """
         from raftlog.security.settings import SecurityConfig  # imported lazily, because it imports pydantic
 
-        answer = await _ask(self._cluster, DescribeSecurityRequest(), timeout)
+        answer = await _call_metadata_leader(self._cluster, DescribeSecurityRequest(), timeout)
         return SecurityDescription(
             SecurityConfig.model_validate(answer.config),
             sorted(user.name for user in answer.users),
@@ -158,7 +160,7 @@ class SecurityMethods(ClusterMethods):
         given = {name: value for name, value in settings.items() if value is not None}
         changes: dict[str, Any] = dict.fromkeys(SecurityConfig.names_of(map(str, settings)))
         changes |= SecurityConfig.model_validate(given).model_dump(exclude_unset=True)
-        answer = await _ask(self._cluster, AlterSecurityRequest(changes), timeout)
+        answer = await _call_metadata_leader(self._cluster, AlterSecurityRequest(changes), timeout)
         changed = SecurityConfig.model_validate(answer.config)
         if changed.doubt is not None:
             logger.warning("careful: %s", changed.doubt)
@@ -175,7 +177,9 @@ class SecurityMethods(ClusterMethods):
         """
         cluster = self._cluster
         verifiers = await _verifiers(cluster, name, password)
-        await _once(cluster, AlterUserRequest(name, verifiers, exists=False), timeout, UserExists)
+        await _call_non_idempotent(
+            cluster, AlterUserRequest(name, verifiers, exists=False), timeout, UserExists
+        )
 
     async def set_password(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
         """Change a user's password. Users may change their own password.
@@ -186,7 +190,7 @@ class SecurityMethods(ClusterMethods):
         """
         cluster = self._cluster
         verifiers = await _verifiers(cluster, name, password)
-        await _ask(cluster, AlterUserRequest(name, verifiers, exists=True), timeout)
+        await _call_metadata_leader(cluster, AlterUserRequest(name, verifiers, exists=True), timeout)
 
     async def remove_user(self, name: str, timeout: float = CALL_TIMEOUT_S) -> None:
         """Remove a user. ACLs and quotas that refer to the user are kept.
@@ -196,7 +200,7 @@ class SecurityMethods(ClusterMethods):
             ConnectionLost, RequestTimeout: The user may have been removed.
         """
         request = AlterUserRequest(parse_user(name), {}, exists=True)
-        await _once(self._cluster, request, timeout, UnknownUser)
+        await _call_non_idempotent(self._cluster, request, timeout, UnknownUser)
 
     async def allow(
         self,
@@ -234,7 +238,7 @@ class SecurityMethods(ClusterMethods):
             ConnectionLost, RequestTimeout: The ACLs may have been added.
         """
         acls = parse_acls(Permission.ALLOW, user, operation, resource, name, prefix=prefix, host=host)
-        await _ask(self._cluster, AlterAclsRequest(acls), timeout)
+        await _call_metadata_leader(self._cluster, AlterAclsRequest(acls), timeout)
 
     async def deny(
         self,
@@ -249,7 +253,7 @@ class SecurityMethods(ClusterMethods):
     ) -> None:
         """Add ACLs that deny operations to a user, overriding any ACL that allows them. See :meth:`allow`."""
         acls = parse_acls(Permission.DENY, user, operation, resource, name, prefix=prefix, host=host)
-        await _ask(self._cluster, AlterAclsRequest(acls), timeout)
+        await _call_metadata_leader(self._cluster, AlterAclsRequest(acls), timeout)
 
     async def remove_acls(self, acls: Iterable[Acl], timeout: float = CALL_TIMEOUT_S) -> None:
         """Remove ACLs. If no ACL remains, all users may do everything.
@@ -266,7 +270,7 @@ class SecurityMethods(ClusterMethods):
         if not all(isinstance(each, Acl) for each in chosen):
             raise ConfigError("acls must be Acl objects, as listed in log.describe_security().acls")
         filters = tuple(map(AclFilter.of, chosen))
-        await _ask(self._cluster, AlterAclsRequest((), filters), timeout)
+        await _call_metadata_leader(self._cluster, AlterAclsRequest((), filters), timeout)
 
     async def set_quota(
         self,
@@ -303,7 +307,9 @@ class SecurityMethods(ClusterMethods):
             name: number_in("bytes", limit, name) if is_byte_rate(name) else limit
             for name, limit in limits.items()
         }
-        answer = await _ask(self._cluster, AlterQuotaRequest(user, client_id, numbers), timeout)
+        answer = await _call_metadata_leader(
+            self._cluster, AlterQuotaRequest(user, client_id, numbers), timeout
+        )
         return dict(answer.limits)
 
 
@@ -321,23 +327,25 @@ async def _verifiers(cluster: ClusterClient, name: str, password: str) -> Any:
     return await cluster.runtime.compute(partial(make_verifiers, password))
 
 
-async def _ask(cluster: ClusterClient, request: Request[Any], timeout: float) -> Any:
+async def _call_metadata_leader(cluster: ClusterClient, request: Request[Any], timeout: float) -> Any:
     check_timeout(timeout)
     return (await cluster.call_leader(cluster.metadata_view, request, timeout=timeout))[0]
 
 
-async def _once(
-    cluster: ClusterClient, request: Request[Any], timeout: float, done_before: type[RaftlogError]
+async def _call_non_idempotent(
+    cluster: ClusterClient, request: Request[Any], timeout: float, already_done_error: type[RaftlogError]
 ) -> None:
     """Send a non-idempotent request, with retries.
 
-    The error ``done_before`` is ignored if an earlier attempt, whose response was lost, may have made the
+    The error ``already_done_error`` is ignored if an earlier attempt, whose response was lost, may have made the
     change.
     """
     check_timeout(timeout)
-    doubts = Doubts()
+    attempts = UncertainAttempts()
     try:
-        await cluster.call_leader(cluster.metadata_view, request, timeout=timeout, retriable=doubts.retriable)
-    except done_before:
-        if not doubts.has_any:
+        await cluster.call_leader(
+            cluster.metadata_view, request, timeout=timeout, retriable=attempts.retriable
+        )
+    except already_done_error:
+        if not attempts.has_any:
             raise

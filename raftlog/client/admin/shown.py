@@ -15,8 +15,16 @@ from raftlog.telemetry.visible import visible
 
 ROWS_MAX: Final = 50
 CELL_CHARS_MAX: Final = 60
-_FACT_CHARS_MAX: Final = 400
-_MOMENTS: Final = ("due_ms", "expires_ms", "last_ms", "next_ms", "start_ms", "timestamp_ms", "update_ms")
+_VALUE_CHARS_MAX: Final = 400
+_TIMESTAMP_SUFFIXES: Final = (
+    "due_ms",
+    "expires_ms",
+    "last_ms",
+    "next_ms",
+    "start_ms",
+    "timestamp_ms",
+    "update_ms",
+)
 """Suffixes of the field names that hold Unix timestamps. Other millisecond fields hold durations."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -51,9 +59,9 @@ def _tables(described: msgspec.Struct) -> list[_Table]:
     for name, value in msgspec.structs.asdict(described).items():
         items = [value] if isinstance(value, Description) else value
         if _is_list_of_structs(items):
-            lists.append(_listed(name, items))
+            lists.append(_table_of_items(name, items))
         elif not _is_empty(value):
-            facts.append([name, _cut(_text(name, value), _FACT_CHARS_MAX)])
+            facts.append([name, _truncate(_text(name, value), _VALUE_CHARS_MAX)])
     return [_Table(type(described).__name__, [], facts), *lists]
 
 
@@ -65,7 +73,7 @@ def _is_empty(value: Any) -> bool:
     return value is None or (isinstance(value, str | list | tuple | dict) and not value)
 
 
-def _listed(title: str, items: Sequence[msgspec.Struct]) -> _Table:
+def _table_of_items(title: str, items: Sequence[msgspec.Struct]) -> _Table:
     """Build a table with one row per item, omitting columns whose values are all empty or the default."""
     columns = [
         field.name
@@ -73,7 +81,7 @@ def _listed(title: str, items: Sequence[msgspec.Struct]) -> _Table:
         if not all(_is_empty(value := getattr(each, field.name)) or value == field.default for each in items)
     ]
     rows = [
-        [_cut(_text(name, getattr(each, name)), CELL_CHARS_MAX) for name in columns]
+        [_truncate(_text(name, getattr(each, name)), CELL_CHARS_MAX) for name in columns]
         for each in items[:ROWS_MAX]
     ]
     more = f" (the first {ROWS_MAX} of {len(items)})" if len(items) > ROWS_MAX else ""
@@ -86,7 +94,7 @@ def _text(name: str, value: Any) -> str:
     if _is_list_of_structs(value):
         return f"({len(value)})"
     if isinstance(value, Mapping):
-        return ", ".join(f"{key}={units.say_setting(str(key), each)}" for key, each in value.items())
+        return ", ".join(f"{key}={units.format_setting(str(key), each)}" for key, each in value.items())
     if hasattr(value, "model_dump"):  # a pydantic settings model
         return _text(name, value.model_dump(exclude_unset=True))
     if hasattr(value, "topic") and isinstance(value, tuple):
@@ -97,25 +105,29 @@ def _text(name: str, value: Any) -> str:
         return str(value.name).lower()
     if isinstance(value, int | float) and not isinstance(value, bool):
         return _quantity(name, value)
-    return repr(value[:_FACT_CHARS_MAX]) if isinstance(value, bytes) else str(value)
+    return repr(value[:_VALUE_CHARS_MAX]) if isinstance(value, bytes) else str(value)
 
 
 def _quantity(name: str, number: float) -> str:
-    if name.endswith(_MOMENTS):
+    if name.endswith(_TIMESTAMP_SUFFIXES):
         try:
             return f"{_EPOCH + timedelta(milliseconds=number):%Y-%m-%d %H:%M:%S}Z" if number > 0 else "-"
         except OverflowError:  # a record may have any timestamp
             return str(number)
     unit = units.unit_of(name)
     if unit == "bytes":
-        return units.about_size(number)
+        return units.format_rounded_size(number)
     if unit is None:
         return str(number)
     seconds = number / 1000 if unit == "ms" else number
-    return units.say_span(seconds) if name.startswith(("every", "timeout")) else units.about_span(seconds)
+    return (
+        units.format_duration(seconds)
+        if name.startswith(("every", "timeout"))
+        else units.format_rounded_duration(seconds)
+    )
 
 
-def _cut(text: str, chars_max: int) -> str:
+def _truncate(text: str, chars_max: int) -> str:
     text = visible(text)
     return text if len(text) <= chars_max else f"{text[: chars_max - 1]}…"
 

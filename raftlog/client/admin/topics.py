@@ -27,10 +27,16 @@ from raftlog.client.admin.descriptions import (
 )
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.cluster.arguments import is_offset
-from raftlog.client.cluster.cluster_client import raise_refusal
+from raftlog.client.cluster.cluster_client import raise_if_denied
 from raftlog.client.cluster.metadata_cache import PartitionView
-from raftlog.client.cluster.retry import Doubts
-from raftlog.client.consumer.offsets import OffsetFinder, PartitionName, check_timeout, place_of, to_ms
+from raftlog.client.cluster.retry import UncertainAttempts
+from raftlog.client.consumer.offsets import (
+    OffsetFinder,
+    PartitionName,
+    check_timeout,
+    to_ms,
+    to_topic_partition,
+)
 from raftlog.errors import (
     ConfigError,
     PermissionDenied,
@@ -67,7 +73,7 @@ if TYPE_CHECKING:
     from raftlog.config import TopicConfig
 
 
-_LOOK_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.05
 STATUS_TIMEOUT_S: Final = 2.0
 """A broker that does not answer a status request within this time is described as lost."""
 STATUS_TIMEOUT_PER_PARTITION_S: Final = 0.001
@@ -118,15 +124,15 @@ class TopicMethods(ClusterMethods):
         settings = _checked(name, config).model_dump(exclude_unset=True)
         request = CreateTopicRequest(validate_topic_name(name), partitions, factor, settings, exist_ok)
         deadline = asyncio.get_running_loop().time() + timeout
-        doubts = Doubts()
+        attempts = UncertainAttempts()
         try:
-            answer = await self._change_topic(request, timeout, doubts)
+            answer = await self._change_topic(request, timeout, attempts)
         except TopicExists:
-            if not doubts.has_any:
+            if not attempts.has_any:
                 raise
             # Most likely an earlier attempt created the topic, but its response was lost.
             answer = await self._change_topic(
-                msgspec.structs.replace(request, exist_ok=True), timeout, doubts
+                msgspec.structs.replace(request, exist_ok=True), timeout, attempts
             )
         if exist_ok and not answer.created:
             self._warn_of_differences(request, answer.topic)
@@ -168,7 +174,7 @@ class TopicMethods(ClusterMethods):
                 "; ".join(differences),
             )
 
-    async def _change_topic(self, request: Request[R], timeout: float, doubts: Doubts) -> R:
+    async def _change_topic(self, request: Request[R], timeout: float, attempts: UncertainAttempts) -> R:
         """Send a request to create or delete a topic to the metadata leader.
 
         Raises:
@@ -178,11 +184,11 @@ class TopicMethods(ClusterMethods):
         view = self._cluster.metadata_view
         try:
             answer, _ = await self._cluster.call_leader(
-                view, request, timeout=timeout, retriable=doubts.retriable
+                view, request, timeout=timeout, retriable=attempts.retriable
             )
         except RaftlogError as error:
-            if doubts.reason and error.retriable:
-                raise RequestTimeout(doubts.reason) from error
+            if attempts.reason and error.retriable:
+                raise RequestTimeout(attempts.reason) from error
             raise
         return answer
 
@@ -199,7 +205,7 @@ class TopicMethods(ClusterMethods):
         """
         await self._cluster.topic(validate_topic_name(name), timeout=CALL_TIMEOUT_S)
         answer = await self._cluster.metadata([name], timeout=CALL_TIMEOUT_S)
-        raise_refusal(answer, name)
+        raise_if_denied(answer, name)
         row = next((row for row in answer.topics if row.name == name), None)
         if row is None:
             raise UnknownTopic(f"there is no topic {name!r}")
@@ -220,13 +226,13 @@ class TopicMethods(ClusterMethods):
         check_timeout(timeout)
         await self._cluster.metadata([validate_topic_name(name)], timeout=timeout)
         topic = await self._cluster.topic(name, timeout=timeout)
-        doubts = Doubts()
+        attempts = UncertainAttempts()
         try:
             version = (
-                await self._change_topic(DeleteTopicRequest(name, topic.topic_id), timeout, doubts)
+                await self._change_topic(DeleteTopicRequest(name, topic.topic_id), timeout, attempts)
             ).version
         except UnknownTopic as error:
-            if not doubts.has_any:
+            if not attempts.has_any:
                 raise
             # An earlier attempt deleted the topic, but its response was lost.
             version = error.details.get("version", topic.version)
@@ -300,7 +306,7 @@ class TopicMethods(ClusterMethods):
         async with self._cluster.suggesting_topic(name):
             answer, _ = await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
         if more_partitions is not None:
-            await self._grown(name, answer.partitions, timeout)
+            await self._wait_for_partitions(name, answer.partitions, timeout)
         return answer.partitions
 
     async def alter_topic(
@@ -385,7 +391,7 @@ class TopicMethods(ClusterMethods):
     ) -> dict[TopicPartition, int]:
         """Resolve ``before`` to the offset below which records are deleted in each partition."""
         if isinstance(before, Mapping):
-            named = {place_of(place): offset for place, offset in before.items()}
+            named = {to_topic_partition(place): offset for place, offset in before.items()}
             for name, offset in named.items():
                 if name.topic != topic or not 0 <= name.partition < len(views):
                     raise UnknownPartition(f"{name.topic}[{name.partition}] is not a partition of {topic!r}")
@@ -398,17 +404,17 @@ class TopicMethods(ClusterMethods):
                 raise ConfigError(f"before must be 'latest', a time, or offsets by partition, got {before!r}")
             found = await finder.find_each(views, OFFSET_LATEST)
         else:
-            found = await finder.since_each(views, to_ms(before))
+            found = await finder.find_each_by_time(views, to_ms(before))
         return {TopicPartition(topic, view.index): offset for view, offset in zip(views, found, strict=True)}
 
-    async def _grown(self, name: str, partitions: int, timeout: float) -> None:
+    async def _wait_for_partitions(self, name: str, partitions: int, timeout: float) -> None:
         """Wait until this client knows all partitions of a topic, and each has a leader."""
         try:
             async with asyncio.timeout(timeout):
                 topic = await self._cluster.topic(name, timeout=timeout)
                 while len(topic.partitions) < partitions:
                     await self._cluster.metadata([name], timeout=timeout)
-                    await asyncio.sleep(_LOOK_S)
+                    await asyncio.sleep(_POLL_INTERVAL_S)
                 await asyncio.gather(*(self._cluster.seek_leader(view) for view in topic.partitions))
         except TimeoutError as error:
             raise RequestTimeout(

@@ -89,7 +89,7 @@ class TransactionMethods(ClusterMethods):
         """
         if await self._topic() is None:
             raise UnknownTransactionalId(f"there is no transactional id {transactional_id!r}")
-        view = await self._place(transactional_id)
+        view = await self._coordinator_of(transactional_id)
         rows = await self._rows(view, [transactional_id])
         if not rows:
             raise UnknownTransactionalId(f"there is no transactional id {transactional_id!r}")
@@ -102,7 +102,7 @@ class TransactionMethods(ClusterMethods):
             UnknownTransactionalId, ConcurrentTransactions, ConnectionLost, RequestTimeout.
         """
         await self.describe_transaction(transactional_id)
-        view = await self._place(transactional_id)
+        view = await self._coordinator_of(transactional_id)
         request = AbortTransactionRequest(view.topic_id, view.index, transactional_id)
         await self._cluster.call_leader(view, request, timeout=timeout)
 
@@ -156,7 +156,7 @@ class TransactionMethods(ClusterMethods):
         target = partition_of(await self._cluster.topic(topic, timeout=timeout), partition)
         owner = next((each for each in await self.transactions() if producer_id in _producer_ids(each)), None)
         name = "" if owner is None else owner.transactional_id
-        view = await self._place(name)
+        view = await self._coordinator_of(name)
         hanging = HangingTransaction(target.topic_id, partition, producer_id, epoch)
         request = AbortTransactionRequest(view.topic_id, view.index, name, hanging)
         await self._cluster.call_leader(view, request, timeout=timeout)
@@ -173,7 +173,7 @@ class TransactionMethods(ClusterMethods):
             return None
         return await self._cluster.topic(TRANSACTIONS_TOPIC, timeout=CALL_TIMEOUT_S)
 
-    async def _place(self, transactional_id: str) -> PartitionView:
+    async def _coordinator_of(self, transactional_id: str) -> PartitionView:
         return await coordinator(self._cluster, TRANSACTIONS_TOPIC, transactional_id, timeout=CALL_TIMEOUT_S)
 
     async def _rows(self, view: PartitionView, names: list[str] | None) -> list[TransactionRow]:

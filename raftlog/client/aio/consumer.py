@@ -39,7 +39,7 @@ P = ParamSpec("P")
 
 
 def exclusive(
-    *, joins: bool = False
+    *, needs_assignment: bool = False
 ) -> Callable[
     [Callable[Concatenate[Consumer, P], Coroutine[Any, Any, T]]],
     Callable[Concatenate[Consumer, P], Coroutine[Any, Any, T]],
@@ -47,7 +47,7 @@ def exclusive(
     """Return a decorator for consumer methods that only one task may call at a time.
 
     Args:
-        joins: Whether the method must first wait for the group's initial partition assignment.
+        needs_assignment: Whether the method must first wait for the group's initial partition assignment.
     """
 
     def decorate(
@@ -56,14 +56,14 @@ def exclusive(
         @wraps(method)
         async def call(self: Consumer, /, *args: P.args, **kwargs: P.kwargs) -> T:
             use, me = self._use, asyncio.current_task()
-            was_inside = use.user is me
+            is_reentrant = use.user is me
             try:
-                await self._enter(me, was_inside)
-                if joins:
+                await self._enter(me, is_reentrant)
+                if needs_assignment:
                     await self._perform(self._core.join())
                 return await method(self, *args, **kwargs)
             finally:
-                if not was_inside and use.user is me:
+                if not is_reentrant and use.user is me:
                     use.user = None
 
         return call
@@ -101,13 +101,13 @@ class Consumer(Handle, Generic[ValueT]):
 
     @exclusive()
     async def _poll(self, timeout: float, take: Callable[[], T]) -> T:
-        core, held = self._core, self._assignment
+        core, assignment_state = self._core, self._assignment
         deadline = core.deadline(check_timeout(timeout))
         if core.config.auto_commit:
             await self._perform(core.commit_processed())
         while True:
             seen = core.arrivals
-            held.begin_reading(None, core.poll_stop_offsets)
+            assignment_state.begin_reading(None, core.poll_stop_offsets)
             if core.needs_update:
                 await self._perform(core.update_assignment())
             taken = take()
@@ -115,7 +115,7 @@ class Consumer(Handle, Generic[ValueT]):
                 await self._perform(core.in_group.commit_taken())
             if taken:
                 return taken
-            held.undo = None  # no records were taken, so there is nothing to put back
+            assignment_state.undo = None  # no records were taken, so there is nothing to put back
             if deadline.over():
                 await asyncio.sleep(0)  # a task that polls in a loop must let other tasks run
                 return taken
@@ -126,12 +126,12 @@ class Consumer(Handle, Generic[ValueT]):
         if asyncio.get_running_loop() is not self._loop:
             raise Closed("this consumer can only be used on the event loop that created it")
 
-    async def _enter(self, me: object, was_inside: bool) -> None:
+    async def _enter(self, me: object, is_reentrant: bool) -> None:
         self._check_open()
         self._use.enter(me)
         if not self._core.started:
             await self._core.start()
-        restore_after_interrupt(self._assignment, was_inside=was_inside)
+        restore_after_interrupt(self._assignment, is_reentrant=is_reentrant)
 
     async def _perform(self, actions: Actions[T]) -> T:
         """Perform each action that the generator yields, and return the generator's return value."""
@@ -139,7 +139,7 @@ class Consumer(Handle, Generic[ValueT]):
             action = next(actions)
             while True:
                 try:
-                    result = await self._carry_out(action)
+                    result = await self._perform_one(action)
                 except BaseException as error:  # noqa: BLE001  the generator decides what it means
                     action = actions.throw(error)
                 else:
@@ -150,7 +150,7 @@ class Consumer(Handle, Generic[ValueT]):
         finally:
             actions.close()
 
-    async def _carry_out(self, action: Action) -> Any:
+    async def _perform_one(self, action: Action) -> Any:
         match action:
             case Callback():
                 result = action()
@@ -187,32 +187,32 @@ class Consumer(Handle, Generic[ValueT]):
             await self._perform(self._core.wait_for_assignment())
         return self._core.assigned()
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     async def position(self, partition: PartitionName) -> int:
         """Return the offset of the next record. See :meth:`raftlog.Consumer.position`."""
         return await self._perform(self._core.position(partition))
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     async def seek(self, partition: PartitionName, offset: int) -> None:
         """Continue reading at an offset. See :meth:`raftlog.Consumer.seek`."""
         self._core.seek(partition, offset)
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     async def seek_to_beginning(self, *partitions: PartitionNames) -> None:
         """Continue reading at the first record. See :meth:`raftlog.Consumer.seek_to_beginning`."""
         self._core.seek_to_beginning(partitions)
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     async def seek_to_end(self, *partitions: PartitionNames) -> None:
         """Continue reading after the last record. See :meth:`raftlog.Consumer.seek_to_end`."""
         self._core.seek_to_end(partitions)
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     async def seek_to_time(self, timestamp: int | datetime, *partitions: PartitionNames) -> None:
         """Continue reading at a point in time. See :meth:`raftlog.Consumer.seek_to_time`."""
         await self._perform(self._core.seek_to_time(timestamp, partitions))
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     async def seek_to_committed(self, *partitions: PartitionNames) -> None:
         """Continue reading at the committed offsets. See :meth:`raftlog.Consumer.seek_to_committed`."""
         self._core.in_group.seek_to_committed(partitions)
@@ -248,20 +248,20 @@ class Consumer(Handle, Generic[ValueT]):
         :meth:`raftlog.Consumer.positions_for_commit`.
         """
         self._check_open()
-        restore_after_interrupt(self._assignment, was_inside=self._use.user is asyncio.current_task())
+        restore_after_interrupt(self._assignment, is_reentrant=self._use.user is asyncio.current_task())
         return self._core.in_group.positions()
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     async def pause(self, *partitions: PartitionNames) -> None:
         """Stop returning records from these partitions. See :meth:`raftlog.Consumer.pause`."""
         self._core.pause(partitions)
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     async def resume(self, *partitions: PartitionNames) -> None:
         """Resume paused partitions. See :meth:`raftlog.Consumer.resume`."""
         self._core.resume(partitions)
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     async def lag(self) -> dict[TopicPartition, int]:
         """Return the lag of each assigned partition. See :meth:`raftlog.Consumer.lag`."""
         return await self._perform(self._core.lag())
@@ -283,13 +283,13 @@ class Consumer(Handle, Generic[ValueT]):
         rebalance, use, me = self._core.in_group, self._use, asyncio.current_task()
         if use.user is not None and (use.user is not me or rebalance.in_progress):
             return
-        was_inside = use.user is me
+        is_reentrant = use.user is me
         use.user = me
         try:
-            restore_after_interrupt(self._assignment, was_inside=was_inside)
-            await self._carry_out(Rebalance(rebalance, rebalance.revoke_all()))
+            restore_after_interrupt(self._assignment, is_reentrant=is_reentrant)
+            await self._perform_one(Rebalance(rebalance, rebalance.revoke_all()))
         finally:
-            if not was_inside:
+            if not is_reentrant:
                 use.user = None
 
     @exclusive()
@@ -318,11 +318,11 @@ class Records(Iteration, AsyncIterator[Record]):
         self._consumer = consumer
 
     async def __anext__(self) -> Record:
-        held, me = self._assignment, self._me
+        assignment_state, me = self._assignment, self._me
         while True:
-            each = held.current
+            each = assignment_state.current
             at = each.cursor
-            if held.reader is me and at < each.ready:
+            if assignment_state.reader is me and at < each.ready:
                 record: Record = each.decoded[at]
                 if self._deserializes:
                     record = self._core.deserialized(record)
@@ -346,16 +346,16 @@ class Records(Iteration, AsyncIterator[Record]):
             raise ConcurrentUse(
                 "another task is iterating over this consumer: give each task its own consumer"
             )
-        was_inside = use.user is me
+        is_reentrant = use.user is me
         found = False
         try:
-            await consumer._enter(me, was_inside)
+            await consumer._enter(me, is_reentrant)
             self.user, use.iteration = me, self._me
             found = await consumer._perform(self._find())
         except Closed:
             self._is_over = True
         finally:
-            if not was_inside and use.user is me:
+            if not is_reentrant and use.user is me:
                 use.user = None
             if not found and use.iteration is self._me:
                 use.iteration = None

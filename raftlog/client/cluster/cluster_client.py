@@ -21,8 +21,8 @@ import msgspec
 from raftlog.client.cluster.arguments import check_request
 from raftlog.client.cluster.connections import Bootstrap, Connections
 from raftlog.client.cluster.dependents import Dependents
-from raftlog.client.cluster.full_disk import FullDisk
-from raftlog.client.cluster.leaderless import Leaderless
+from raftlog.client.cluster.full_disk import FullDiskTracker
+from raftlog.client.cluster.leaderless import LeaderlessDiagnosis
 from raftlog.client.cluster.metadata_cache import NO_LEADER, MetadataCache, PartitionView, TopicView
 from raftlog.client.cluster.producer_id_pool import ProducerIdPool
 from raftlog.client.cluster.retry import BACKOFF, is_retriable, retry
@@ -50,9 +50,9 @@ __all__ = ["Bootstrap", "ClusterClient"]
 R = TypeVar("R", bound=msgspec.Struct)
 
 REQUEST_TIMEOUT_S: Final = 10.0
-ASK_S: Final = 0.25
+LOOKUP_ROUND_S: Final = 0.25
 """How long one round of leader lookups waits for responses."""
-_ASK_ALL_MAX: Final = 8
+_QUERY_ALL_HOSTS_MAX: Final = 8
 """If more brokers than this host partitions with an unknown leader, each lookup round queries only a
 subset.
 """
@@ -62,18 +62,18 @@ another broker.
 """
 METADATA_AGE_S: Final = 10.0
 """Metadata is refreshed at this interval even if nothing fails."""
-LATE_ANSWER_S: Final = 0.5
+OVERDUE_RESPONSE_S: Final = 0.5
 """If a leader has not responded after this time, the client checks whether the leader has changed
 (:meth:`ClusterClient.refresh_soon`).
 """
 WATCH_S: Final = 0.25
 """The interval at which callers check for overdue responses."""
 
-_ANSWER_S: Final = 1.0
+_REFRESH_WAIT_S: Final = 1.0
 """The longest time that a metadata refresh waits for a response before the next refresh may start. The
 queried brokers may be down.
 """
-_REFRESH_FROM: Final = 3
+_REFRESH_FANOUT: Final = 3
 """The number of brokers that a metadata refresh queries concurrently."""
 LEAVE_S: Final = 30.0
 """How long ``close`` waits for producers that the user left open. Other handles get the same time again."""
@@ -81,7 +81,7 @@ LEAVE_S: Final = 30.0
 LeadersChanged = Callable[[list[PartitionView]], None]
 
 
-class Delivering(Protocol):
+class OpenProducer(Protocol):
     """A producer that may have undelivered records."""
 
     async def leave(self, timeout: float | None = None) -> None:
@@ -128,7 +128,7 @@ class ClusterClient:
         """Callbacks that receive the partitions whose leader changed, that were added to a known topic, or
         whose topic was deleted. This is a dict rather than a set so that the call order is deterministic.
         """
-        self.producers: dict[Delivering, None] = {}
+        self.producers: dict[OpenProducer, None] = {}
         """The producers that are not closed."""
         self.dependents: Final = Dependents()
         self.metadata_age_s = METADATA_AGE_S
@@ -138,20 +138,20 @@ class ClusterClient:
         """Suggests similar names for unknown topics and groups. Set only for users' clients, whose errors
         people read.
         """
-        self.full_disk: Final = FullDisk(runtime.wall_ms)
-        self.leaderless = Leaderless(bootstrap.name)
+        self.full_disk: Final = FullDiskTracker(runtime.wall_ms)
+        self.leaderless = LeaderlessDiagnosis(bootstrap.name)
         self._unanswered: set[int] = set()
         """The brokers with a leader lookup in flight. This is tracked only in large clusters."""
-        self._seekers: dict[PartitionView, list[asyncio.Future[RpcConnection]]] = {}
+        self._leader_waiters: dict[PartitionView, list[asyncio.Future[RpcConnection]]] = {}
         self._seek_wakeup = asyncio.Event()
-        self._seek_afresh = False
+        self._reset_seek_backoff = False
         self._seek_task: asyncio.Task[None] | None = None
         self._outdated: set[str] = set()
-        self._seen: dict[int, tuple[RpcConnection, list[str], int]] = {}
+        self._last_refreshes: dict[int, tuple[RpcConnection, list[str], int]] = {}
         """The connection, topics and state token of each broker's last response to a refresh, by broker
         id.
         """
-        self._refreshes = False
+        self._is_refreshing = False
         self._age_timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closed = False
@@ -178,28 +178,30 @@ class ClusterClient:
         validate_topic_name(name)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        doubted_until = 0.0
+        grace_deadline = 0.0
 
-        async def look() -> TopicView:
-            nonlocal doubted_until
+        async def attempt_lookup() -> TopicView:
+            nonlocal grace_deadline
             connection = await self.connections.any(deadline=deadline)
-            answer = await (self._ask_all if doubted_until else self._ask_one)(connection, [name], timeout)
+            answer = await (self._ask_all if grace_deadline else self._ask_one)(connection, [name], timeout)
             found = self.cache.topics.get(name)
             if found is not None:
                 return found
-            raise_refusal(answer, name)
-            doubted_until = doubted_until or loop.time() + UNKNOWN_TOPIC_GRACE_S
+            raise_if_denied(answer, name)
+            grace_deadline = grace_deadline or loop.time() + UNKNOWN_TOPIC_GRACE_S
             if answer.version < self.cache.version:
                 raise Busy(f"all reachable brokers have outdated metadata (version {answer.version})")
             if answer.metadata_leader < 0:
                 raise Busy(f"cannot determine whether topic {name!r} exists: the metadata has no leader")
             raise UnknownTopic(f"there is no topic {name!r}")
 
-        def worth_it(error: BaseException) -> bool:
-            return is_retriable(error) or (isinstance(error, UnknownTopic) and loop.time() < doubted_until)
+        def should_retry(error: BaseException) -> bool:
+            return is_retriable(error) or (isinstance(error, UnknownTopic) and loop.time() < grace_deadline)
 
         async with self.suggesting_topic(name):
-            return await retry(look, random=self.runtime.random, deadline=deadline, retriable=worth_it)
+            return await retry(
+                attempt_lookup, random=self.runtime.random, deadline=deadline, retriable=should_retry
+            )
 
     def suggesting_topic(self, name: str) -> contextlib.AsyncExitStack:
         """Return a context manager that adds a "did you mean" hint to an UnknownTopic error for this name.
@@ -267,13 +269,13 @@ class ClusterClient:
         """
         deadline = asyncio.get_running_loop().time() + timeout
 
-        async def look() -> MetadataResponse:
+        async def attempt_lookup() -> MetadataResponse:
             answer = await self._ask_one(await self.connections.any(deadline=deadline), topics, timeout)
             if answer.version < self.cache.version:
                 raise Busy(f"the broker has outdated metadata (version {answer.version})")
             return answer
 
-        return await retry(look, random=self.runtime.random, deadline=deadline)
+        return await retry(attempt_lookup, random=self.runtime.random, deadline=deadline)
 
     async def _ask_all(
         self, first: RpcConnection, topics: list[str] | None, timeout: float
@@ -290,7 +292,8 @@ class ClusterClient:
                 answers.append(await self._ask_one(connection, topics, REQUEST_TIMEOUT_S))
 
         await asyncio.wait(
-            [self.spawn(ask(connection)) for connection in self.connections.open_ones()], timeout=ASK_S
+            [self.spawn(ask(connection)) for connection in self.connections.open_connections()],
+            timeout=LOOKUP_ROUND_S,
         )
         return max(answers, key=attrgetter("version"))
 
@@ -313,19 +316,19 @@ class ClusterClient:
         changed = self.cache.merge(response)
         if self.metadata_view.learn(response.metadata_leader, response.metadata_term):
             changed.append(self.metadata_view)
-        self._tell(changed)
-        for view in [each for each in self._seekers if each.topic in response.refused]:
+        self._notify_leaders_changed(changed)
+        for view in [each for each in self._leader_waiters if each.topic in response.refused]:
             refusal = response.refused[view.topic]
-            for future in self._seekers.pop(view):
+            for future in self._leader_waiters.pop(view):
                 if not future.done():
                     future.set_exception(from_wire(refusal.name, refusal.message, refusal.details))
         if self._age_timer is None and not self._closed:
             self._set_age_timer()
 
-    def _tell(self, changed: list[PartitionView]) -> None:
+    def _notify_leaders_changed(self, changed: list[PartitionView]) -> None:
         if changed:
-            for tell in list(self.leaders_changed):
-                tell(changed)
+            for callback in list(self.leaders_changed):
+                callback(changed)
 
     def topic_created(self, row: TopicRow, version: int) -> TopicView:
         """Cache a newly created topic as the metadata leader described it, and return its view.
@@ -333,8 +336,8 @@ class ClusterClient:
         Raises:
             UnknownTopic: The topic has already been deleted again.
         """
-        self._tell(self.cache.learn(row, version))
-        self._settle()
+        self._notify_leaders_changed(self.cache.learn(row, version))
+        self._resolve_leader_waiters()
         found = self.cache.topics.get(row.name)
         if found is None:
             raise UnknownTopic(f"topic {row.name!r} was deleted right after it was created")
@@ -342,8 +345,8 @@ class ClusterClient:
 
     def topic_deleted(self, name: str, version: int) -> None:
         """Remove a topic from the cache, after the metadata leader has confirmed its deletion."""
-        self._tell(self.cache.forget([name], version))
-        self._settle()
+        self._notify_leaders_changed(self.cache.forget([name], version))
+        self._resolve_leader_waiters()
 
     def _set_age_timer(self) -> None:
         delay = self.metadata_age_s * self.runtime.random.uniform(0.9, 1.1)
@@ -357,8 +360,8 @@ class ClusterClient:
     def refresh_soon(self, topics: Iterable[str]) -> None:
         """Refresh the metadata of these topics in the background, from a few random brokers."""
         self._outdated.update(topics)
-        if not self._refreshes:
-            self._refreshes = True
+        if not self._is_refreshing:
+            self._is_refreshing = True
             self.spawn(self._refresh())
 
     async def _refresh(self) -> None:
@@ -372,12 +375,12 @@ class ClusterClient:
             while self._outdated:
                 names, self._outdated = sorted(self._outdated), set()
                 # Query several brokers: a single one may never respond, or may not know the new leader.
-                connections = self.connections.open_ones()
+                connections = self.connections.open_connections()
                 begin = loop.time()
                 asked = [
-                    self.spawn(self._ask_for_news(connection, names))
+                    self.spawn(self._request_changes(connection, names))
                     for connection in self.runtime.random.sample(
-                        connections, min(len(connections), _REFRESH_FROM)
+                        connections, min(len(connections), _REFRESH_FANOUT)
                     )
                 ]
                 if not connections:
@@ -385,24 +388,24 @@ class ClusterClient:
                 await asyncio.sleep(WATCH_S)
                 # A busy broker takes a while to describe thousands of partitions, so the pause grows with the
                 # response time.
-                await asyncio.wait(asked, timeout=_ANSWER_S, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(asked, timeout=_REFRESH_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
                 await asyncio.sleep(loop.time() - begin - WATCH_S)
         finally:
-            self._refreshes = False
+            self._is_refreshing = False
 
-    async def _ask_for_news(self, connection: RpcConnection, topics: list[str]) -> None:
+    async def _request_changes(self, connection: RpcConnection, topics: list[str]) -> None:
         """Request the metadata that has changed since this broker last responded for the same topics."""
         broker_id = connection.peer.broker_id
-        before = self._seen.get(broker_id)
+        before = self._last_refreshes.get(broker_id)
         seen = before[2] if before is not None and before[:2] == (connection, topics) else 0
         with contextlib.suppress(RaftlogError):  # another broker may still respond
             answer = await self._ask_one(connection, topics, REQUEST_TIMEOUT_S, seen)
-            self._seen[broker_id] = connection, topics, answer.state
-            self._settle()
+            self._last_refreshes[broker_id] = connection, topics, answer.state
+            self._resolve_leader_waiters()
 
     async def _connect_and_ask(self, topics: list[str]) -> None:
         with contextlib.suppress(RaftlogError):
-            await self._ask_quietly(await self.connections.any(), topics)
+            await self._ask_ignoring_errors(await self.connections.any(), topics)
 
     # -- calls -----------------------------------------------------------------------------------------------
 
@@ -483,7 +486,7 @@ class ClusterClient:
             try:
                 return await self.call(connection, request, payload, timeout=left)
             except (NotLeader, UnknownReplica) as error:
-                self.note_refusal(view, connection, error)
+                self.note_not_leader(view, connection, error)
                 raise
 
         return await retry(attempt, random=self.runtime.random, deadline=deadline, retriable=retriable)
@@ -497,7 +500,7 @@ class ClusterClient:
         link = self.connections.links.get(view.leader)
         return None if link is None else link.open()
 
-    def note_refusal(self, view: PartitionView, connection: RpcConnection, error: RaftlogError) -> None:
+    def note_not_leader(self, view: PartitionView, connection: RpcConnection, error: RaftlogError) -> None:
         """Record that a broker does not lead the partition, and apply the leader hint from its error."""
         hint, term = error.details.get("leader"), error.details.get("term")
         known_term = view.term if term is None else int(term)
@@ -519,27 +522,27 @@ class ClusterClient:
         if connection is not None:
             future.set_result(connection)
             return future
-        self._seekers.setdefault(view, []).append(future)
-        future.add_done_callback(partial(self._seeker_done, view))
-        self._seek_afresh = True
+        self._leader_waiters.setdefault(view, []).append(future)
+        future.add_done_callback(partial(self._leader_waiter_done, view))
+        self._reset_seek_backoff = True
         self._seek_wakeup.set()
         if self._seek_task is None:
             self._seek_task = self.spawn(self._seek())
             self._seek_task.add_done_callback(self._seek_ended)
         return future
 
-    def _seeker_done(self, view: PartitionView, future: asyncio.Future[RpcConnection]) -> None:
+    def _leader_waiter_done(self, view: PartitionView, future: asyncio.Future[RpcConnection]) -> None:
         """Remove a cancelled future from those that wait for the partition's leader."""
-        futures = self._seekers.get(view, [])
+        futures = self._leader_waiters.get(view, [])
         if future.cancelled() and future in futures:
             futures.remove(future)
             if not futures:
-                del self._seekers[view]
+                del self._leader_waiters[view]
 
     def no_leader(self, view: PartitionView, seconds: float) -> RequestTimeout:
         """Build the error for a partition whose leader was not found in time."""
-        nobody = self.last_error is not None and not self.connections.open_ones()
-        why = str(self.last_error) if nobody else self.leaderless.why(view)
+        no_broker_reachable = self.last_error is not None and not self.connections.open_connections()
+        why = str(self.last_error) if no_broker_reachable else self.leaderless.why(view)
         reason = f": {why}" if why else ""
         return RequestTimeout(
             f"no leader of {view} was found within {seconds:g} s{reason}", indeterminate=False
@@ -549,30 +552,30 @@ class ClusterClient:
         attempt = 0
         while True:
             self._seek_wakeup.clear()
-            self._settle()
-            if not self._seekers:
+            self._resolve_leader_waiters()
+            if not self._leader_waiters:
                 return
-            attempt = 1 if self._seek_afresh else attempt + 1
-            self._seek_afresh = False
+            attempt = 1 if self._reset_seek_backoff else attempt + 1
+            self._reset_seek_backoff = False
             await self._ask_hosts()
-            self._settle()
-            await self.leaderless.look(self._seekers, self.connections.open_ones())
-            if self._seekers and not self._seek_afresh:
+            self._resolve_leader_waiters()
+            await self.leaderless.diagnose(self._leader_waiters, self.connections.open_connections())
+            if self._leader_waiters and not self._reset_seek_backoff:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(BACKOFF.delay(attempt, self.runtime.random)):
                         await self._seek_wakeup.wait()
 
     def _seek_ended(self, task: asyncio.Task[None]) -> None:
         self._seek_task = None
-        is_cut_off = task.cancelled() and not self._closed  # the event loop is shutting down
-        if self._seekers and (is_cut_off or (not task.cancelled() and task.exception() is None)):
+        is_loop_stopping = task.cancelled() and not self._closed  # the event loop is shutting down
+        if self._leader_waiters and (is_loop_stopping or (not task.cancelled() and task.exception() is None)):
             # Restart the search: either producers are still delivering during shutdown, or a caller started
             # waiting after the task found no waiters but before this callback ran.
             self._seek_task = self.spawn(self._seek())
             self._seek_task.add_done_callback(self._seek_ended)
             return
         error = Closed("this client is closed") if task.cancelled() else task.exception()
-        seekers, self._seekers = self._seekers, {}
+        seekers, self._leader_waiters = self._leader_waiters, {}
         for futures in seekers.values():
             for future in futures:
                 if not future.done():
@@ -580,18 +583,18 @@ class ClusterClient:
 
     def _wake_seek(self) -> None:
         """Check all waiting partitions again, because a connection was opened or closed."""
-        self._settle()
+        self._resolve_leader_waiters()
 
-    def _settle(self) -> None:
+    def _resolve_leader_waiters(self) -> None:
         """Resolve the futures of partitions with a connected leader, and connect to the known leaders of
         others."""
-        for view in list(self._seekers):
+        for view in list(self._leader_waiters):
             connection = self.route(view)
             if connection is None and not view.deleted:
                 if view.leader != NO_LEADER and not self._closed:
                     self.connections.dial(view.leader)
                 continue
-            for future in self._seekers.pop(view):
+            for future in self._leader_waiters.pop(view):
                 if future.done():
                     continue
                 if view.deleted or connection is None:
@@ -603,25 +606,25 @@ class ClusterClient:
         """Query the brokers that host partitions with an unknown leader, and wait up to ASK_S for their
         responses.
         """
-        topics = sorted({view.topic for view in self._seekers if view is not self.metadata_view})
-        hosts = {broker for view in self._seekers for broker in view.replicas}
+        topics = sorted({view.topic for view in self._leader_waiters if view is not self.metadata_view})
+        hosts = {broker for view in self._leader_waiters for broker in view.replicas}
         for broker in hosts:
             self.connections.dial(broker)
         asked = [connection for broker in hosts if (connection := self.connections.open(broker)) is not None]
-        if len(asked) > _ASK_ALL_MAX:
+        if len(asked) > _QUERY_ALL_HOSTS_MAX:
             await self._ask_some({each.peer.broker_id: each for each in asked}, topics)
             return
         if not asked:
             try:
-                async with asyncio.timeout(ASK_S):
+                async with asyncio.timeout(LOOKUP_ROUND_S):
                     asked = [await self.connections.any()]
             except RaftlogError as error:
                 self.last_error = error  # the next round tries again
                 return
             except TimeoutError:
                 return
-        waiting = [self.spawn(self._ask_quietly(connection, topics)) for connection in asked]
-        await asyncio.wait(waiting, timeout=ASK_S)
+        waiting = [self.spawn(self._ask_ignoring_errors(connection, topics)) for connection in asked]
+        await asyncio.wait(waiting, timeout=LOOKUP_ROUND_S)
 
     async def _ask_some(self, hosts: dict[int, RpcConnection], topics: list[str]) -> None:
         """Query only one host of each partition whose leader is unknown, as needed in a large cluster.
@@ -630,27 +633,27 @@ class ClusterClient:
         are chosen randomly in each round, skipping those whose previous response is still outstanding.
         """
         chosen: dict[int, asyncio.Task[None]] = {}
-        for view in self._seekers:
+        for view in self._leader_waiters:
             free = [each for each in view.replicas if each in hosts and each not in self._unanswered]
             if free and chosen.keys().isdisjoint(view.replicas):
                 broker_id = self.runtime.random.choice(free)
                 self._unanswered.add(broker_id)
                 chosen[broker_id] = self.spawn(
-                    self._ask_quietly(hosts[broker_id], topics, briefly=bool(chosen))
+                    self._ask_ignoring_errors(hosts[broker_id], topics, briefly=bool(chosen))
                 )
                 chosen[broker_id].add_done_callback(partial(self._answered, broker_id))
         if chosen:
-            await asyncio.wait(chosen.values(), timeout=ASK_S)
+            await asyncio.wait(chosen.values(), timeout=LOOKUP_ROUND_S)
 
     def _answered(self, broker_id: int, _task: asyncio.Task[None]) -> None:
         self._unanswered.discard(broker_id)
 
-    async def _ask_quietly(
+    async def _ask_ignoring_errors(
         self, connection: RpcConnection, topics: list[str], *, briefly: bool = False
     ) -> None:
         with contextlib.suppress(RaftlogError):  # another broker or the next round may succeed
             await self._ask_one(connection, topics, REQUEST_TIMEOUT_S, briefly=briefly)
-            self._settle()
+            self._resolve_leader_waiters()
 
     # -- background tasks, and the end -----------------------------------------------------------------------
 
@@ -667,9 +670,9 @@ class ClusterClient:
         When an event loop shuts down, it cancels all of its tasks before producers have delivered their last
         records.
         """
-        self.if_cut_off(self.spawn(work()), lambda: self.keep_running(work))
+        self.restart_if_cancelled(self.spawn(work()), lambda: self.keep_running(work))
 
-    def if_cut_off(self, task: asyncio.Task[None], again: Callable[[], object]) -> None:
+    def restart_if_cancelled(self, task: asyncio.Task[None], again: Callable[[], object]) -> None:
         """Call ``again`` if the task is cancelled before this client is closed; see :meth:`keep_running`."""
         task.add_done_callback(lambda _: again() if task.cancelled() and not self._closed else None)
 
@@ -693,7 +696,7 @@ class ClusterClient:
             await asyncio.wait(tasks)
 
 
-def raise_refusal(answer: MetadataResponse, topic: str) -> None:
+def raise_if_denied(answer: MetadataResponse, topic: str) -> None:
     """Raise the broker's error if the response denies this user access to the topic."""
     refusal = answer.refused.get(topic)
     if refusal is not None:

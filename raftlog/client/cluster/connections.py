@@ -24,7 +24,7 @@ from raftlog.errors import (
     RequestTimeout,
     UntrustedCertificate,
 )
-from raftlog.former_paths import add_first_path, keeps_path
+from raftlog.former_paths import pickled_under_original_path, register_original_path
 from raftlog.net.connection import RpcConnection
 from raftlog.net.dialer import Dialer
 from raftlog.net.direct import DirectNetwork, DirectTransport
@@ -36,13 +36,13 @@ from raftlog.security.credentials import Credentials
 log = logging.getLogger("raftlog.client")
 
 DIAL_TIMEOUT_S: Final = 3.0
-DIALS_AT_ONCE: Final = 3
+CONCURRENT_DIALS_MAX: Final = 3
 _FORKED_DIALS_MAX: Final = 3
 
 Address = tuple[str, int]
 
 
-@keeps_path
+@pickled_under_original_path
 class Bootstrap(msgspec.Struct, frozen=True):
     """Everything that a client needs to connect to a cluster.
 
@@ -138,7 +138,7 @@ class Connections:
         link = self.links.get(broker_id)
         return None if link is None else link.open()
 
-    def open_ones(self) -> list[RpcConnection]:
+    def open_connections(self) -> list[RpcConnection]:
         """Return all open connections."""
         return [connection for link in self.links.values() if (connection := link.open()) is not None]
 
@@ -226,17 +226,17 @@ class Connections:
             async with asyncio.timeout_at(deadline):
                 return await self._any(avoid)
         except TimeoutError as error:
-            raise RequestTimeout(self._nobody_at(self._addresses()), indeterminate=False) from error
+            raise RequestTimeout(self._unreachable_message(self._addresses()), indeterminate=False) from error
 
     async def _any(self, avoid: Collection[int]) -> RpcConnection:
         if self._closed:
             raise Closed("this client is closed")
-        opened = self.open_ones()
+        opened = self.open_connections()
         preferred = [connection for connection in opened if connection.peer.broker_id not in avoid]
         if not preferred and avoid:
             others = [link.address for broker_id, link in self.links.items() if broker_id not in avoid]
             with contextlib.suppress(ConnectionLost):
-                return await self._first(others)
+                return await self._connect_to_first(others)
         if opened:
             return self._runtime.random.choice(preferred or opened)
         if self._search is None or self._search.done():
@@ -248,7 +248,7 @@ class Connections:
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if search.cancelled() and not (task and task.cancelling()):
-                raise self._broken_off() from None
+                raise self._cancelled_dial_error() from None
             raise
 
     async def _find(self) -> RpcConnection:
@@ -256,45 +256,45 @@ class Connections:
         again.
         """
         try:
-            return await self._first(self._addresses())
+            return await self._connect_to_first(self._addresses())
         except ConnectionLost:
             if self._refresh is None:
                 raise
         self._bootstrap = await self._refresh()
-        return await self._first(list(self._bootstrap.addresses))
+        return await self._connect_to_first(list(self._bootstrap.addresses))
 
     def _addresses(self) -> list[Address]:
         known = [link.address for link in self.links.values()]
         return [*dict.fromkeys([*known, *self._bootstrap.addresses])]
 
-    async def _first(self, addresses: list[Address]) -> RpcConnection:
+    async def _connect_to_first(self, addresses: list[Address]) -> RpcConnection:
         """Dial the addresses a few at a time, and return the first connection that succeeds.
 
         Version and certificate errors are raised only if no other broker responds. During an upgrade, only
         some brokers may be incompatible with this client, and a bad certificate may affect a single broker.
         """
         error: RaftlogError = ConnectionLost(f"no address of cluster {self._bootstrap.name!r} is known")
-        stranger: IncompatibleVersion | UntrustedCertificate | None = None
+        handshake_error: IncompatibleVersion | UntrustedCertificate | None = None
         self._runtime.random.shuffle(addresses)
-        for start in range(0, len(addresses), DIALS_AT_ONCE):
-            pending = {self._dial(address) for address in addresses[start : start + DIALS_AT_ONCE]}
+        for start in range(0, len(addresses), CONCURRENT_DIALS_MAX):
+            pending = {self._dial(address) for address in addresses[start : start + CONCURRENT_DIALS_MAX]}
             while pending:
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
-                    failure = task.exception() if not task.cancelled() else self._broken_off()
+                    failure = task.exception() if not task.cancelled() else self._cancelled_dial_error()
                     if failure is None:
                         return task.result()
                     if isinstance(failure, IncompatibleVersion | UntrustedCertificate):
-                        stranger = failure
+                        handshake_error = failure
                     elif not isinstance(failure, RaftlogError) or not is_retriable(failure):
                         raise failure
                     else:
                         error = failure
-        if stranger is not None:
-            raise stranger
-        raise ConnectionLost(self._nobody_at(addresses)) from error
+        if handshake_error is not None:
+            raise handshake_error
+        raise ConnectionLost(self._unreachable_message(addresses)) from error
 
-    def _broken_off(self) -> RaftlogError:
+    def _cancelled_dial_error(self) -> RaftlogError:
         """Build the error for a connection attempt that was cancelled by :meth:`close` or by event loop
         shutdown.
         """
@@ -302,17 +302,17 @@ class Connections:
             return Closed("this client is closed")
         return ConnectionLost("the attempt to connect was cancelled", indeterminate=False)
 
-    def _nobody_at(self, addresses: list[Address]) -> str:
+    def _unreachable_message(self, addresses: list[Address]) -> str:
         places = ", ".join(f"{host}:{port}" for host, port in addresses)
         if self._bootstrap.credentials is not None:
             return (
                 f"no broker answers at {places}: use the addresses that `raftlog status` shows, which "
                 "differ from those for Kafka clients"
             )
-        way = ""
+        hint = ""
         if self._bootstrap.transport == "streams":
-            way = "; a client that cannot reach these ports connects with transport='actor'"
-        return f"no broker of cluster {self._bootstrap.name!r} answers at {places}{way}"
+            hint = "; a client that cannot reach these ports connects with transport='actor'"
+        return f"no broker of cluster {self._bootstrap.name!r} answers at {places}{hint}"
 
     def _dial(self, address: Address) -> asyncio.Task[RpcConnection]:
         task = self._dials.get(address)
@@ -383,10 +383,10 @@ class Connections:
             tasks.append(self._search)
         for task in tasks:
             task.cancel()
-        for connection in self.open_ones():
+        for connection in self.open_connections():
             connection.close()
         if tasks:
             await asyncio.wait(tasks)
 
 
-add_first_path(__name__)
+register_original_path(__name__)

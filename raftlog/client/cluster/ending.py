@@ -27,7 +27,7 @@ has_begun = False
 """True once raftlog's ``atexit`` function has started."""
 
 
-class Patience:
+class ExitTimeBudget:
     """The remaining time budget for waiting on an unresponsive cluster at process exit.
 
     Use it as a context manager around a wait for deliveries. If the wait fails, the error is suppressed and
@@ -58,7 +58,7 @@ class Patience:
         return True
 
 
-patience = Patience()
+patience = ExitTimeBudget()
 
 
 def flush_logging() -> None:

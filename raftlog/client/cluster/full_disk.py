@@ -19,7 +19,7 @@ RECENT_MS: Final = 10_000
 """A disk-full error counts as recent for this time, which is longer than the backoff between retries."""
 
 
-class FullDisk:
+class FullDiskTracker:
     """Remembers the last disk-full error that a client received, and rate-limits the warnings.
 
     Args:
@@ -28,7 +28,7 @@ class FullDisk:
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
-        self._heard: tuple[int, StorageFull] | None = None
+        self._last_error: tuple[int, StorageFull] | None = None
         self._warned_ms: int | None = None
 
     def note(self, error: StorageFull) -> None:
@@ -36,7 +36,7 @@ class FullDisk:
         minute.
         """
         now_ms = self._wall_ms()
-        self._heard = now_ms, error
+        self._last_error = now_ms, error
         if self._warned_ms is None or now_ms - self._warned_ms >= WARN_AGAIN_MS:
             self._warned_ms = now_ms
             log.warning("a broker's disk is full, and writes are waiting for free space: %s", error)
@@ -44,5 +44,5 @@ class FullDisk:
     @property
     def recent(self) -> StorageFull | None:
         """The last disk-full error, or None if there was none within RECENT_MS. Thread-safe."""
-        heard = self._heard
+        heard = self._last_error
         return heard[1] if heard is not None and self._wall_ms() - heard[0] <= RECENT_MS else None

@@ -18,7 +18,7 @@ from typing import Any
 
 from raftlog.errors import Closed, RequestTimeout, UseAfterFork
 
-SETTLE_S = 10.0
+DRAIN_TIMEOUT_S = 10.0
 """How long a thread waits for the event loop to drain the inbox."""
 
 
@@ -92,9 +92,9 @@ class Inbox:
         latch = threading.Lock()
         latch.acquire()
         self.put(latch.release)
-        if not acquire_within(latch, SETTLE_S):
+        if not acquire_within(latch, DRAIN_TIMEOUT_S):
             raise RequestTimeout(
-                f"raftlog's event loop has not responded for {SETTLE_S:g} s: a callback may be blocking it"
+                f"raftlog's event loop has not responded for {DRAIN_TIMEOUT_S:g} s: a callback may be blocking it"
             )
 
     def check_may_block(self) -> None:

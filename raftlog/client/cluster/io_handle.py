@@ -7,7 +7,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from raftlog.client.cluster.dependents import Core
 from raftlog.client.cluster.handle import Handle, leaving
-from raftlog.client.cluster.process_client import Connects, ProcessClient
+from raftlog.client.cluster.process_client import HasProcessClient, ProcessClient
 
 CoreT = TypeVar("CoreT", bound=Core)
 
@@ -26,7 +26,7 @@ class IoHandle(Handle, Generic[CoreT]):
 
     _core: CoreT
 
-    def __init__(self, kind: str, owner: Connects, client: ProcessClient) -> None:
+    def __init__(self, kind: str, owner: HasProcessClient, client: ProcessClient) -> None:
         super().__init__(kind)
         self._owner = owner
         self._io = client.io

@@ -131,12 +131,14 @@ def check_threads() -> None:
         ConfigError: Threads have been monkey-patched.
     """
     # Check on every call, because _thread may have been patched after this module was imported.
-    by = _thread.start_new_thread.__module__.partition(".")[0]
-    if by == "_thread":
+    patched_by = _thread.start_new_thread.__module__.partition(".")[0]
+    if patched_by == "_thread":
         return
-    patch = {"gevent": "gevent.monkey.patch_all", "eventlet": "eventlet.monkey_patch"}.get(by, "patch")
+    patch = {"gevent": "gevent.monkey.patch_all", "eventlet": "eventlet.monkey_patch"}.get(
+        patched_by, "patch"
+    )
     raise ConfigError(
-        f"{by} has replaced this process's threads, but raftlog needs a real thread for its I/O",
+        f"{patched_by} has replaced this process's threads, but raftlog needs a real thread for its I/O",
         hint=f"leave threads unpatched with {patch}(thread=False), or use raftlog in a separate process",
     )
 

@@ -26,10 +26,10 @@ log = logging.getLogger("raftlog.client")
 
 METADATA: Final = "__metadata"
 """The topic name under which brokers report their replicas of the metadata group."""
-FIRST_S: Final = 2.0
+DIAGNOSE_AFTER_S: Final = 2.0
 """The client investigates a missing leader only after this time, to allow for a normal election."""
-_AGAIN_S: Final = 10.0
-_ANSWER_S: Final = 0.5
+_DIAGNOSE_INTERVAL_S: Final = 10.0
+_STATUS_TIMEOUT_S: Final = 0.5
 
 
 def lost_power(replicas: Collection[int], faults: Mapping[int, str]) -> bool:
@@ -44,10 +44,10 @@ def lost_power(replicas: Collection[int], faults: Mapping[int, str]) -> bool:
     return bool(replicas) and votes <= len(replicas) // 2
 
 
-CAUSE = "most of its replicas lost power together and may lack their last records"
+POWER_LOSS_CAUSE = "most of its replicas lost power together and may lack their last records"
 
 
-RECOVER: Final = "or see `raftlog recover --help` if their disks are lost for good"
+RECOVER_ADVICE: Final = "or see `raftlog recover --help` if their disks are lost for good"
 
 
 def _without_voters(statuses: Sequence[BrokerStatusResponse]) -> str:
@@ -61,11 +61,11 @@ def _without_voters(statuses: Sequence[BrokerStatusResponse]) -> str:
         return ""
     return (
         f"of the {len(voters)} brokers that vote on it, these do not answer: {', '.join(map(str, missing))}; "
-        f"start their nodes, then `raftlog start`, {RECOVER}"
+        f"start their nodes, then `raftlog start`, {RECOVER_ADVICE}"
     )
 
 
-def consent(topic: str, cluster: str | None = None) -> str:
+def unclean_election_command(topic: str, cluster: str | None = None) -> str:
     """Return the shell command that enables unclean leader election for a topic, accepting possible data
     loss.
     """
@@ -74,7 +74,7 @@ def consent(topic: str, cluster: str | None = None) -> str:
     )
 
 
-class Leaderless:
+class LeaderlessDiagnosis:
     """Diagnoses partitions that have had no leader for a few seconds.
 
     Args:
@@ -85,15 +85,15 @@ class Leaderless:
         self._cluster = None if cluster in ("", "default") else cluster
         self._since: dict[PartitionView, float] = {}
         self._asked_at = 0.0
-        self._stuck: dict[PartitionView, str] = {}
+        self._reasons: dict[PartitionView, str] = {}
 
     def why(self, view: PartitionView) -> str:
         """Return why the partition has no leader and what to do, or an empty string if the reason is
         unknown.
         """
-        return self._stuck.get(view, "")
+        return self._reasons.get(view, "")
 
-    async def look(self, views: Collection[PartitionView], hosts: Sequence[RpcConnection]) -> None:
+    async def diagnose(self, views: Collection[PartitionView], hosts: Sequence[RpcConnection]) -> None:
         """Query the brokers about partitions that remain leaderless, and log new findings. The queries are
         rate-limited.
 
@@ -103,14 +103,14 @@ class Leaderless:
         """
         now = asyncio.get_running_loop().time()
         self._since = {view: self._since.get(view, now) for view in views}
-        self._stuck = {view: why for view, why in self._stuck.items() if view in self._since}
-        old = [view for view, since in self._since.items() if now - since >= FIRST_S]
-        if not old or not hosts or now < self._asked_at + _AGAIN_S:
+        self._reasons = {view: why for view, why in self._reasons.items() if view in self._since}
+        old = [view for view, since in self._since.items() if now - since >= DIAGNOSE_AFTER_S]
+        if not old or not hosts or now < self._asked_at + _DIAGNOSE_INTERVAL_S:
             return
         self._asked_at = now
         request = BrokerStatusRequest(sorted({view.topic if view.topic_id else METADATA for view in old}))
         answers = await asyncio.gather(
-            *(host.call(request, timeout=_ANSWER_S) for host in hosts), return_exceptions=True
+            *(host.call(request, timeout=_STATUS_TIMEOUT_S) for host in hosts), return_exceptions=True
         )
         faults: dict[tuple[str, int], dict[int, str]] = {}
         statuses = []
@@ -128,9 +128,9 @@ class Leaderless:
                 why = _without_voters(statuses)
             elif lost_power(view.replicas, faults.get((view.topic, view.index), {})):
                 why = (
-                    f"{CAUSE}; {consent(view.topic, self._cluster)} lets it continue with the remaining "
+                    f"{POWER_LOSS_CAUSE}; {unclean_election_command(view.topic, self._cluster)} lets it continue with the remaining "
                     "records"
                 )
             if why and why != self.why(view):
                 log.warning("%s has no leader: %s", view, why)
-            self._stuck[view] = why
+            self._reasons[view] = why

@@ -47,7 +47,7 @@ _inherited: list[ProcessClient] = []
 """Clients of the parent process after a fork: never used, and never freed."""
 
 
-class Connects(Protocol):
+class HasProcessClient(Protocol):
     """The part of :class:`raftlog.Log` that handles need: access to its client in this process."""
 
     def _connected(self) -> ProcessClient: ...

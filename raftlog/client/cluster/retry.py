@@ -46,7 +46,7 @@ def is_retriable(error: BaseException) -> bool:
     return isinstance(error, RaftlogError) and error.retriable
 
 
-class Doubts:
+class UncertainAttempts:
     """Tracks whether an earlier attempt of a request may have succeeded although its response was lost.
 
     The retry of such an attempt is rejected, for example with TopicExists, and the caller can treat that as

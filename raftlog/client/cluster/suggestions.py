@@ -17,7 +17,7 @@ from raftlog.names import did_you_mean
 
 LIST_TIMEOUT_S: Final = 2.0
 """The timeout for listing candidate names. It is short because the names only improve an error message."""
-TOPICS_KEPT_S: Final = 10.0
+TOPIC_LIST_TTL_S: Final = 10.0
 """The topic list is cached for this time, so that a program that polls for a missing topic does not list all
 topics each time.
 """
@@ -37,9 +37,9 @@ class Suggestions:
     async def for_topic(self, name: str, known: Iterable[str], list_all: Lister) -> str:
         """Suggest one of the topics that the client knows, or that ``list_all`` returns."""
         now = asyncio.get_running_loop().time()
-        if now - self._listed_at >= TOPICS_KEPT_S:
+        if now - self._listed_at >= TOPIC_LIST_TTL_S:
             self._listed_at = now
-            self._topics = await _quickly(list_all)
+            self._topics = await _list_or_empty(list_all)
         # "orders.dead" and "orders.results" are created on demand, so do not treat them as typos for
         # "orders".
         names = {each for each in (*known, *self._topics) if not name.startswith(f"{each}.")}
@@ -47,7 +47,7 @@ class Suggestions:
 
     async def for_group(self, name: str, list_all: Lister) -> str:
         """Suggest one of the groups that ``list_all`` returns."""
-        return did_you_mean(name, await _quickly(list_all))
+        return did_you_mean(name, await _list_or_empty(list_all))
 
     def is_first_use(self, group: str) -> bool:
         """Record that this client uses the group, and return whether this is the first time."""
@@ -59,7 +59,7 @@ class Suggestions:
         return True
 
 
-async def _quickly(list_all: Lister) -> list[str]:
+async def _list_or_empty(list_all: Lister) -> list[str]:
     with contextlib.suppress(RaftlogError, TimeoutError):
         async with asyncio.timeout(LIST_TIMEOUT_S):
             return await list_all()

@@ -15,10 +15,10 @@ from raftlog.net.tls import ClientTls, ServerTls
 
 log = logging.getLogger("raftlog.client")
 
-STREAMS_S: Final = 1.0
+PORT_PROBE_TIMEOUT_S: Final = 1.0
 """How long ``transport="auto"`` waits for a TCP connection to a broker's port."""
 
-_Made = tuple[asyncio.Transport, StreamProtocol]
+_ConnectResult = tuple[asyncio.Transport, StreamProtocol]
 _Factory = Callable[[], StreamProtocol]
 
 
@@ -28,7 +28,9 @@ class Tunnels(Protocol):
     async def addresses(self) -> list[Address]:
         """Return the addresses of the brokers whose actors can be called now."""
 
-    async def connect(self, protocol_factory: _Factory, host: str, port: int, *, timeout: float) -> _Made:
+    async def connect(
+        self, protocol_factory: _Factory, host: str, port: int, *, timeout: float
+    ) -> _ConnectResult:
         """Connect as :meth:`Network.connect` does."""
 
 
@@ -69,7 +71,7 @@ class ChosenNetwork:
         *,
         timeout: float,
         tls: ClientTls | None = None,
-    ) -> _Made:
+    ) -> _ConnectResult:
         """Connect as :meth:`Network.connect` does. Actor calls need no TLS.
 
         Raises:
@@ -78,12 +80,12 @@ class ChosenNetwork:
         if self.transport == "auto":
             try:
                 made = await self._streams.connect(
-                    protocol_factory, host, port, timeout=min(timeout, STREAMS_S), tls=tls
+                    protocol_factory, host, port, timeout=min(timeout, PORT_PROBE_TIMEOUT_S), tls=tls
                 )
             except ConnectionLost:
                 await self._choose()
             else:
-                self._take("streams", f"{host}:{port} answers")
+                self._select_transport("streams", f"{host}:{port} answers")
                 return made
         if self.transport == "actor":
             return await self._tunnels.connect(protocol_factory, host, port, timeout=timeout)
@@ -91,29 +93,33 @@ class ChosenNetwork:
 
     async def _choose(self) -> None:
         if self._choice is None or self._choice.done():
-            self._choice = asyncio.get_running_loop().create_task(self._look())
+            self._choice = asyncio.get_running_loop().create_task(self._probe_transports())
             self._choice.add_done_callback(ignore_exception)
         await asyncio.shield(self._choice)  # this caller's timeout must not cancel it for other waiters
 
-    async def _look(self) -> None:
+    async def _probe_transports(self) -> None:
         addresses = await self._tunnels.addresses()
         if not addresses:
             raise ConnectionLost(f"neither the ports nor the actors of cluster {self._cluster!r} respond")
-        answers = await asyncio.gather(*(self._answers(address) for address in addresses))
+        answers = await asyncio.gather(*(self._port_responds(address) for address in addresses))
         if any(answers):
-            self._take("streams", "a broker's port answers")
+            self._select_transport("streams", "a broker's port answers")
         else:
-            self._take("actor", f"the actors respond, but none of the {len(addresses)} brokers' ports does")
+            self._select_transport(
+                "actor", f"the actors respond, but none of the {len(addresses)} brokers' ports does"
+            )
 
-    async def _answers(self, address: Address) -> bool:
+    async def _port_responds(self, address: Address) -> bool:
         try:
-            transport, _ = await self._streams.connect(asyncio.Protocol, *address, timeout=STREAMS_S)
+            transport, _ = await self._streams.connect(
+                asyncio.Protocol, *address, timeout=PORT_PROBE_TIMEOUT_S
+            )
         except ConnectionLost:
             return False
         transport.abort()
         return True
 
-    def _take(self, transport: str, reason: str) -> None:
+    def _select_transport(self, transport: str, reason: str) -> None:
         if self.transport == "auto":
             self.transport = transport
             log.info("cluster %r is reached over transport=%r: %s", self._cluster, transport, reason)

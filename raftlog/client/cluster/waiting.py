@@ -58,20 +58,20 @@ def block_until(register: Register, timeout: float | None) -> bool:
     """
     latch = threading.Lock()
     latch.acquire()
-    take_back = register(latch.release)
-    is_called = False
+    unregister = register(latch.release)
+    names_match = False
     try:
-        is_called = acquire_within(latch, timeout)
+        names_match = acquire_within(latch, timeout)
     finally:
-        if not is_called:
-            take_back()
-    return is_called
+        if not names_match:
+            unregister()
+    return names_match
 
 
 async def wait_until(register: Register, timeout: float | None) -> bool:
     """Wait like :func:`block_until`, but in a task. The callback must be called on the running loop."""
     arrived: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    take_back = register(partial(_settle, arrived))
+    unregister = register(partial(_resolve, arrived))
     try:
         if timeout is None:
             await arrived
@@ -82,11 +82,11 @@ async def wait_until(register: Register, timeout: float | None) -> bool:
         return False
     finally:
         if not arrived.done() or arrived.cancelled():
-            take_back()
+            unregister()
     return True
 
 
-def _settle(future: asyncio.Future[None]) -> None:
+def _resolve(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
 

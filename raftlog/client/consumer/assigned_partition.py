@@ -31,7 +31,7 @@ COMMITTED: Final = -3
 """A sentinel offset that means "start at the group's committed offset". ``net.rpc`` defines the other
 sentinels.
 """
-GROUP_BEGINS: Final = -4
+LATEST_AND_COMMIT: Final = -4
 """A sentinel offset that means "start at the end of the partition, and commit that offset for the group". If
 the following records have to be read again, the group then resumes from that offset rather than from a later
 end.
@@ -261,7 +261,7 @@ class AssignedPartition:
         return self.stop_offset is not None and position is not None and position >= self.stop_offset
 
     @property
-    def has_something(self) -> bool:
+    def has_records_or_error(self) -> bool:
         """Whether the partition may have a record to return, or an error to raise."""
         if self.paused or (self.stop_offset is not None and (self.position or 0) >= self.stop_offset):
             return False

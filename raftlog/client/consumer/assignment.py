@@ -27,8 +27,8 @@ from raftlog.client.consumer.offsets import (
     UNKNOWN_TERM,
     PartitionName,
     PartitionNames,
-    place_of,
-    places_of,
+    to_topic_partition,
+    to_topic_partitions,
 )
 from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, RaftlogError, UnknownPartition
@@ -62,7 +62,7 @@ class Assignment:
         self.closed = False
         """True once the consumer is closed and returns no more records."""
         self.partitions: dict[TopicPartition, AssignedPartition] = {}
-        self.turns: OrderedDict[AssignedPartition, None] = OrderedDict()
+        self.round_robin: OrderedDict[AssignedPartition, None] = OrderedDict()
         """The round-robin queue of partitions that may have records. The first one is read next, and then
         moves to the end.
         """
@@ -119,10 +119,10 @@ class Assignment:
 
     def fetch(self) -> None:
         """Make the fetcher fetch exactly the currently assigned partitions."""
-        self.turns = OrderedDict.fromkeys(self.partitions.values())
-        self._moved = dict(self.turns)
+        self.round_robin = OrderedDict.fromkeys(self.partitions.values())
+        self._moved = dict(self.round_robin)
         self.current = NO_PARTITION
-        self._fetcher.assign(self.turns)
+        self._fetcher.assign(self.round_robin)
 
     def close(self) -> None:
         """Stop returning records, including those that were auto-committed in advance. Positions are
@@ -139,7 +139,7 @@ class Assignment:
             UnknownPartition: The partition is not assigned to this consumer.
             Closed: The consumer is closed.
         """
-        name = place_of(place)
+        name = to_topic_partition(place)
         each = self.partitions.get(name)
         if each is None:
             if self.closed:
@@ -153,7 +153,7 @@ class Assignment:
         """
         if not places:
             return list(self.partitions.values())
-        return [self.find(place) for place in places_of(places)]
+        return [self.find(place) for place in to_topic_partitions(places)]
 
     # -- positions -------------------------------------------------------------------------------------------
 
@@ -172,7 +172,7 @@ class Assignment:
 
     def resume(self, each: AssignedPartition) -> None:
         """Unpause a partition, so that its records are returned again."""
-        self.turns[each] = None
+        self.round_robin[each] = None
         each.resume()
 
     def restore_positions(self) -> None:
@@ -193,7 +193,7 @@ class Assignment:
 
     def uncommitted(self) -> list[AssignedPartition]:
         """Return the partitions whose position may differ from the committed offset."""
-        for each in list(self._fetcher.news):  # not removed here: take_news() still needs them
+        for each in list(self._fetcher.updated_partitions):  # not removed here: take_news() still needs them
             if self.partitions.get(each.name) is each:
                 self._moved[each] = None
         moving = {self.current, *(self.undo or ())}  # being advanced by an iterator or a poll
@@ -215,37 +215,37 @@ class Assignment:
             return
         undo = self.undo
         self.undo = undo or {}
-        self.fill(each, decode_batch, quiet=True)
+        self.fill(each, decode_batch, defer_error=True)
         self.undo = undo
 
     # -- records ---------------------------------------------------------------------------------------------
 
-    def take_news(self) -> None:
+    def enqueue_updated_partitions(self) -> None:
         """Add the partitions for which the fetcher has new data to the round-robin queue."""
-        news = self._fetcher.news
-        while news:
-            each, _ = news.popitem()
+        updated_partitions = self._fetcher.updated_partitions
+        while updated_partitions:
+            each, _ = updated_partitions.popitem()
             if self.partitions.get(each.name) is each:
-                self.turns[each] = self._moved[each] = None
+                self.round_robin[each] = self._moved[each] = None
 
-    def next_turn(self) -> AssignedPartition | None:
+    def next_ready_partition(self) -> AssignedPartition | None:
         """Return the next partition in round-robin order that has records or an error, or None if there is
         none.
         """
-        turns = self.turns
-        while turns:
-            each = next(iter(turns))
-            if each.has_something:
-                turns.move_to_end(each)
+        round_robin = self.round_robin
+        while round_robin:
+            each = next(iter(round_robin))
+            if each.has_records_or_error:
+                round_robin.move_to_end(each)
                 return each
-            del turns[each]
+            del round_robin[each]
         return None
 
-    def fill(self, each: AssignedPartition, decode: Decoder, *, quiet: bool) -> int:
+    def fill(self, each: AssignedPartition, decode: Decoder, *, defer_error: bool) -> int:
         """Decode the partition's next batch, unless decoded records remain.
 
         Args:
-            quiet: Do not raise the partition's error now, but leave it for a later call.
+            defer_error: Do not raise the partition's error now, but leave it for a later call.
 
         Returns:
             The number of decoded records that may be returned to the user.
@@ -268,7 +268,7 @@ class Assignment:
                 self._fetcher.wake()
             if found:
                 return each.available()
-        if each.buffer.error is not None and not quiet:
+        if each.buffer.error is not None and not defer_error:
             self._raise_or_reset(each, each.buffer.error)
         return 0
 
@@ -288,7 +288,7 @@ class Assignment:
             for name, each in self.partitions.items():
                 each.stop_offset = None if stop_offsets is None else stop_offsets.get(name)
                 each.ready = 0
-                self.turns[each] = None
+                self.round_robin[each] = None
                 if stop_offsets is not None and each.stop_offset is None:
                     self.without_stop_offset[name] = None
             self.stop_offsets = stop_offsets
@@ -303,7 +303,7 @@ class Assignment:
             if each is not None:
                 each.stop_offset = offset
                 each.ready = 0
-                self.turns[each] = None
+                self.round_robin[each] = None
             self.without_stop_offset.pop(name, None)
 
     def all_stopped(self) -> bool:

@@ -13,7 +13,7 @@ from raftlog.record.columns import columns_of, decode_columns, table_of
 from raftlog.record.frame import Buffer
 from raftlog.record.types import Record
 
-_FEW_RECORDS: Final = 64
+_COLUMNAR_RECORDS_MIN: Final = 64
 """Batches with fewer records are decoded into Record objects and converted to columns together, because
 columnar decoding has a fixed cost per batch.
 """
@@ -21,12 +21,12 @@ columnar decoding has a fixed cost per batch.
 
 def decode(batch: Buffer, topic: str, partition: int, *, check: bool) -> list[Record] | pa.RecordBatch:
     """Decode a batch into Arrow columns, or into a list of records if the batch is small."""
-    if BatchHeader.parse(batch).record_count < _FEW_RECORDS:
+    if BatchHeader.parse(batch).record_count < _COLUMNAR_RECORDS_MIN:
         return decode_batch(batch, topic, partition, check=check)
     return decode_columns(batch, topic, partition, check=check)
 
 
-class Pieces:
+class ArrowTableBuilder:
     """Accumulates record batches and single records, in order, to build one Arrow table."""
 
     __slots__ = ("_columns", "_records")

@@ -47,11 +47,11 @@ from raftlog.record.codec import decode_batch
 from raftlog.record.types import Record, TopicPartition
 
 if TYPE_CHECKING:
-    from raftlog.client.consumer.columns import Pieces
+    from raftlog.client.consumer.columns import ArrowTableBuilder
 
 log = logging.getLogger("raftlog.client")
 
-MANY: Final = 1 << 31
+PARTITIONS_UNBOUNDED: Final = 1 << 31
 """A number larger than any topic's partition count."""
 AUTO_COMMIT_S: Final = 5.0
 """The interval between commits with ``auto_commit``. Kafka's clients use the same default."""
@@ -104,7 +104,7 @@ class ConsumerCore:
         """Whether :attr:`needs_update` has to be checked before records are taken."""
         self._whole_topics: dict[str, TopicView] = {}
         """The topics whose partitions are all read, including partitions that are added later."""
-        self._read_of: dict[str, int] = {}
+        self._partition_counts: dict[str, int] = {}
         """The number of partitions being read in each topic."""
         self._deleted_topics: dict[str, None] = {}
         """Topics that were found to be deleted, and have not yet been found recreated under the same name."""
@@ -151,7 +151,7 @@ class ConsumerCore:
             )
         else:
             self._whole_topics = views
-            self._read_of = {name: len(view.partitions) for name, view in views.items()}
+            self._partition_counts = {name: len(view.partitions) for name, view in views.items()}
             self.assignment.add([view for name in names for view in views[name].partitions])
             self._cluster.leaders_changed[self._notice_added] = None
         self.assignment.fetch()
@@ -188,7 +188,9 @@ class ConsumerCore:
 
     def _notice_added(self, changed: Sequence[PartitionView]) -> None:
         """Signal the user's thread if partitions were added to a topic that the consumer reads in full."""
-        if any(view.index >= self._read_of.get(view.topic, MANY) for view in changed):
+        if any(
+            view.index >= self._partition_counts.get(view.topic, PARTITIONS_UNBOUNDED) for view in changed
+        ):
             self.may_need_update = True
             self._group_changed()
 
@@ -200,7 +202,7 @@ class ConsumerCore:
         """
         timestamp_ms = to_ms(when)
         selected = self.assignment.select(places)
-        found = await self._fetcher.offsets.since_each([each.view for each in selected], timestamp_ms)
+        found = await self._fetcher.offsets.find_each_by_time([each.view for each in selected], timestamp_ms)
         return list(zip(selected, found, strict=True))
 
     # -- taking records --------------------------------------------------------------------------------------
@@ -219,7 +221,7 @@ class ConsumerCore:
         self._gather(records_max, decode_batch, partial(self._hand_out, taken))
         return taken
 
-    def take_columns(self, records_max: int) -> Pieces:
+    def take_columns(self, records_max: int) -> ArrowTableBuilder:
         """Take buffered records like :meth:`take`, but as Arrow columns.
 
         Raises:
@@ -231,24 +233,24 @@ class ConsumerCore:
             raise ConfigError(
                 "Arrow columns hold values as bytes, so they cannot be used with a value_deserializer"
             )
-        pieces: Pieces = columns.Pieces()
+        pieces: ArrowTableBuilder = columns.ArrowTableBuilder()
         self._gather(records_max, columns.decode, pieces.hand_out)
         return pieces
 
     def _gather(self, records_max: int, decode: Decoder, hand_out: HandOut) -> None:
-        held = self.assignment
-        if held.closed:
+        assignment_state = self.assignment
+        if assignment_state.closed:
             raise Closed("the consumer is closed")
-        held.undo = {}
-        held.take_news()
+        assignment_state.undo = {}
+        assignment_state.enqueue_updated_partitions()
         left = records_max
-        for _ in range(len(held.turns)):
-            if held.closed:  # a signal handler may have closed the consumer
+        for _ in range(len(assignment_state.round_robin)):
+            if assignment_state.closed:  # a signal handler may have closed the consumer
                 raise Closed("the consumer is closed")
-            each = held.next_turn()
+            each = assignment_state.next_ready_partition()
             if each is None:
                 return
-            while left > 0 and (found := held.fill(each, decode, quiet=left < records_max)):
+            while left > 0 and (found := assignment_state.fill(each, decode, defer_error=left < records_max)):
                 count = min(found, left)
                 left -= count
                 if not hand_out(each, each.cursor + count):
@@ -294,10 +296,10 @@ class ConsumerCore:
                 self.may_need_update = True
             return  # in a group, the coordinator revokes the partition
         if isinstance(error, OffsetOutOfRange) and reset is not None:
-            begins = (
+            is_at_start = (
                 each.position == 0
             )  # nothing was read yet: groups start newly added partitions at offset 0
-            where = "earliest" if begins else self.config.auto_offset_reset
+            where = "earliest" if is_at_start else self.config.auto_offset_reset
             log.warning("%s: %s; continuing at the %s record", each.view, error, where)
             self.assignment.jump(each, None, RESETS[where])
             return
@@ -324,20 +326,22 @@ class ConsumerCore:
         Raises:
             Any error that :meth:`take` raises.
         """
-        held = self.assignment
-        if held.closed:
+        assignment_state = self.assignment
+        if assignment_state.closed:
             raise Closed("the consumer is closed")
-        held.undo = {}
-        found = held.current.available() > 0 and held.current.use_decoder(decode_batch)
-        held.take_news()
-        for _ in range(0 if found else len(held.turns)):
-            each = held.next_turn()
+        assignment_state.undo = {}
+        found = assignment_state.current.available() > 0 and assignment_state.current.use_decoder(
+            decode_batch
+        )
+        assignment_state.enqueue_updated_partitions()
+        for _ in range(0 if found else len(assignment_state.round_robin)):
+            each = assignment_state.next_ready_partition()
             if each is None:
                 break
-            held.current = each
-            if found := held.fill(each, decode_batch, quiet=False) > 0:
+            assignment_state.current = each
+            if found := assignment_state.fill(each, decode_batch, defer_error=False) > 0:
                 break
-        held.undo = None
+        assignment_state.undo = None
         return found
 
     def release_current(self) -> None:
@@ -371,10 +375,10 @@ class ConsumerCore:
         unregisters it.
         """
         self._fetcher.schedule()
-        take_back = self._waiting.add(callback)
+        unregister = self._waiting.add(callback)
         if self.arrivals != seen or self._deleted_topics:
             self._waiting.wake()
-        return take_back
+        return unregister
 
     def about(self) -> str:
         """Return the topics and the group as text, for the consumer's ``repr``."""
@@ -394,7 +398,10 @@ class ConsumerCore:
         return bool(
             self._deleted_topics
             or self.assignment.without_stop_offset
-            or any(len(topic.partitions) > self._read_of[name] for name, topic in self._whole_topics.items())
+            or any(
+                len(topic.partitions) > self._partition_counts[name]
+                for name, topic in self._whole_topics.items()
+            )
         )
 
     @property
@@ -415,11 +422,13 @@ class ConsumerCore:
                 yield Rebalance(self.rebalance, self.rebalance.rebalance())
             return
         if self._deleted_topics:
-            yield from self._find_created_again()
+            yield from self._switch_to_recreated_topics()
         self.read_added()
-        held = self.assignment
-        if held.without_stop_offset:  # new partitions, or earlier ones whose lookup failed
-            held.add_stop_offsets((yield held.end_offsets(list(held.without_stop_offset))))
+        assignment_state = self.assignment
+        if assignment_state.without_stop_offset:  # new partitions, or earlier ones whose lookup failed
+            assignment_state.add_stop_offsets(
+                (yield assignment_state.end_offsets(list(assignment_state.without_stop_offset)))
+            )
 
     def commit_processed(self) -> Actions[None]:
         """With ``auto_commit``, start a background commit of the returned records every few seconds.
@@ -436,23 +445,23 @@ class ConsumerCore:
 
         They are read from their beginning, because all of their records are newer than the consumer.
         """
-        held = self.assignment
+        assignment_state = self.assignment
         for name, topic in self._whole_topics.items():
-            added = topic.partitions[self._read_of[name] :]
+            added = topic.partitions[self._partition_counts[name] :]
             if added:
-                held.add(added, from_beginning=True)
-                held.fetch()
-                self._read_of[name] += len(added)
+                assignment_state.add(added, from_beginning=True)
+                assignment_state.fetch()
+                self._partition_counts[name] += len(added)
 
-    async def look_for_added(self) -> None:
+    async def refresh_partition_counts(self) -> None:
         """Refresh the topics' metadata, to discover added partitions."""
         if self._whole_topics:
             await self._cluster.metadata(list(self._whole_topics), timeout=LOOKUP_TIMEOUT_S)
 
-    def _find_created_again(self) -> Actions[None]:
-        held = self.assignment
+    def _switch_to_recreated_topics(self) -> Actions[None]:
+        assignment_state = self.assignment
         for topic in list(self._deleted_topics):
-            old = [each for each in held.partitions.values() if each.view.topic == topic]
+            old = [each for each in assignment_state.partitions.values() if each.view.topic == topic]
             found = yield self._cluster.topic(topic, timeout=LOOKUP_TIMEOUT_S)
             indices = (
                 [each.view.index for each in old] if self.config.assign else range(len(found.partitions))
@@ -460,14 +469,14 @@ class ConsumerCore:
             views = [partition_of(found, index) for index in indices]
             log.warning("topic %r was deleted and created again: reading the new one", topic)
             if topic in self._whole_topics:
-                self._whole_topics[topic], self._read_of[topic] = found, len(views)
+                self._whole_topics[topic], self._partition_counts[topic] = found, len(views)
             for each in old:
-                held.partitions.pop(each.name, None)
-            held.add(views)
-            held.fetch()
-            if held.stop_offsets is not None:
-                names = [each.name for each in old if each.name in held.partitions]
-                held.add_stop_offsets((yield held.end_offsets(names)))
+                assignment_state.partitions.pop(each.name, None)
+            assignment_state.add(views)
+            assignment_state.fetch()
+            if assignment_state.stop_offsets is not None:
+                names = [each.name for each in old if each.name in assignment_state.partitions]
+                assignment_state.add_stop_offsets((yield assignment_state.end_offsets(names)))
             self._deleted_topics.pop(topic, None)
 
     def join(self) -> Actions[None]:
@@ -484,7 +493,7 @@ class ConsumerCore:
         while True:
             seen = self.arrivals
             yield from self.update_assignment()
-            if rebalance.member.has_full_share:
+            if rebalance.member.has_full_assignment:
                 rebalance.has_joined = True
                 return
             if self.assignment.closed:
@@ -519,24 +528,24 @@ class ConsumerCore:
             RequestTimeout: The position has to be looked up, and the partition's leader does not respond.
             Any error that :meth:`take` raises.
         """
-        held = self.assignment
+        assignment_state = self.assignment
         deadline = self.deadline(LOOKUP_TIMEOUT_S)
         while True:
             seen = self.arrivals
-            each = held.find(place)
-            held.skip_hidden(each)
+            each = assignment_state.find(place)
+            assignment_state.skip_hidden(each)
             position = each.position
             if position is not None:
                 return position
             if each.buffer.error is not None:
                 self._raise_or_reset(each, each.buffer.error)
-            if held.closed:
+            if assignment_state.closed:
                 raise Closed("the consumer is closed")
             if self._deleted_topics:
-                yield from self._find_created_again()
+                yield from self._switch_to_recreated_topics()
             if deadline.over():
                 raise RequestTimeout(
-                    f"{held.find(place).view}: cannot look up the position, because the leader has not "
+                    f"{assignment_state.find(place).view}: cannot look up the position, because the leader has not "
                     f"answered within {LOOKUP_TIMEOUT_S:g} s"
                 )
             yield Wait(partial(self.when_arrived, seen), deadline.left())
@@ -586,7 +595,7 @@ class ConsumerCore:
     def all_stopped(self) -> bool:
         """Return whether every partition has reached its stop offset, and no assignment change is pending."""
         if self.rebalance is not None and (
-            not self.rebalance.member.has_full_share or self.rebalance.member.has_change
+            not self.rebalance.member.has_full_assignment or self.rebalance.member.has_change
         ):
             return False
         return self.assignment.all_stopped()

@@ -64,12 +64,14 @@ class ExclusiveUse:
         return None if self.iteration is None else self.iteration()
 
 
-def restore_after_interrupt(assignment: Assignment, *, was_inside: bool, while_taking: bool = False) -> None:
+def restore_after_interrupt(
+    assignment: Assignment, *, is_reentrant: bool, while_taking: bool = False
+) -> None:
     """Rewind the records that the previous call took, if it was interrupted. Call this at the start of each
     call.
 
     Args:
-        was_inside: Whether this call is nested in another, because a callback or a signal handler makes it.
+        is_reentrant: Whether this call is nested in another, because a callback or a signal handler makes it.
         while_taking: Whether a signal handler may make this call while the outer call is taking records.
 
     Raises:
@@ -77,7 +79,7 @@ def restore_after_interrupt(assignment: Assignment, *, was_inside: bool, while_t
     """
     if assignment.undo is None:
         return
-    if not was_inside:
+    if not is_reentrant:
         assignment.restore_positions()
     elif not while_taking:
         raise ConcurrentUse(

@@ -22,7 +22,7 @@ from raftlog.net.rpc import FetchedPartition, FetchPartition, FetchRequest, Fetc
 
 
 @dataclass(eq=False, slots=True)
-class Asked:
+class PendingFetch:
     """A pending fetch of one partition within a fetch session."""
 
     session: FetchSession
@@ -41,7 +41,7 @@ class FetchInFlight:
     session: FetchSession
     first: int
     """The session's number for the first partition in the request."""
-    asked_at: float
+    sent_at: float
     ends_at: float
     """The deadline for the response. The connection is closed if it passes."""
     timer: asyncio.TimerHandle | None = None
@@ -64,16 +64,16 @@ class FetchSession:
         "_next",
         "_number",
         "_rows",
-        "asked",
         "connection",
         "in_flight",
+        "pending",
     )
 
     def __init__(
         self, connection: RpcConnection, number: int, config: ConsumerConfig, isolation: int
     ) -> None:
         self.connection = connection
-        self.asked: dict[int, Asked] = {}
+        self.pending: dict[int, PendingFetch] = {}
         """The pending partition fetches, by their number."""
         self.in_flight = 0
         """The number of requests that are waiting for a response."""
@@ -97,9 +97,9 @@ class FetchSession:
         This is the case if there are new partitions to request. It is also the case if no long poll is
         waiting at the broker while partitions are pending or have to be removed from the session.
         """
-        return bool(self._rows) or (not self.in_flight and bool(self.asked or self._forgotten))
+        return bool(self._rows) or (not self.in_flight and bool(self.pending or self._forgotten))
 
-    def ask(self, partition: AssignedPartition, buffer: FetchBuffer) -> Asked:
+    def ask(self, partition: AssignedPartition, buffer: FetchBuffer) -> PendingFetch:
         """Add a partition to the next request."""
         view = partition.view
         self._rows.append(
@@ -111,16 +111,16 @@ class FetchSession:
                 self._config.partition_fetch_bytes,
             )
         )
-        asked = self.asked[self._next] = Asked(self, self._next, partition, buffer)
+        pending = self.pending[self._next] = PendingFetch(self, self._next, partition, buffer)
         self._next += 1
-        return asked
+        return pending
 
-    def forget(self, asked: Asked) -> None:
+    def forget(self, pending: PendingFetch) -> None:
         """Cancel a pending partition fetch. Its response is ignored, and the next request tells the
         broker.
         """
-        if self.asked.pop(asked.number, None) is not None:
-            self._forgotten.append(asked.number)
+        if self.pending.pop(pending.number, None) is not None:
+            self._forgotten.append(pending.number)
 
     def send(self, now: float) -> tuple[FetchInFlight, asyncio.Future[tuple[FetchResponse, memoryview]]]:
         """Send a long poll that waits for new data in any pending partition."""
@@ -141,9 +141,9 @@ class FetchSession:
         self.in_flight += 1
         return FetchInFlight(self, first, now, ends_at), self.connection.request(request)
 
-    def answered(
+    def completed(
         self, flight: FetchInFlight, response: FetchResponse, payload: memoryview
-    ) -> Iterator[tuple[Asked, FetchedPartition, memoryview]]:
+    ) -> Iterator[tuple[PendingFetch, FetchedPartition, memoryview]]:
         """Yield each pending fetch that the response completes, with its result and its data."""
         rows = response.partitions
         numbers = (
@@ -151,14 +151,14 @@ class FetchSession:
         )
         at = 0
         for number, row in zip(numbers, rows, strict=True):
-            asked = self.asked.pop(number, None)
-            if asked is not None:
-                yield asked, row, payload[at : at + row.length]
+            pending = self.pending.pop(number, None)
+            if pending is not None:
+                yield pending, row, payload[at : at + row.length]
             at += row.length
 
     def end(self) -> None:
         """End the session, and tell the broker to discard its state."""
-        self.asked.clear()
+        self.pending.clear()
         if not self.connection.closed:
             request = FetchRequest(0, 0, [], self._isolation, self._number, 0, None)
             self.connection.ask(request, (), _ignore)

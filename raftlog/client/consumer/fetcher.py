@@ -19,17 +19,17 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final
 
-from raftlog.client.cluster.cluster_client import LATE_ANSWER_S, WATCH_S, ClusterClient
+from raftlog.client.cluster.cluster_client import OVERDUE_RESPONSE_S, WATCH_S, ClusterClient
 from raftlog.client.cluster.metadata_cache import NO_LEADER, PartitionView
 from raftlog.client.cluster.retry import BACKOFF, is_retriable
 from raftlog.client.consumer.assigned_partition import (
     COMMITTED,
-    GROUP_BEGINS,
+    LATEST_AND_COMMIT,
     AssignedPartition,
     FetchBuffer,
     end_of,
 )
-from raftlog.client.consumer.fetch_session import Asked, FetchInFlight, FetchSession
+from raftlog.client.consumer.fetch_session import FetchInFlight, FetchSession, PendingFetch
 from raftlog.client.consumer.offsets import ISOLATIONS, RESETS, Found, OffsetFinder
 from raftlog.config import ConsumerConfig
 from raftlog.errors import (
@@ -52,9 +52,9 @@ from raftlog.net.rpc import (
     GroupOffset,
 )
 
-DENIED_S: Final = 1.0
+DENIED_BACKOFF_S: Final = 1.0
 """The backoff before fetching a partition again after read permission was denied."""
-_FETCHED = asyncio.Future[tuple[FetchResponse, memoryview]]
+_FetchFuture = asyncio.Future[tuple[FetchResponse, memoryview]]
 _Lookups = list[tuple[AssignedPartition, FetchBuffer]]
 CommittedOffsets = Callable[[Sequence[PartitionView]], Awaitable[dict[PartitionView, GroupOffset]]]
 """A function that returns the group's committed offsets, omitting partitions that have none."""
@@ -102,7 +102,7 @@ class Fetcher:
         """The partitions that the fetcher has to re-examine. Any thread may add to them, but only the loop
         removes them.
         """
-        self.news: dict[AssignedPartition, None] = {}
+        self.updated_partitions: dict[AssignedPartition, None] = {}
         """The partitions with new records, an error or a position for the consumer. The consumer removes
         them.
         """
@@ -111,13 +111,13 @@ class Fetcher:
         self._partitions: dict[AssignedPartition, None] = {}
         """The assigned partitions as the event loop last saw them."""
         self._by_view: dict[PartitionView, AssignedPartition] = {}
-        self._asked: dict[AssignedPartition, Asked] = {}
+        self._pending_fetches: dict[AssignedPartition, PendingFetch] = {}
         self._sessions: dict[RpcConnection, FetchSession] = {}
         self._sizes: dict[AssignedPartition, int] = {}
         """The number of buffered bytes of each partition that has any."""
         self._buffered = 0
         """The total number of buffered bytes in all partitions."""
-        self._short_of_room: dict[AssignedPartition, None] = {}
+        self._waiting_for_room: dict[AssignedPartition, None] = {}
         """The partitions that wait for other buffers to drain before more of their data is fetched."""
         self._delayed: list[tuple[float, int, AssignedPartition]] = []
         """A heap of partitions in backoff, as (time to retry, tie-breaker, partition)."""
@@ -192,25 +192,25 @@ class Fetcher:
 
     def _due(self, now: float) -> list[AssignedPartition]:
         """Examine the changed partitions, and return those that should be fetched now."""
-        looked_at = dict(self.changed)
-        for each in looked_at:
+        candidates = dict(self.changed)
+        for each in candidates:
             self.changed.pop(each, None)  # remove it first, so that a concurrent change is not lost
             self._measure(each)
         room = self._config.prefetch_bytes - self._buffered
-        if room > 0 and self._short_of_room:
-            looked_at |= self._short_of_room
-            self._short_of_room = {}
+        if room > 0 and self._waiting_for_room:
+            candidates |= self._waiting_for_room
+            self._waiting_for_room = {}
         share = self._config.prefetch_bytes // max(len(self._partitions), 1)
         due: list[AssignedPartition] = []
         unknown: _Lookups = []
-        for each in looked_at:
+        for each in candidates:
             buffer = each.buffer
-            asked = self._asked.get(each)
+            pending = self._pending_fetches.get(each)
             is_assigned = each in self._partitions
-            if asked is not None:
-                if asked.buffer is buffer and is_assigned:
+            if pending is not None:
+                if pending.buffer is buffer and is_assigned:
                     continue
-                self._forget(asked)
+                self._forget(pending)
             if not is_assigned:
                 self._denied.pop(each, None)
                 continue
@@ -229,7 +229,7 @@ class Fetcher:
             elif buffer.buffered == 0 or (room > 0 and buffer.buffered < share):
                 due.append(each)
             elif buffer.buffered < share:
-                self._short_of_room[each] = None
+                self._waiting_for_room[each] = None
         if unknown:
             self._look_up(unknown)
         return due
@@ -267,7 +267,7 @@ class Fetcher:
                 self._find_leader(each.view)
                 continue
             session = self._sessions.get(connection) or self._begin_session(connection)
-            self._asked[each] = session.ask(each, each.buffer)
+            self._pending_fetches[each] = session.ask(each, each.buffer)
 
     def _begin_session(self, connection: RpcConnection) -> FetchSession:
         for old in [each for each in self._sessions if each.closed]:
@@ -276,20 +276,20 @@ class Fetcher:
         session = self._sessions[connection] = FetchSession(connection, number, self._config, self._isolation)
         return session
 
-    def _forget(self, asked: Asked) -> None:
+    def _forget(self, pending: PendingFetch) -> None:
         """Cancel a pending partition fetch, so that its response is ignored."""
-        asked.session.forget(asked)
-        del self._asked[asked.partition]
+        pending.session.forget(pending)
+        del self._pending_fetches[pending.partition]
 
     def _send_request(self, session: FetchSession, now: float) -> None:
         flight, future = session.send(now)
-        self._watch(flight, now + self._config.fetch_wait_ms / 1000 + LATE_ANSWER_S)
+        self._watch(flight, now + self._config.fetch_wait_ms / 1000 + OVERDUE_RESPONSE_S)
         future.add_done_callback(partial(self._fetched, flight))
 
     def _watch(self, flight: FetchInFlight, when: float) -> None:
-        flight.timer = self._loop.call_at(min(when, flight.ends_at), self._answer_is_late, flight)
+        flight.timer = self._loop.call_at(min(when, flight.ends_at), self._response_overdue, flight)
 
-    def _answer_is_late(self, flight: FetchInFlight) -> None:
+    def _response_overdue(self, flight: FetchInFlight) -> None:
         """Handle an overdue response: refresh the partitions' leaders, or close the connection after the
         timeout.
         """
@@ -301,8 +301,8 @@ class Fetcher:
         self._watch(flight, now + WATCH_S)
         if self._stopped:
             return
-        self._leave_old_leaders(asked.partition.view for asked in list(session.asked.values()))
-        topics = {asked.partition.view.topic for asked in session.asked.values()}
+        self._leave_old_leaders(pending.partition.view for pending in list(session.pending.values()))
+        topics = {pending.partition.view.topic for pending in session.pending.values()}
         if topics:
             self._cluster.refresh_soon(topics)
 
@@ -313,10 +313,10 @@ class Fetcher:
         has_left = False
         for view in views:
             each = self._by_view.get(view)
-            asked = None if each is None else self._asked.get(each)
-            if asked is not None and view.leader not in (NO_LEADER, asked.session.broker_id):
-                self._forget(asked)
-                self.changed[asked.partition] = None
+            pending = None if each is None else self._pending_fetches.get(each)
+            if pending is not None and view.leader not in (NO_LEADER, pending.session.broker_id):
+                self._forget(pending)
+                self.changed[pending.partition] = None
                 has_left = True
         if has_left:
             self.wake()
@@ -341,7 +341,7 @@ class Fetcher:
 
     # -- answers ---------------------------------------------------------------------------------------------
 
-    def _fetched(self, flight: FetchInFlight, future: _FETCHED) -> None:
+    def _fetched(self, flight: FetchInFlight, future: _FetchFuture) -> None:
         if flight.timer is not None:
             flight.timer.cancel()
         session = flight.session
@@ -351,9 +351,9 @@ class Fetcher:
             return
         if error is None:
             response, payload = future.result()
-            is_early = self._loop.time() - flight.asked_at < self._config.fetch_wait_ms / 2000
-            for asked, row, chunk in session.answered(flight, response, payload):
-                self._take_answer(asked, row, chunk, is_early)
+            is_early = self._loop.time() - flight.sent_at < self._config.fetch_wait_ms / 2000
+            for pending, row, chunk in session.completed(flight, response, payload):
+                self._handle_partition_response(pending, row, chunk, is_early)
             has_news = bool(response.partitions)
         elif isinstance(error, RaftlogError):
             has_news = self._session_failed(session, error)
@@ -365,21 +365,23 @@ class Fetcher:
 
     def _session_failed(self, session: FetchSession, error: RaftlogError) -> bool:
         """End a failed session and fail or retry its pending fetches. Return whether there were any."""
-        all_asked = list(session.asked.values())
+        all_asked = list(session.pending.values())
         session.end()
         if self._sessions.get(session.connection) is session:
             del self._sessions[session.connection]
-        for asked in all_asked:
-            del self._asked[asked.partition]
-            self._refused(asked, error)
+        for pending in all_asked:
+            del self._pending_fetches[pending.partition]
+            self._handle_fetch_error(pending, error)
         return bool(all_asked)
 
-    def _take_answer(self, asked: Asked, row: FetchedPartition, chunk: memoryview, is_early: bool) -> None:
-        each, buffer = asked.partition, asked.buffer
-        del self._asked[each]
+    def _handle_partition_response(
+        self, pending: PendingFetch, row: FetchedPartition, chunk: memoryview, is_early: bool
+    ) -> None:
+        each, buffer = pending.partition, pending.buffer
+        del self._pending_fetches[each]
         self.changed[each] = None
         if row.error is not None:
-            self._refused(asked, from_wire(row.error.name, row.error.message, row.error.details))
+            self._handle_fetch_error(pending, from_wire(row.error.name, row.error.message, row.error.details))
             return
         try:
             end = end_of(chunk) if row.length else None
@@ -391,41 +393,41 @@ class Fetcher:
             buffer.fetched_bytes += len(chunk)
             buffer.chunks.append((chunk, row.aborted))
             buffer.failures = 0
-            self.news[each] = None
+            self.updated_partitions[each] = None
         elif is_early:
             # The broker returned early without new records. Either its session cannot hold this many
             # partitions, the response had no room left, or the next log entry is not a batch. Back off to
             # avoid a busy loop.
-            self._slow_down(each, buffer)
+            self._back_off(each, buffer)
 
-    def _slow_down(self, each: AssignedPartition, buffer: FetchBuffer) -> None:
+    def _back_off(self, each: AssignedPartition, buffer: FetchBuffer) -> None:
         buffer.failures += 1
         if buffer.failures > 1:
             self._delay(each, buffer, BACKOFF.delay(buffer.failures - 1, self._cluster.runtime.random))
 
-    def _refused(self, asked: Asked, error: RaftlogError) -> None:
-        each, view, connection = asked.partition, asked.partition.view, asked.session.connection
+    def _handle_fetch_error(self, pending: PendingFetch, error: RaftlogError) -> None:
+        each, view, connection = pending.partition, pending.partition.view, pending.session.connection
         self.changed[each] = None
         if not is_retriable(error):
-            self._fail(each, asked.buffer, error)
+            self._fail(each, pending.buffer, error)
             return
         if isinstance(error, NotLeader):
-            self._cluster.note_refusal(view, connection, error)
+            self._cluster.note_not_leader(view, connection, error)
         elif isinstance(error, UnknownReplica):
             view.deny(connection.peer.broker_id, view.term)
-        self._slow_down(each, asked.buffer)
+        self._back_off(each, pending.buffer)
 
     def _fail(self, each: AssignedPartition, buffer: FetchBuffer, error: Exception) -> None:
         if isinstance(error, PermissionDenied):  # back off, because the program may keep polling
-            self._denied[each] = self._loop.time() + DENIED_S
+            self._denied[each] = self._loop.time() + DENIED_BACKOFF_S
         buffer.error = error
-        self.news[each] = None
+        self.updated_partitions[each] = None
 
     # -- looking up offsets ----------------------------------------------------------------------------------
 
     def _look_up(self, partitions: _Lookups) -> None:
         """Look up the offsets at which reading starts in these partitions."""
-        of_group: _Lookups = []
+        committed_lookups: _Lookups = []
         others: dict[int, _Lookups] = {}
         for each, buffer in partitions:
             if buffer.looking_up:
@@ -442,93 +444,93 @@ class Fetcher:
                 continue
             buffer.looking_up = True
             if buffer.reset == COMMITTED:
-                of_group.append((each, buffer))
+                committed_lookups.append((each, buffer))
             else:
                 others.setdefault(buffer.reset, []).append((each, buffer))
-        if of_group:
-            self._spawn(self._resolve_committed(of_group))
-        for what, asked in others.items():
-            self._spawn(self._resolve(asked, what))
+        if committed_lookups:
+            self._spawn(self._resolve_committed(committed_lookups))
+        for what, pending in others.items():
+            self._spawn(self._resolve(pending, what))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _resolve(self, asked: _Lookups, what: int) -> None:
+    async def _resolve(self, pending: _Lookups, what: int) -> None:
         """Look up the starting offsets of many partitions together, because a consumer may start with
         thousands.
 
         Each result is applied as it arrives, so an unresponsive leader delays only its own partitions.
         """
-        by_view = {each.view: (each, buffer) for each, buffer in asked}
+        by_view = {each.view: (each, buffer) for each, buffer in pending}
 
         async def begin(found: Found) -> None:
-            answered = [by_view[view] for view in found]
+            completed = [by_view[view] for view in found]
             try:
-                if what == GROUP_BEGINS:
-                    await self._commit_beginnings(answered, found)
+                if what == LATEST_AND_COMMIT:
+                    await self._commit_start_offsets(completed, found)
             except RaftlogError as error:
-                self._lookup_failed(answered, error)
+                self._lookup_failed(completed, error)
             else:
-                for each, buffer in answered:
+                for each, buffer in completed:
                     offset = found[each.view]
                     if isinstance(offset, int):
                         buffer.begin(offset)
                     else:
                         self._lookup_failed([(each, buffer)], offset)
             finally:
-                self._looked_up(answered)
+                self._looked_up(completed)
 
-        await self.offsets.find_all(by_view, OFFSET_LATEST if what == GROUP_BEGINS else what, begin)
+        await self.offsets.find_all(by_view, OFFSET_LATEST if what == LATEST_AND_COMMIT else what, begin)
 
-    async def _commit_beginnings(self, asked: _Lookups, found: Found) -> None:
+    async def _commit_start_offsets(self, pending: _Lookups, found: Found) -> None:
         """Commit the group's starting offsets, so that it resumes from them even if this consumer fails."""
         assert self._commit is not None, "only groups commit their starting offsets"
         offsets = []
-        for each, buffer in asked:
+        for each, buffer in pending:
             offset = found[each.view]
             if isinstance(offset, int) and each.buffer is buffer and not each.has_committed:
                 offsets.append(GroupOffset(each.view.topic_id, each.view.index, offset))
         if offsets:
             await self._commit(offsets)
 
-    async def _resolve_committed(self, asked: _Lookups) -> None:
+    async def _resolve_committed(self, pending: _Lookups) -> None:
         """Look up the group's committed offsets in one request, because a member may be assigned hundreds of
         partitions.
         """
         assert self._committed is not None, "only groups commit"
         reset = RESETS[self._config.auto_offset_reset]
         try:
-            found = await self._committed([each.view for each, _ in asked])
+            found = await self._committed([each.view for each, _ in pending])
         except RaftlogError as error:
-            self._lookup_failed(asked, error)
+            self._lookup_failed(pending, error)
         else:
-            for each, buffer in asked:
+            for each, buffer in pending:
                 offset = found.get(each.view)
                 if offset is None and reset == OFFSET_LATEST:
                     is_new = each.view.index >= self.partitions_at_start.get(each.view.topic, 0)
-                    buffer.reset = OFFSET_EARLIEST if is_new else GROUP_BEGINS
+                    buffer.reset = OFFSET_EARLIEST if is_new else LATEST_AND_COMMIT
                 elif offset is None:
                     buffer.reset = reset
                 elif each.buffer is buffer:
                     each.committed = offset.offset
                     buffer.begin(offset.offset, offset.leader_epoch)
         finally:
-            self._looked_up(asked)
+            self._looked_up(pending)
 
-    def _looked_up(self, asked: _Lookups) -> None:
-        for each, buffer in asked:
+    def _looked_up(self, pending: _Lookups) -> None:
+        for each, buffer in pending:
             buffer.looking_up = False
-            self.changed[each] = self.news[each] = None
+            self.changed[each] = self.updated_partitions[each] = None
         if not self._stopped:
             self._arrived()
             self.wake()
 
-    def _lookup_failed(self, asked: _Lookups, error: RaftlogError) -> None:
+    def _lookup_failed(self, pending: _Lookups, error: RaftlogError) -> None:
         if isinstance(error, StaleMember) or (is_retriable(error) and not isinstance(error, UnknownTopic)):
-            for each, buffer in asked:
+            for each, buffer in pending:
                 self._delay(each, buffer, BACKOFF.most_s)
         else:
-            for each, buffer in asked:
+            for each, buffer in pending:
                 self._fail(each, buffer, error)

@@ -60,7 +60,7 @@ HEARTBEAT_TIMEOUT_S: Final = 10.0
 """A heartbeat is resent if there is no response within this time."""
 WAIT_MS: Final = 3_000
 """How long the coordinator may hold a heartbeat before responding, while the assignment is unchanged."""
-UNKNOWN_WAIT_MS: Final = 100
+UNRESOLVED_WAIT_MS: Final = 100
 """The shorter time that the coordinator may hold a heartbeat while this client's metadata lacks some assigned
 partitions.
 """
@@ -72,11 +72,11 @@ LEAVE_TIMEOUT_S: Final = 3.0
 """The timeout for leaving the group. If it expires, the coordinator removes the member soon after the
 connection closes.
 """
-DENIED_S: Final = 1.0
+COMMIT_DENIED_BACKOFF_S: Final = 1.0
 """The backoff before the next commit after a commit was denied for lack of permission."""
-REFUSED_S: Final = 3.0
+HEARTBEAT_DENIED_BACKOFF_S: Final = 3.0
 """The backoff before a heartbeat retries a group or topic for which permission was denied."""
-OVERDUE_AFTER: Final = 0.8
+OVERDUE_TIMEOUT_FRACTION: Final = 0.8
 """The fraction of the rebalance timeout after which revoked partitions are released even if the consumer has
 not been used. At the full timeout, the coordinator would remove the member.
 """
@@ -149,7 +149,7 @@ class Membership:
         self.group = config.group
         self.has_change = False
         """True if :meth:`change` has an assignment change or an error for the consumer."""
-        self.has_full_share = False
+        self.has_full_assignment = False
         """True once the target assignment is complete (it may be empty). Until then, other members may still
         have to give up some of its partitions.
         """
@@ -186,7 +186,7 @@ class Membership:
         """True while the member is fenced. It rejoins once the consumer has given up its lost partitions."""
         self._error: RaftlogError | None = None
         """The error to raise to the consumer at its next call."""
-        self._refused: dict[str, float] = {}
+        self._denied_topics: dict[str, float] = {}
         """The time at which to retry each topic for which read permission was denied."""
         self._denial: PermissionDenied | None = None
         """The permission error with which the last heartbeat was rejected, if any."""
@@ -196,7 +196,7 @@ class Membership:
         """
         self._overdue_at: float | None = None
         self._wakeup = asyncio.Event()
-        self._answered: list[asyncio.Future[None]] = []
+        self._heartbeat_waiters: list[asyncio.Future[None]] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
 
@@ -219,7 +219,7 @@ class Membership:
         self._member_id = f"{self._cluster.runtime.random.getrandbits(128):032x}"
         self._epoch, self._revision, self._acknowledged = JOIN_EPOCH, 0, 0
         self._keys = frozenset()
-        self.has_full_share = False
+        self.has_full_assignment = False
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)
@@ -251,7 +251,7 @@ class Membership:
                     member_id != self._member_id
                 ):  # the member was fenced meanwhile, so this response is for its old id
                     continue
-                await self._take_answer(answer, member_id)
+                await self._apply_heartbeat_response(answer, member_id)
                 if self._acknowledged != self._revision:  # the consumer has partitions to give up
                     await self._sleep(
                         min(answer.heartbeat_ms / 1000, REVOKING_INTERVAL_S, self._seconds_to_give_up())
@@ -265,21 +265,21 @@ class Membership:
         """
         name, now = error.details.get("name", ""), self._loop.time()
         is_topic = error.details.get("resource") == "TOPIC" and name in self._topics
-        is_news = is_topic and name not in self._refused
+        is_newly_denied = is_topic and name not in self._denied_topics
         if is_topic:
-            self._refused[name] = now + REFUSED_S
-        if is_news:
+            self._denied_topics[name] = now + HEARTBEAT_DENIED_BACKOFF_S
+        if is_newly_denied:
             log.warning("group %s: this consumer stops reading topic %s: %s", self.group, name, error.message)
-        if is_news or len(self._refused) == len(self._topics) or not is_topic:
+        if is_newly_denied or len(self._denied_topics) == len(self._topics) or not is_topic:
             self._fail(error)
         if is_topic:
             return
         self._denial = error
-        answered, self._answered = self._answered, []
+        answered, self._heartbeat_waiters = self._heartbeat_waiters, []
         for future in answered:
             if not future.done():
                 future.set_exception(error.with_traceback(None))
-        await self._sleep(REFUSED_S)
+        await self._sleep(HEARTBEAT_DENIED_BACKOFF_S)
 
     async def _sleep(self, seconds: float | None) -> None:
         with contextlib.suppress(TimeoutError):
@@ -289,7 +289,7 @@ class Membership:
 
     async def _heartbeat(self) -> GroupHeartbeatResponse:
         config, now = self._config, self._loop.time()
-        topics = tuple(name for name in self._topics if self._refused.get(name, 0.0) <= now)
+        topics = tuple(name for name in self._topics if self._denied_topics.get(name, 0.0) <= now)
         request = GroupHeartbeatRequest(
             topic_id=self._coordinator.topic_id,
             partition=self._coordinator.index,
@@ -302,17 +302,17 @@ class Membership:
             rebalance_timeout_ms=config.rebalance_timeout_ms,
             client_id=self._cluster.client_id,
             assignor=config.assignor,
-            wait_ms=WAIT_MS if len(self._target) == len(self._keys) else UNKNOWN_WAIT_MS,
+            wait_ms=WAIT_MS if len(self._target) == len(self._keys) else UNRESOLVED_WAIT_MS,
         )
         answer, _ = await self._cluster.call_leader(
             self._coordinator, request, timeout=HEARTBEAT_TIMEOUT_S, retriable=_never
         )
         self._denial = None
         for name in topics:
-            self._refused.pop(name, None)
+            self._denied_topics.pop(name, None)
         return answer
 
-    async def _take_answer(self, answer: GroupHeartbeatResponse, member_id: str) -> None:
+    async def _apply_heartbeat_response(self, answer: GroupHeartbeatResponse, member_id: str) -> None:
         """Apply the assignment in a heartbeat response.
 
         Partitions that are missing from this client's metadata are added when a later response arrives.
@@ -331,10 +331,10 @@ class Membership:
             target = self._resolve()
         self._epoch, self._revision = answer.member_epoch, answer.revision
         self._target = target
-        self._compare()
+        self._update_change_flags()
         # Written last, because the consumer's thread reads it first.
-        self.has_full_share = answer.in_place and len(self._target) == len(self._keys)
-        answered, self._answered = self._answered, []
+        self.has_full_assignment = answer.in_place and len(self._target) == len(self._keys)
+        answered, self._heartbeat_waiters = self._heartbeat_waiters, []
         for future in answered:
             if not future.done():
                 future.set_result(None)
@@ -361,7 +361,7 @@ class Membership:
                 return topic.partitions[index]
         return None
 
-    def _compare(self) -> None:
+    def _update_change_flags(self) -> None:
         """Compare the owned partitions with the target, and update ``has_change`` and the acknowledged
         revision.
         """
@@ -369,7 +369,9 @@ class Membership:
             self._acknowledged = self._revision
             self._overdue_at = None
         elif self._overdue_at is None:
-            self._overdue_at = self._loop.time() + OVERDUE_AFTER * self._config.rebalance_timeout_ms / 1000
+            self._overdue_at = (
+                self._loop.time() + OVERDUE_TIMEOUT_FRACTION * self._config.rebalance_timeout_ms / 1000
+            )
         self.has_change = bool(
             self._error is not None or self._lost or self._is_fenced or self._owned != self._target
         )
@@ -387,12 +389,12 @@ class Membership:
         self._note_given_up(late)
         self._owned -= late
         self._lost |= late
-        self._compare()
+        self._update_change_flags()
         log.warning(
             "group %s: %s were given to other members, because this consumer was not used for %d ms",
             self.group,
             sorted(map(repr, late)),
-            OVERDUE_AFTER * self._config.rebalance_timeout_ms,
+            OVERDUE_TIMEOUT_FRACTION * self._config.rebalance_timeout_ms,
         )
         self._arrived()
 
@@ -420,7 +422,7 @@ class Membership:
         self._owned = self._target = frozenset()
         self._is_fenced = bool(self._lost)
         self._become_new_member()
-        self._compare()
+        self._update_change_flags()
         self._arrived()
 
     def _fail(self, error: RaftlogError) -> None:
@@ -450,7 +452,7 @@ class Membership:
         if error is not None:
             if isinstance(error, PermissionDenied):
                 self._error = None
-                self._compare()
+                self._update_change_flags()
             raise error.with_traceback(None)
         if self._lost:
             return Change("lost", self._lost)
@@ -458,7 +460,7 @@ class Membership:
             return Change("revoked", self._owned - self._target)
         if self._target - reads:
             self._owned = self._target
-            self._compare()
+            self._update_change_flags()
             return Change("assigned", self._target - reads)
         return None
 
@@ -477,7 +479,7 @@ class Membership:
             self._note_given_up((self._owned & views) - self._target)
             self._owned -= views
             self._is_fenced = self._is_fenced and bool(self._lost)
-            self._compare()
+            self._update_change_flags()
             self._wakeup.set()
 
     @property
@@ -542,30 +544,30 @@ class Membership:
                     f"member {member_id} was removed from group {self.group!r}", member_epoch=LEAVE_EPOCH
                 )
             while self._epoch == JOIN_EPOCH:
-                await self._next_answer(deadline)
-            asker, epoch = self._member_id, self._epoch
+                await self._wait_for_heartbeat(deadline)
+            sender_id, epoch = self._member_id, self._epoch
             left = max(deadline - self._loop.time(), 0.001)
             try:
-                request = make(self._coordinator, asker, epoch, order)
-                self._check_kept(request.offsets, order)
+                request = make(self._coordinator, sender_id, epoch, order)
+                self._check_still_owned(request.offsets, order)
                 await self._cluster.call_leader(self._coordinator, request, timeout=left)
                 return
             except PermissionDenied:
-                self._no_commit_before = self._loop.time() + DENIED_S
+                self._no_commit_before = self._loop.time() + COMMIT_DENIED_BACKOFF_S
                 raise
             except StaleMember as error:
                 if self._closed:  # the consumer left the group, for example in a signal handler
                     raise Closed("the consumer is closed") from error
                 now = error.details.get("member_epoch", LEAVE_EPOCH)
-                if now == LEAVE_EPOCH or asker != self._member_id:
-                    self._fenced(asker, error)
+                if now == LEAVE_EPOCH or sender_id != self._member_id:
+                    self._fenced(sender_id, error)
                     raise
                 if now == epoch:  # the epoch is current, so the member does not own one of the partitions
                     raise
-                while self._epoch == epoch and asker == self._member_id:
-                    await self._next_answer(deadline)
+                while self._epoch == epoch and sender_id == self._member_id:
+                    await self._wait_for_heartbeat(deadline)
 
-    def _check_kept(self, offsets: Iterable[GroupOffset], since: int) -> None:
+    def _check_still_owned(self, offsets: Iterable[GroupOffset], since: int) -> None:
         for each in offsets:
             if self._given_up.get((each.topic_id, each.partition), 0) > since:
                 raise StaleMember(
@@ -574,7 +576,7 @@ class Membership:
                     member_epoch=self._epoch,
                 )
 
-    async def _next_answer(self, deadline: float) -> None:
+    async def _wait_for_heartbeat(self, deadline: float) -> None:
         """Wait for the next heartbeat response."""
         if self._closed:
             raise Closed("the consumer is closed")
@@ -584,13 +586,13 @@ class Membership:
         if self._is_fenced:
             self.check(self._lost)
         answered: asyncio.Future[None] = self._loop.create_future()
-        self._answered.append(answered)
+        self._heartbeat_waiters.append(answered)
         try:
             async with asyncio.timeout_at(deadline):
                 await answered
         except TimeoutError:
-            if answered in self._answered:
-                self._answered.remove(answered)
+            if answered in self._heartbeat_waiters:
+                self._heartbeat_waiters.remove(answered)
             raise RequestTimeout(
                 f"the coordinator of group {self.group!r} does not answer", indeterminate=False
             ) from None

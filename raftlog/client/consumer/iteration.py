@@ -79,18 +79,18 @@ class Iteration:
             Closed: The consumer is closed.
             Any error that :meth:`ConsumerCore.take` raises.
         """
-        core, held = self._core, self._assignment
+        core, assignment_state = self._core, self._assignment
         if core.config.auto_commit:
             yield from core.commit_processed()
         if self._stops_at_end and self._stop_offsets is None:
-            yield core.look_for_added()
+            yield core.refresh_partition_counts()
             core.read_added()
-            self._stop_offsets = yield held.end_offsets()
+            self._stop_offsets = yield assignment_state.end_offsets()
         self._has_begun = True
         deadline = core.deadline(self._idle_timeout)
         while True:
             seen = core.arrivals
-            held.begin_reading(self._me, self._stop_offsets)
+            assignment_state.begin_reading(self._me, self._stop_offsets)
             if core.has_committed_ahead:
                 core.release_current()
                 return True
@@ -98,7 +98,7 @@ class Iteration:
                 yield from core.update_assignment()
             if core.decode_current():
                 if core.config.enable_auto_commit:
-                    yield from core.in_group.commit_decoded(held.current)
+                    yield from core.in_group.commit_decoded(assignment_state.current)
                 core.release_current()
                 return True
             if (self._stops_at_end and core.all_stopped()) or deadline.over():

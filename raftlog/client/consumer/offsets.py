@@ -30,7 +30,7 @@ from raftlog.net.rpc import (
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.types import TopicPartition
-from raftlog.units import LIKELY_MS_MIN, doubt_moment
+from raftlog.units import LIKELY_MS_MIN, timestamp_unit_warning
 
 log = logging.getLogger("raftlog.client")
 
@@ -138,7 +138,7 @@ class OffsetFinder:
             await lookup.ask_leaders(list(dict.fromkeys(views)))
         return found
 
-    async def since_each(self, views: Sequence[PartitionView], timestamp_ms: int) -> list[int]:
+    async def find_each_by_time(self, views: Sequence[PartitionView], timestamp_ms: int) -> list[int]:
         """Return the offset of the first record at or after a time in each partition, or the end if there is
         none.
 
@@ -303,7 +303,7 @@ class _Lookup:
         again = []
         for view, refusal in errors.items():
             if isinstance(refusal, (NotLeader, UnknownReplica)):
-                self._cluster.note_refusal(view, leader, refusal)
+                self._cluster.note_not_leader(view, leader, refusal)
             if is_over or not is_retriable(refusal):
                 found[view] = refusal
             else:
@@ -338,7 +338,7 @@ def stops_at_end(until: object) -> bool:
     return until is not None
 
 
-def place_of(given: object) -> TopicPartition:
+def to_topic_partition(given: object) -> TopicPartition:
     """Convert a user's (topic, number) pair to a TopicPartition. Raise ConfigError for anything else."""
     if isinstance(given, (tuple, list)) and len(given) == 2:
         topic, number = given
@@ -347,21 +347,21 @@ def place_of(given: object) -> TopicPartition:
     raise ConfigError(f"a partition must be a (topic, number) pair, got {given!r}")
 
 
-def places_of(given: Sequence[PartitionNames]) -> list[TopicPartition]:
+def to_topic_partitions(given: Sequence[PartitionNames]) -> list[TopicPartition]:
     """Convert partitions that were passed as separate arguments, or in one list as in Kafka's clients."""
     places: Collection[Any] = given
     if len(given) == 1 and isinstance(given[0], (list, tuple, Set)):
         inner = given[0]
         if not any(isinstance(each, str) for each in inner):
             places = inner
-    return [place_of(each) for each in places]
+    return [to_topic_partition(each) for each in places]
 
 
 def checked_offsets(given: object) -> dict[TopicPartition, Offset]:
     """Validate a user's mapping of partitions to offsets. Raise ConfigError if it has the wrong form."""
     if not isinstance(given, Mapping):
         raise ConfigError(f"offsets must be a mapping {{(topic, partition): offset}}, got {given!r}")
-    return {place_of(place): offset for place, offset in given.items()}
+    return {to_topic_partition(place): offset for place, offset in given.items()}
 
 
 def to_ms(when: int | datetime) -> int:
@@ -378,7 +378,7 @@ def to_ms(when: int | datetime) -> int:
         raise ConfigError(
             f"a time must be milliseconds since the epoch or a datetime with a timezone, got {when!r}"
         )
-    if doubt := doubt_moment(when):
+    if doubt := timestamp_unit_warning(when):
         log.warning("the time %s", doubt)
     elif 0 < when < LIKELY_MS_MIN:
         log.warning(

@@ -26,8 +26,8 @@ from raftlog.client.consumer.offsets import (
     PartitionName,
     PartitionNames,
     checked_offsets,
-    place_of,
     row_of,
+    to_topic_partition,
 )
 from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, RaftlogError, RequestTimeout
@@ -37,7 +37,7 @@ from raftlog.record.types import TopicPartition
 
 log = logging.getLogger("raftlog.client")
 
-_OF_COMMITS: Final = {"auto_commit", "enable_auto_commit", "semantics", "on_assigned", "on_revoked"}
+_COMMIT_SETTINGS: Final = {"auto_commit", "enable_auto_commit", "semantics", "on_assigned", "on_revoked"}
 
 Row: TypeAlias = tuple[AssignedPartition | None, GroupOffset]
 """An offset to commit, paired with its partition, or with None if this consumer does not hold the
@@ -71,7 +71,7 @@ class RebalanceHandler:
         """Whether processed records are committed automatically. This is turned off when an exception ends
         the consumer's ``with`` block.
         """
-        self._knows_of_commits = bool(config.model_fields_set & _OF_COMMITS)
+        self._handles_commits = bool(config.model_fields_set & _COMMIT_SETTINGS)
         """True if the program has committed or has configured commits, so that it needs no warning about
         never committing.
         """
@@ -95,15 +95,15 @@ class RebalanceHandler:
         Raises:
             RaftlogError: The group has permanently rejected this member.
         """
-        held = self._assignment
+        assignment_state = self._assignment
         self._unfinished = True
-        while (change := (yield self.member.change(held.views()))) is not None:
+        while (change := (yield self.member.change(assignment_state.views()))) is not None:
             if change.kind == "assigned":
-                held.add(sorted(change.views, key=attrgetter("topic", "index")))
+                assignment_state.add(sorted(change.views, key=attrgetter("topic", "index")))
             else:
                 yield from self._give_up(change)
-        held.fetch()
-        if new := [each for each in held.partitions.values() if each.is_new]:
+        assignment_state.fetch()
+        if new := [each for each in assignment_state.partitions.values() if each.is_new]:
             try:
                 if self._config.on_assigned is not None:
                     yield Callback(self._config.on_assigned, sorted(each.name for each in new))
@@ -111,9 +111,11 @@ class RebalanceHandler:
                 self._mark_reported(new)
                 raise
             self._mark_reported(new)
-        self.has_joined = self.has_joined or self.member.has_full_share
-        if held.without_stop_offset:  # new partitions, or earlier ones whose lookup failed
-            held.add_stop_offsets((yield held.end_offsets(list(held.without_stop_offset))))
+        self.has_joined = self.has_joined or self.member.has_full_assignment
+        if assignment_state.without_stop_offset:  # new partitions, or earlier ones whose lookup failed
+            assignment_state.add_stop_offsets(
+                (yield assignment_state.end_offsets(list(assignment_state.without_stop_offset)))
+            )
         self._unfinished = False
 
     def _mark_reported(self, partitions: Iterable[AssignedPartition]) -> None:
@@ -123,7 +125,7 @@ class RebalanceHandler:
     @property
     def is_joining(self) -> bool:
         """Whether the consumer's initial assignment is still unknown."""
-        return not (self.has_joined or self.in_progress or self.member.has_full_share)
+        return not (self.has_joined or self.in_progress or self.member.has_full_assignment)
 
     def assigned(self) -> list[TopicPartition]:
         """Return the partitions that the consumer holds, or will hold after its first rebalance."""
@@ -153,9 +155,9 @@ class RebalanceHandler:
         """Warn if records were consumed but never committed. Kafka's consumers commit by default, so users
         may expect that.
         """
-        if self._knows_of_commits:
+        if self._handles_commits:
             return
-        self._knows_of_commits = True
+        self._handles_commits = True
         for each in self._assignment.partitions.values():
             position, term = self._assignment.handed_out(each)
             if term != UNKNOWN_TERM and position != each.committed:
@@ -167,8 +169,8 @@ class RebalanceHandler:
                 return
 
     def _give_up(self, change: Change) -> Actions[None]:
-        held, config = self._assignment, self._config
-        partitions = [each for each in held.partitions.values() if each.view in change.views]
+        assignment_state, config = self._assignment, self._config
+        partitions = [each for each in assignment_state.partitions.values() if each.view in change.views]
         callback = config.on_revoked
         try:
             if change.kind == "lost":
@@ -178,7 +180,7 @@ class RebalanceHandler:
             if callback is not None and partitions:
                 yield Callback(callback, sorted(each.name for each in partitions))
         finally:
-            held.remove(partitions)
+            assignment_state.remove(partitions)
             self.member.release(change)
 
     # -- committing ------------------------------------------------------------------------------------------
@@ -189,7 +191,7 @@ class RebalanceHandler:
         Raises:
             StaleMember: Some of the partitions are lost.
         """
-        self._knows_of_commits = True
+        self._handles_commits = True
         partitions = self._assignment.partitions.values()
         self.member.check(each.view for each in partitions)
         for each in partitions:
@@ -200,7 +202,7 @@ class RebalanceHandler:
 
     def commit(self, offsets: Mapping[PartitionName, Offset] | None, timeout: float) -> Actions[None]:
         """Commit positions, or the given offsets; see :meth:`raftlog.Consumer.commit`."""
-        self._knows_of_commits = True
+        self._handles_commits = True
         if offsets is not None:
             yield from self._commit_given(offsets, timeout)
             return
@@ -236,9 +238,9 @@ class RebalanceHandler:
         order, lost = self.member.next_order(), self.member.lost
         rows = self._moved_rows(each for each in self._assignment.uncommitted() if each.view not in lost)
         if rows:
-            yield self._commit_in_background(rows, order, self._note_saving(rows))
+            yield self._commit_in_background(rows, order, self._begin_commit(rows))
 
-    async def _commit_in_background(self, rows: Sequence[Row], order: int, saving: object) -> None:
+    async def _commit_in_background(self, rows: Sequence[Row], order: int, commit_token: object) -> None:
         async def commit() -> None:
             try:
                 await self.member.commit([row for _, row in rows], order, timeout=LOOKUP_TIMEOUT_S)
@@ -247,23 +249,23 @@ class RebalanceHandler:
             except RaftlogError as error:
                 log.warning("group %s: positions were not committed: %s", self.member.group, error)
             else:
-                note_saved(rows, saving)
+                record_committed(rows, commit_token)
 
         self._cluster.spawn(commit())
 
-    def _note_saving(self, rows: Sequence[Row]) -> object:
+    def _begin_commit(self, rows: Sequence[Row]) -> object:
         """Record that a commit of these offsets is starting, and return a token that identifies the
         commit.
         """
-        saving = object()
+        commit_token = object()
         assigned = [each for each, _ in rows if each is not None]
         # If the response is lost, the commit may still have succeeded, so the committed offsets are unknown
         # until then.
         self._assignment.note_uncommitted(assigned)
         for each in assigned:
-            each.latest_commit = saving
+            each.latest_commit = commit_token
             each.has_committed = True
-        return saving
+        return commit_token
 
     def commit_taken(self) -> Actions[None]:
         """Commit the positions after the records that a poll is about to return.
@@ -293,9 +295,9 @@ class RebalanceHandler:
         """Commit the offsets, and record them in the partitions."""
         if not rows:
             return
-        saving = self._note_saving(rows)
+        commit_token = self._begin_commit(rows)
         yield self.member.commit([row for _, row in rows], order, timeout=timeout)
-        note_saved(rows, saving)
+        record_committed(rows, commit_token)
 
     def _commit_quietly(self, partitions: Collection[AssignedPartition]) -> Actions[None]:
         try:
@@ -324,7 +326,7 @@ class RebalanceHandler:
 
     async def committed(self, place: PartitionName) -> GroupOffset | None:
         """Return the group's committed offset for a partition, which this consumer need not hold."""
-        name = place_of(place)
+        name = to_topic_partition(place)
         each = self._assignment.partitions.get(name)
         view = each.view if each is not None else await self._find_view(name)
         return (await self.member.committed([view])).get(view)
@@ -340,8 +342,8 @@ class RebalanceHandler:
             self._assignment.jump(each, None, COMMITTED)
 
 
-def note_saved(rows: Iterable[Row], saving: object) -> None:
+def record_committed(rows: Iterable[Row], commit_token: object) -> None:
     """Record the committed offsets in the partitions, unless a newer commit has started since."""
     for each, row in rows:
-        if each is not None and each.latest_commit is saving:
+        if each is not None and each.latest_commit is commit_token:
             each.committed = row.offset

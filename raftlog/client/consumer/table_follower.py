@@ -37,9 +37,9 @@ log = logging.getLogger("raftlog.client")
 
 T = TypeVar("T")
 
-RECORDS_AT_ONCE: Final = 1000
+RECORDS_PER_STEP: Final = 1000
 """The maximum number of records applied before yielding to other tasks on the event loop."""
-_LOOKS_AGAIN: Final = 3
+_END_REFRESHES_MAX: Final = 3
 """The maximum number of times that a loading table looks up the end offsets again.
 
 During loading, compaction may remove a record in favour of a newer one beyond the known end, so the rows
@@ -74,7 +74,7 @@ class TableFollower:
         """The consumer that feeds the visible rows. It is None while the topic is being loaded or
         reloaded.
         """
-        self._trouble: RaftlogError | None = None
+        self._last_error: RaftlogError | None = None
         """The error that ended the last attempt to read the topic."""
         self._waiting = Waiters()
         """Callbacks to call when a position advances."""
@@ -97,7 +97,7 @@ class TableFollower:
                 except RaftlogError as error:
                     if isinstance(error, UnknownTopic) or not is_retriable(error):
                         raise
-                    self._trouble = error
+                    self._last_error = error
                     failures = failures + 1 if self._taken == taken else 1
                     await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
         except RaftlogError as error:
@@ -115,15 +115,15 @@ class TableFollower:
         try:
             await core.start()
             core.seek_to_beginning(())
-            ends, looks_left = await core.assignment.end_offsets(), _LOOKS_AGAIN
+            ends, refreshes_left = await core.assignment.end_offsets(), _END_REFRESHES_MAX
             while not core.lacks_topic:
                 seen = core.arrivals
                 core.read_added()
-                taken = core.take(RECORDS_AT_ONCE)
+                taken = core.take(RECORDS_PER_STEP)
                 core.assignment.undo = None
                 self._apply(taken, rows)
-                if self._core is None and looks_left and has_reached(core, ends):
-                    ends, looks_left = await core.assignment.end_offsets(), looks_left - 1
+                if self._core is None and refreshes_left and has_reached(core, ends):
+                    ends, refreshes_left = await core.assignment.end_offsets(), refreshes_left - 1
                 if self._core is None and has_reached(core, ends):
                     self.rows, self.is_loaded, self._core = rows, True, core
                 self._waiting.wake()
@@ -177,15 +177,15 @@ class TableFollower:
         """
         seen = -1
 
-        def has_come() -> bool:
+        def has_progressed() -> bool:
             return self.is_loaded or self._taken > seen
 
         while not self.is_loaded:
             seen = self._taken
-            if not await self._wait_for(has_come, LOOKUP_TIMEOUT_S):
+            if not await self._wait_for(has_progressed, LOOKUP_TIMEOUT_S):
                 raise RequestTimeout(
                     f"table {self._topic!r} is not loaded, and no record has arrived for "
-                    f"{LOOKUP_TIMEOUT_S:g} s{'' if self._trouble is None else f': {self._trouble}'}",
+                    f"{LOOKUP_TIMEOUT_S:g} s{'' if self._last_error is None else f': {self._last_error}'}",
                     indeterminate=False,
                 )
         self._check()
@@ -205,21 +205,21 @@ class TableFollower:
                 core = await self._current_core()
                 if ends is None or not ends.keys() <= core.assignment.partitions.keys():
                     with contextlib.suppress(RaftlogError):  # the consumer itself detects a deleted topic
-                        await core.look_for_added()
+                        await core.refresh_partition_counts()
                         core.read_added()
                 if ends is None:
                     ends = await self._ask(lambda core: core.assignment.end_offsets())
         except RequestTimeout:  # a leader did not respond: keep that more specific error
             raise
         except TimeoutError:
-            raise self._is_behind() from None
+            raise self._catch_up_timeout_error() from None
         wanted = ends
 
         def is_there() -> bool:
             return is_current(self._core) and has_reached(self._core, wanted)
 
         if not await self._wait_for(is_there, deadline.left()):
-            raise self._is_behind()
+            raise self._catch_up_timeout_error()
 
     def _end_of(self, record: RecordMetadata | BatchRange) -> int:
         if record.topic != self._topic:
@@ -232,15 +232,17 @@ class TableFollower:
             raise ConfigError("a record without an acknowledgement (acks=0) has no offset to wait for")
         return record.offset + 1
 
-    def _is_behind(self) -> RequestTimeout:
+    def _catch_up_timeout_error(self) -> RequestTimeout:
         return RequestTimeout(f"table {self._topic!r} has not caught up in time", indeterminate=False)
 
     async def lag(self) -> dict[TopicPartition, int]:
         """Return the table's lag in each partition. See :meth:`raftlog.Table.lag`."""
 
         def count(core: ConsumerCore) -> Awaitable[dict[TopicPartition, int]]:
-            held = core.assignment
-            return held.count_from({name: position_of(core, name) for name in held.names()})
+            assignment_state = core.assignment
+            return assignment_state.count_from(
+                {name: position_of(core, name) for name in assignment_state.names()}
+            )
 
         return await self._ask(count)
 

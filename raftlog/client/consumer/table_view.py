@@ -124,8 +124,8 @@ class TableView(Mapping[Any, Any]):
 class Snapshot(TableView):
     """The contents of a table at one moment. Created by :meth:`raftlog.Table.snapshot`."""
 
-    def __init__(self, shape: Format, rows: Rows) -> None:
-        self._format = shape
+    def __init__(self, table_format: Format, rows: Rows) -> None:
+        self._format = table_format
         self._kept = rows
 
     @property
@@ -144,14 +144,14 @@ class _Items(ItemsView[Any, Any]):
     _mapping: Snapshot
 
     def __iter__(self) -> Iterator[tuple[Any, Any]]:
-        shape = self._mapping._format
+        table_format = self._mapping._format
         for key, value in self._mapping._rows.items():
-            yield shape.decode_key(key), shape.decode_value(key, value)
+            yield table_format.decode_key(key), table_format.decode_value(key, value)
 
 
 class _Values(ValuesView[Any]):
     _mapping: Snapshot
 
     def __iter__(self) -> Iterator[Any]:
-        shape = self._mapping._format
-        return (shape.decode_value(*row) for row in self._mapping._rows.items())
+        table_format = self._mapping._format
+        return (table_format.decode_value(*row) for row in self._mapping._rows.items())

@@ -16,14 +16,14 @@ from typing import Final
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.topics import Admin
-from raftlog.client.cluster.cluster_client import ClusterClient, raise_refusal
+from raftlog.client.cluster.cluster_client import ClusterClient, raise_if_denied
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.core import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.errors import InvalidRecord, RaftlogError, RecordTooLarge
-from raftlog.names import name_with_ending
+from raftlog.names import name_with_suffix
 from raftlog.record.batch import BATCH_BYTES_LIMIT
-from raftlog.record.task_records import DEAD_ENDING, DUE_HEADER, ID_HEADER
+from raftlog.record.task_records import DEAD_LETTER_SUFFIX, DUE_HEADER, ID_HEADER
 from raftlog.record.types import Record
 
 log = logging.getLogger("raftlog.client")
@@ -32,16 +32,16 @@ ERROR_CHARS_MAX: Final = 1_000
 """Maximum length of the error text in a dead letter. Some errors quote the entire record."""
 EXTRA_BYTES: Final = 16 << 10
 """Allowance for the headers that make a dead letter larger than its original record."""
-_HEADERS: Final = 6
+_ADDED_HEADER_COUNT: Final = 6
 """The number of headers that a dead letter adds to those of its original record."""
 _LEFT_OUT: Final = "dead.left_out"
 _AUTO_REPLICAS: Final = 3
 """The replication factor that "auto" chooses when there are enough brokers."""
 
 
-def topic_for(source: str) -> str:
+def dead_letter_topic_for(source: str) -> str:
     """Return the name of the default dead-letter topic for a source topic."""
-    return name_with_ending(source, DEAD_ENDING)
+    return name_with_suffix(source, DEAD_LETTER_SUFFIX)
 
 
 async def exists(cluster: ClusterClient, name: str) -> bool:
@@ -54,11 +54,11 @@ async def exists(cluster: ClusterClient, name: str) -> bool:
         PermissionDenied: the user may not describe the topic.
     """
     answer = await cluster.metadata([name], timeout=LOOKUP_TIMEOUT_S)
-    raise_refusal(answer, name)
+    raise_if_denied(answer, name)
     return bool(answer.topics)
 
 
-async def replicas_as(cluster: ClusterClient, sources: Sequence[str]) -> int | str:
+async def replication_factor_like(cluster: ClusterClient, sources: Sequence[str]) -> int | str:
     """Return a ``replication_factor`` that makes a new topic at least as durable as these source topics.
 
     Prefer "auto", which lets the controller add replicas as brokers join. Return a number only if a source
@@ -79,7 +79,7 @@ def dead_letter(record: Record, topic: str, group: str, error: BaseException, at
         "offset": record.offset,
         "group": group,
         "attempts": attempts,
-        "error": text_of(error),
+        "error": format_error(error),
     }
     added = ((f"dead.{name}", str(value).encode(errors="backslashreplace")) for name, value in why.items())
     return Output(
@@ -87,7 +87,7 @@ def dead_letter(record: Record, topic: str, group: str, error: BaseException, at
     )
 
 
-def text_of(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """Format an error as its type name and the start of its message, escaping characters that cannot be
     encoded.
     """
@@ -117,7 +117,7 @@ class DeadLetterTopics:
             return
         if not await exists(self._cluster, name):
             config = {"max_message_bytes": await self._bytes_max()}
-            replicas = await replicas_as(self._cluster, self._sources)
+            replicas = await replication_factor_like(self._cluster, self._sources)
             await Admin(self._cluster).create_topic(name, 1, replicas, config, True, CALL_TIMEOUT_S)
         self._known.add(name)
 
@@ -125,7 +125,7 @@ class DeadLetterTopics:
         """Forget which topics are known to exist, because one of them was deleted."""
         self._known.clear()
 
-    async def refit(self, letter: Output, record: Record, error: RaftlogError) -> Output:
+    async def fix_rejected(self, letter: Output, record: Record, error: RaftlogError) -> Output:
         """Fix a rejected dead letter, by raising the topic's size limit, omitting the payload or adding a
         key.
 
@@ -140,18 +140,18 @@ class DeadLetterTopics:
             RaftlogError: ``error`` itself, if there is no way to fix the dead letter.
         """
         if isinstance(error, RecordTooLarge):
-            if await self._make_room(letter):
+            if await self._raise_size_limit(letter):
                 return letter
-            if len(letter.headers) != _HEADERS + 1 or letter.headers[-1][0] != _LEFT_OUT:
+            if len(letter.headers) != _ADDED_HEADER_COUNT + 1 or letter.headers[-1][0] != _LEFT_OUT:
                 log.warning("%s; the dead letter will only contain the record's location", error.message)
                 left_out = _LEFT_OUT, b"%d bytes" % _size_of(letter)
-                headers = (*letter.headers[-_HEADERS:], left_out)
+                headers = (*letter.headers[-_ADDED_HEADER_COUNT:], left_out)
                 return replace(letter, value=None, key=None, headers=headers)
         elif isinstance(error, InvalidRecord) and letter.key is None:  # a compacted topic needs keys
             return replace(letter, key=f"{record.topic}/{record.partition}/{record.offset}".encode())
         raise error
 
-    async def _make_room(self, letter: Output) -> bool:
+    async def _raise_size_limit(self, letter: Output) -> bool:
         """Raise the size limit of the dead-letter topic if it is too low, and return whether it was raised.
 
         The source topic's limit may have been raised since, and a record that another client compressed can
@@ -191,7 +191,7 @@ def _size_of(letter: Output) -> int:
     return len(letter.value or b"") + len(letter.key or b"") + headers
 
 
-def why_dead(letter: Record) -> dict[str, str]:
+def dead_letter_headers(letter: Record) -> dict[str, str]:
     """Return the headers that :func:`dead_letter` added, keyed by name without the ``dead.`` prefix."""
     return {
         name.removeprefix("dead."): (value or b"").decode(errors="replace")

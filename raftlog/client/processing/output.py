@@ -11,13 +11,13 @@ from raftlog.client.processing.work import Output
 from raftlog.record.rows import as_bytes
 from raftlog.record.types import Record
 
-ENDINGS: Final = (KeyboardInterrupt, SystemExit, GeneratorExit, asyncio.CancelledError)
+EXIT_EXCEPTIONS: Final = (KeyboardInterrupt, SystemExit, GeneratorExit, asyncio.CancelledError)
 """Exceptions that end a program or an asyncio task. Any other BaseException is blamed on the record, because
 some failures, such as a panic in a Rust library, do not derive from ``Exception``.
 """
 
 
-def is_end(error: BaseException) -> bool:
+def is_exit_request(error: BaseException) -> bool:
     """Return whether this exception is a request to stop the worker, rather than a failure of its record.
 
     Exiting with a nonzero status, or awaiting something that was cancelled, counts as a failure of the
@@ -31,22 +31,22 @@ def is_end(error: BaseException) -> bool:
         except RuntimeError:  # there is no event loop
             return False
         return running is None or running.cancelling() > 0
-    return isinstance(error, ENDINGS)
+    return isinstance(error, EXIT_EXCEPTIONS)
 
 
 Outputs: TypeAlias = "bytes | Output | Iterable[bytes | Output] | None"
 Function: TypeAlias = Callable[[Record], Outputs]
-Called: TypeAlias = list[Output] | BaseException
+CallResult: TypeAlias = list[Output] | BaseException
 """The outputs that the function returned for one record, or the exception that it raised."""
 
 
-class WrongResult(TypeError):
+class InvalidReturnValue(TypeError):
     """The user's function returned a value that is not a valid output. This is a bug in the program, not a
     bad record.
     """
 
 
-class Pair(list[Output]):
+class PossibleKeyValue(list[Output]):
     """The outputs of a function that returned a tuple of two byte strings, possibly meant as (key, value)."""
 
 
@@ -54,7 +54,7 @@ def outputs_of(made: Any, record: Record) -> list[Output]:
     """Convert the function's return value to a list of outputs. Plain bytes inherit the input record's key.
 
     Raises:
-        WrongResult: the value has an unsupported type.
+        InvalidReturnValue: the value has an unsupported type.
     """
     if made is None:
         return []
@@ -65,53 +65,53 @@ def outputs_of(made: Any, record: Record) -> list[Output]:
     if isinstance(made, Iterable) and not isinstance(made, str | Mapping):
         outputs = [output for each in made for output in outputs_of(each, record)]
         is_pair = type(made) is tuple and [*map(type, made)] == [bytes, bytes]
-        return Pair(outputs) if is_pair else outputs
+        return PossibleKeyValue(outputs) if is_pair else outputs
     if inspect.iscoroutine(made):
         made.close()
-        raise WrongResult("a coroutine, but async functions require raftlog.aio")
-    raise WrongResult(
+        raise InvalidReturnValue("a coroutine, but async functions require raftlog.aio")
+    raise InvalidReturnValue(
         f"a value of type {type(made).__name__}, but must return None, bytes, an Output or an iterable of "
         "these: encode the value, for example with text.encode() or json.dumps(value).encode()"
     )
 
 
-class _TakesErrors:
+class _CaptureErrors:
     """A context manager that catches an exception from user code and appends it to ``called``, unless its
-    type is in ``endings``.
+    type is in ``exit_exceptions``.
     """
 
-    __slots__ = ("_called", "_endings")
+    __slots__ = ("_called", "_exit_exceptions")
 
-    def __init__(self, called: list[Called], endings: tuple[type[BaseException], ...]) -> None:
+    def __init__(self, called: list[CallResult], exit_exceptions: tuple[type[BaseException], ...]) -> None:
         self._called = called
-        self._endings = endings
+        self._exit_exceptions = exit_exceptions
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
-        if error is None or isinstance(error, self._endings):
+        if error is None or isinstance(error, self._exit_exceptions):
             return False
         self._called.append(error)
         return True
 
 
-def call_all(function: Function, records: Iterable[Record], called: list[Called]) -> None:
+def call_all(function: Function, records: Iterable[Record], called: list[CallResult]) -> None:
     """Call the function for each record until it raises, and append each result or exception to ``called``.
 
     This runs on a dedicated thread, where only the function can raise, so even ``sys.exit`` is blamed on the
     record.
     """
-    with _TakesErrors(called, ()):
+    with _CaptureErrors(called, ()):
         for record in records:
             called.append(outputs_of(function(record), record))
 
 
 async def await_all(
-    function: Callable[[Record], Any], records: Iterable[Record], called: list[Called]
+    function: Callable[[Record], Any], records: Iterable[Record], called: list[CallResult]
 ) -> None:
     """Call the function for each record like :func:`call_all`, and await its result if that is awaitable."""
-    with _TakesErrors(called, ENDINGS):
+    with _CaptureErrors(called, EXIT_EXCEPTIONS):
         for record in records:
             made = function(record)
             if inspect.isawaitable(made):

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 from raftlog.client.aio.consumer import Consumer
 from raftlog.client.aio.producer import Producer
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.processing.source import POLL_S, Refused
+from raftlog.client.processing.source import POLL_S, RejectedOutput
 from raftlog.client.processing.transformer import Item, Transformer
 from raftlog.client.processing.work import Work
 from raftlog.record.types import Record, TopicPartition
@@ -23,7 +23,7 @@ class PartitionSource:
         self._work = work
         self._config = work.config
         self._consumer: Consumer
-        self._given_up: set[TopicPartition] = set()
+        self._revoked: set[TopicPartition] = set()
         """Partitions that were revoked from this worker, or lost, during the latest poll."""
         self._committed: dict[TopicPartition, tuple[int, int]] = {}
         """The offsets that this worker's transactions have committed, for partitions that it has owned ever
@@ -35,14 +35,14 @@ class PartitionSource:
     async def open(self, stack: AsyncExitStack) -> None:
         """Create the consumer, and register its cleanup on ``stack``."""
         work = self._work
-        config = work.consumer_config(on_revoked=self._give_up, on_lost=self._give_up)
+        config = work.consumer_config(on_revoked=self._on_revoked, on_lost=self._on_revoked)
         self._consumer = await stack.enter_async_context(Consumer(self._cluster, work.source, config))
         if work.until_end:
             core = self._consumer._core
             core.poll_stop_offsets = await core.assignment.end_offsets()
 
-    def _give_up(self, partitions: Sequence[TopicPartition]) -> None:
-        self._given_up.update(partitions)
+    def _on_revoked(self, partitions: Sequence[TopicPartition]) -> None:
+        self._revoked.update(partitions)
         for each in partitions:
             self._committed.pop(each, None)
 
@@ -56,14 +56,14 @@ class PartitionSource:
             if sum(len(each.value or b"") for each in records) >= config.batch_bytes:
                 break
             more = await self._poll(deadline - clock(), config.batch_records - len(records))
-            if self._given_up and config.semantics != "at-most-once":
+            if self._revoked and config.semantics != "at-most-once":
                 # Drop the records of revoked partitions, because their new owner reads them again.
-                records = [each for each in records if (each.topic, each.partition) not in self._given_up]
+                records = [each for each in records if (each.topic, each.partition) not in self._revoked]
             records += more
         return records
 
     async def _poll(self, timeout: float, records_max: int) -> list[Record]:
-        self._given_up.clear()
+        self._revoked.clear()
         return await self._consumer.poll(max(timeout, 0.0), records_max)
 
     async def transform(
@@ -76,11 +76,11 @@ class PartitionSource:
         await transformer.transform(items)
         yield items
 
-    async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> Refused | None:
+    async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> RejectedOutput | None:
         """Do nothing, because only the tasks of a queue have results."""
         return None
 
-    def finish_in(self, producer: Producer, done: Sequence[Item[Record]]) -> None:
+    def finish_in_transaction(self, producer: Producer, done: Sequence[Item[Record]]) -> None:
         """Add the consumer's offsets to the producer's open transaction. They are sent with the commit
         itself, and the consumer is not polled before then.
         """

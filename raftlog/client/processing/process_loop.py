@@ -32,8 +32,8 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.processing.dead_letters import DeadLetterTopics
-from raftlog.client.processing.source import Refused, Source, may_go_away
-from raftlog.client.processing.transformer import LOGGED_MAX, Call, Item, Transformer
+from raftlog.client.processing.source import RejectedOutput, Source, is_unrelated_to_record
+from raftlog.client.processing.transformer import LOGGED_DEAD_LETTERS_MAX, Call, Item, Transformer
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.config import ProcessConfig
 from raftlog.errors import Closed, CommitInDoubt, ConfigError, DeliveryFailed, RaftlogError, UnknownTopic
@@ -113,7 +113,7 @@ class ProcessLoop:
         self._has_begun = False
         self._failures = 0
         """The number of consecutive failures, for backoff. A written batch or an empty poll resets it."""
-        self._warned_at = 0
+        self._warned_at_count = 0
 
     def stop(self) -> None:
         """Make the loop end after the current batch. Must be called on the event loop."""
@@ -153,14 +153,14 @@ class ProcessLoop:
         """Warn if every record so far was dead-lettered, which suggests a bug in the function rather than bad
         records.
         """
-        if self.stats.dead_letters == self.stats.records_in > self._warned_at:
-            self._warned_at = self.stats.records_in
+        if self.stats.dead_letters == self.stats.records_in > self._warned_at_count:
+            self._warned_at_count = self.stats.records_in
             log.warning(
                 "group %s: all %d records so far have become dead letters and count as processed: fix the "
                 "function and reset the group's offsets, or use on_error='raise' to stop at the first "
                 "failure",
                 self._work.group,
-                self._warned_at,
+                self._warned_at_count,
             )
 
     async def _run(self) -> None:
@@ -189,7 +189,7 @@ class ProcessLoop:
         async with aclosing(self._source.transform(records, self._transformer)) as parts:
             async for items in parts:
                 try:
-                    await self._end(producer, items)
+                    await self._write_and_finish(producer, items)
                 except RaftlogError as error:
                     await self._try_again(items, error)
                 else:
@@ -206,7 +206,7 @@ class ProcessLoop:
         self._failures += 1
         await self._source.give_back(items, BACKOFF.delay(self._failures, self._cluster.runtime.random))
 
-    async def _end(self, producer: Producer, items: _Items) -> None:
+    async def _write_and_finish(self, producer: Producer, items: _Items) -> None:
         """Write the outputs and dead letters of these records, finish the records, and update the
         counters.
         """
@@ -218,7 +218,7 @@ class ProcessLoop:
         stats.records_in += len(items)
         stats.dead_letters += sum(item.is_dead for item in items)
         stats.records_out += sum(len(item.outputs) for item in items if not item.is_dead)
-        if stats.records_in >= LOGGED_MAX and not self._warned_at:
+        if stats.records_in >= LOGGED_DEAD_LETTERS_MAX and not self._warned_at_count:
             self._warn_if_all_failed()
 
     def _step(self, name: str) -> None:
@@ -242,11 +242,13 @@ class ProcessLoop:
             if item.is_dead and isinstance(error, UnknownTopic):
                 self._dead_letter_topics.forget()
             elif item.is_dead:
-                item.outputs = [await self._dead_letter_topics.refit(item.outputs[0], item.record, error)]
+                item.outputs = [
+                    await self._dead_letter_topics.fix_rejected(item.outputs[0], item.record, error)
+                ]
             else:
                 self._transformer.make_dead_letter(item, error, attempts=1)
 
-    async def _in_transaction(self, producer: Producer, items: _Items) -> Refused | None:
+    async def _in_transaction(self, producer: Producer, items: _Items) -> RejectedOutput | None:
         """Write the outputs and finish the records in one transaction."""
         txn = producer.transaction()
         try:
@@ -256,12 +258,12 @@ class ProcessLoop:
                     await txn.abort()
                     return refused
                 self._step("sent")
-                self._source.finish_in(producer, items)
+                self._source.finish_in_transaction(producer, items)
         except CommitInDoubt:
             await self._wait_for_outcome(txn)
         return None
 
-    async def _without_transaction(self, producer: Producer, items: _Items) -> Refused | None:
+    async def _without_transaction(self, producer: Producer, items: _Items) -> RejectedOutput | None:
         """Write the outputs, and wait until they are acknowledged."""
         refused = await self._send(producer, [item for item in items if not item.is_sent])
         if refused is None:
@@ -279,7 +281,7 @@ class ProcessLoop:
             else:
                 return
 
-    async def _send(self, producer: Producer, items: _Items) -> Refused | None:
+    async def _send(self, producer: Producer, items: _Items) -> RejectedOutput | None:
         """Send the outputs of all records. If one is permanently rejected, stop and return its record and the
         error.
         """
@@ -294,8 +296,8 @@ class ProcessLoop:
                         topic, each.value, each.key, each.headers, each.partition, each.timestamp_ms
                     )
             except RaftlogError as error:
-                if may_go_away(error) or (isinstance(error, UnknownTopic) and topic == sink):
+                if is_unrelated_to_record(error) or (isinstance(error, UnknownTopic) and topic == sink):
                     raise
-                return Refused(item, error)
+                return RejectedOutput(item, error)
             item.is_sent = True
         return await self._source.send_results(producer, items)

@@ -20,7 +20,7 @@ POLL_S: Final = 0.25
 """How often the loop checks whether it should stop or has reached the end."""
 
 
-class Refused(NamedTuple):
+class RejectedOutput(NamedTuple):
     """A record with an output that was permanently rejected, and the error."""
 
     item: Item[Any]
@@ -48,12 +48,12 @@ class Source(Protocol[RecordT]):
         together.
         """
 
-    async def send_results(self, producer: Producer, done: Sequence[Item[RecordT]]) -> Refused | None:
+    async def send_results(self, producer: Producer, done: Sequence[Item[RecordT]]) -> RejectedOutput | None:
         """Send any records that the source itself adds, such as task results. Return the first item whose
         record is permanently rejected, or None.
         """
 
-    def finish_in(self, producer: Producer, done: Sequence[Item[RecordT]]) -> None:
+    def finish_in_transaction(self, producer: Producer, done: Sequence[Item[RecordT]]) -> None:
         """Mark these records as processed, as part of the producer's open transaction."""
 
     async def finish(self, done: Sequence[Item[RecordT]]) -> None:
@@ -75,7 +75,7 @@ class Source(Protocol[RecordT]):
 MakeSource: TypeAlias = Callable[[ClusterClient, Work], Source[Any]]
 
 
-def may_go_away(error: RaftlogError) -> bool:
+def is_unrelated_to_record(error: RaftlogError) -> bool:
     """Return whether an output was rejected for a reason unrelated to its content, so that its record should
     not be dead-lettered.
     """

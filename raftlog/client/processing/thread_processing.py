@@ -11,7 +11,7 @@ from functools import partial
 
 from raftlog.client.cluster.process_client import ProcessClient
 from raftlog.client.processing.outcome import STOP_S, Processing, outcome
-from raftlog.client.processing.output import Called, Function, call_all
+from raftlog.client.processing.output import CallResult, Function, call_all
 from raftlog.client.processing.process_loop import ProcessLoop
 from raftlog.client.processing.source import MakeSource
 from raftlog.client.processing.work import ProcessStats, Work
@@ -50,7 +50,7 @@ class ThreadProcessing(Processing):
         _running.add(self)
         self._run.add_done_callback(self._forget)
 
-    async def _call(self, function: Function, records: Iterable[Record], called: list[Called]) -> None:
+    async def _call(self, function: Function, records: Iterable[Record], called: list[CallResult]) -> None:
         running = asyncio.get_running_loop()
         try:
             calling = running.run_in_executor(self._executor, call_all, function, records, called)

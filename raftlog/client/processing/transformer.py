@@ -13,8 +13,8 @@ from random import Random
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from raftlog.client.cluster.retry import BACKOFF
-from raftlog.client.processing.dead_letters import dead_letter, text_of, topic_for
-from raftlog.client.processing.output import Called, Pair, WrongResult
+from raftlog.client.processing.dead_letters import dead_letter, dead_letter_topic_for, format_error
+from raftlog.client.processing.output import CallResult, InvalidReturnValue, PossibleKeyValue
 from raftlog.client.processing.work import Output, ProcessStats, Work
 from raftlog.errors import InvalidRecord, ProcessingFailed
 from raftlog.record.types import Record
@@ -23,12 +23,12 @@ log = logging.getLogger("raftlog.client")
 
 RecordT = TypeVar("RecordT", bound=Record)
 
-LOGGED_MAX: Final = 10
+LOGGED_DEAD_LETTERS_MAX: Final = 10
 """A worker logs its first dead letters up to this number, and then only the 100th, the 1000th and so on. If
 every record fails, there can be millions.
 """
 _FRAMES_MAX: Final = 5
-Call: TypeAlias = Callable[[Iterable[Record], list[Called]], Awaitable[None]]
+Call: TypeAlias = Callable[[Iterable[Record], list[CallResult]], Awaitable[None]]
 
 
 @dataclass(slots=True)
@@ -59,7 +59,7 @@ class Transformer:
         self._config = work.config
         self._stats = stats
         self._random = random
-        self._dead = 0
+        self._dead_letter_count = 0
         """The number of records dead-lettered so far."""
         self._has_seen_pair = False
 
@@ -69,14 +69,14 @@ class Transformer:
         """
         done, attempts = 0, 0
         while done < len(items):
-            called: list[Called] = []
+            called: list[CallResult] = []
             await self.call([item.record for item in items[done:]], called)
             done, attempts = self.note(items, done, called, attempts)
             if attempts:
                 await self.pause(attempts)
 
     def note(
-        self, items: Sequence[Item[Any]], done: int, called: list[Called], attempts: int
+        self, items: Sequence[Item[Any]], done: int, called: list[CallResult], attempts: int
     ) -> tuple[int, int]:
         """Store the results in ``called`` in the items from index ``done`` on, and return the updated (done,
         attempts).
@@ -88,8 +88,8 @@ class Transformer:
         """
         for each in called:
             item = items[done]
-            if isinstance(each, WrongResult):
-                raise self._wrong(item.record, str(each))
+            if isinstance(each, InvalidReturnValue):
+                raise self._invalid_return_error(item.record, str(each))
             if isinstance(each, BaseException):
                 attempts += 1
                 if attempts <= self._config.retries:
@@ -105,7 +105,7 @@ class Transformer:
         """Reject outputs that are invalid because of a bug in the function: those without a topic or with a
         non-bytes key or value.
         """
-        if type(outputs) is Pair and not self._has_seen_pair:
+        if type(outputs) is PossibleKeyValue and not self._has_seen_pair:
             self._has_seen_pair = True
             log.warning(
                 "group %s: the function returned a tuple of two values, which becomes two records: return "
@@ -115,13 +115,15 @@ class Transformer:
             )
         for each in outputs:
             if not each.topic and self._work.sink is None:
-                raise self._wrong(record, "an output without a topic, but no sink is set")
+                raise self._invalid_return_error(record, "an output without a topic, but no sink is set")
             for part, given in (("value", each.value), ("key", each.key)):
                 if given is not None and not isinstance(given, (bytes, bytearray, memoryview)):
                     kind = type(given).__name__
-                    raise self._wrong(record, f"an Output whose {part} is of type {kind}, but must be bytes")
+                    raise self._invalid_return_error(
+                        record, f"an Output whose {part} is of type {kind}, but must be bytes"
+                    )
 
-    def _wrong(self, record: Record, returned: str) -> InvalidRecord:
+    def _invalid_return_error(self, record: Record, returned: str) -> InvalidRecord:
         """Build the error that stops the worker when the function returns an invalid value."""
         return InvalidRecord(
             f"log.process of group {self._work.group} stopped: for {record.topic}[{record.partition}] "
@@ -143,28 +145,33 @@ class Transformer:
         if self._config.on_error == "raise":
             raise ProcessingFailed(
                 f"log.process of group {self._work.group} stopped at {record.topic}[{record.partition}] "
-                f"offset {record.offset}: {text_of(error)}",
+                f"offset {record.offset}: {format_error(error)}",
                 topic=record.topic,
                 partition=record.partition,
                 offset=record.offset,
             ) from error
-        self._dead += 1
-        if self._dead <= LOGGED_MAX or str(self._dead).strip("0") == "1":
+        self._dead_letter_count += 1
+        if (
+            self._dead_letter_count <= LOGGED_DEAD_LETTERS_MAX
+            or str(self._dead_letter_count).strip("0") == "1"
+        ):
             log.warning(
                 "group %s: %s[%d] offset %d becomes a dead letter%s: %s%s",
                 self._work.group,
                 record.topic,
                 record.partition,
                 record.offset,
-                f" (number {self._dead} for this worker)" if self._dead > LOGGED_MAX else "",
-                text_of(error),
-                "" if self._dead > 1 else _where(error),
+                f" (number {self._dead_letter_count} for this worker)"
+                if self._dead_letter_count > LOGGED_DEAD_LETTERS_MAX
+                else "",
+                format_error(error),
+                "" if self._dead_letter_count > 1 else _traceback_tail(error),
             )
-        topic = self._config.dead_letters or topic_for(record.topic)
+        topic = self._config.dead_letters or dead_letter_topic_for(record.topic)
         item.is_dead = True
         item.outputs = [dead_letter(record, topic, self._work.group, error, attempts)]
 
 
-def _where(error: BaseException) -> str:
+def _traceback_tail(error: BaseException) -> str:
     """Format the last frames of an error's traceback. Omit the message, which can be arbitrarily long."""
     return "\n".join(["", *map(str.rstrip, traceback.format_tb(error.__traceback__, -_FRAMES_MAX))])

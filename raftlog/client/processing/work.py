@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftlog.config import ConsumerConfig, ProcessConfig, ProducerConfig
-from raftlog.former_paths import add_first_path, keeps_path
+from raftlog.former_paths import pickled_under_original_path, register_original_path
 from raftlog.record.types import Headers
 
 
-@keeps_path
+@pickled_under_original_path
 @dataclass(frozen=True, slots=True)
 class Output:
     """A record to write, derived from a consumed record.
@@ -34,7 +34,7 @@ class Output:
     timestamp_ms: int | None = None
 
 
-@keeps_path
+@pickled_under_original_path
 @dataclass(frozen=True, slots=True)
 class Work:
     """The arguments of ``log.process``. Picklable as long as the settings are."""
@@ -63,7 +63,7 @@ class Work:
         return ProducerConfig(**settings)
 
 
-@keeps_path
+@pickled_under_original_path
 @dataclass(slots=True)
 class ProcessStats:
     """Counters for one or more ``log.process`` workers."""
@@ -79,4 +79,4 @@ class ProcessStats:
     """The number of times a batch was read again from the committed offsets."""
 
 
-add_first_path(__name__)
+register_original_path(__name__)

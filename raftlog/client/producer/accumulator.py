@@ -63,31 +63,31 @@ class Accumulator:
         self._batch_bytes = batch_bytes
         self.buffer_bytes = buffer_bytes
         self.inbox = Inbox(loop, wake, self._take_all)
-        self._arrive = self.inbox.arrivals.append
+        self._append_to_inbox = self.inbox.arrivals.append
         self._gate = Gate()
-        self._announced = 0
+        self._inbox_bytes = 0
         """The size of the records in the inbox. Any thread may add to this count. An interrupted thread may
         have counted a record that never arrived, so the loop resets the count to 0 whenever the inbox is
         empty.
         """
-        self._held = 0
+        self._batched_bytes = 0
         """The size of the records that have been moved into batches."""
         self._in_turn = False
         self._changed: list[PartitionQueue] = []
         self._arrived: list[ProducerBatch] = []
-        self._unsettled: dict[ProducerBatch, None] = {}
+        self._unresolved: dict[ProducerBatch, None] = {}
         self.expected: dict[Completion, None] = {}
         """Placeholders for records whose topic is still being looked up. See ``callback_sends``."""
         self._lingering: dict[ProducerBatch, None] = {}
         """The open batches that are still waiting for more records. They are sent early if a caller needs
         buffer space.
         """
-        self._room_wanted = Waiters()
+        self._room_waiters = Waiters()
 
     @property
     def used(self) -> int:
         """The size of all records that are not yet acknowledged or failed."""
-        return self._announced + self._held
+        return self._inbox_bytes + self._batched_bytes
 
     # -- any thread ------------------------------------------------------------------------------------------
 
@@ -116,23 +116,23 @@ class Accumulator:
         gate = self._gate
         if gate.refusal is not None:
             raise gate.refusal()
-        used = self._announced + self._held
+        used = self._inbox_bytes + self._batched_bytes
         if used and used + size > self.buffer_bytes:  # an empty buffer accepts any record
             return None
         inbox = self.inbox
         delivery = Delivery(inbox, 0, timestamp_ms)
         arrival = (delivery, gate, where, timestamp_ms, key, value, headers, size)
         try:
-            self._announced += size
-            self._arrive(arrival)
+            self._inbox_bytes += size
+            self._append_to_inbox(arrival)
             turn = inbox.turn
-            if inbox.asked != turn and (inbox.due != turn or self._announced >= self._batch_bytes):
+            if inbox.asked != turn and (inbox.due != turn or self._inbox_bytes >= self._batch_bytes):
                 inbox.wake_loop()
         except BaseException:  # interrupted, perhaps after the record was added and before the loop was woken
             inbox.wake_loop()
             raise
         if self._gate is not gate:
-            self._check_taken(delivery)
+            self._raise_if_rejected(delivery)
         return delivery
 
     def add_batch(self, queue: PartitionQueue, unsealed: UnsealedBatch) -> ProducerBatch | None:
@@ -140,19 +140,19 @@ class Accumulator:
         gate, size = self._gate, unsealed.size
         if gate.refusal is not None:
             raise gate.refusal()
-        used = self._announced + self._held
+        used = self._inbox_bytes + self._batched_bytes
         if used and used + size > self.buffer_bytes:
             return None
         batch = ProducerBatch(queue, self._loop)
         batch.unsealed, batch.count, batch.bytes = unsealed, unsealed.count, size
         batch.gate, batch.closed = gate, True
         try:
-            self._announced += size
-            self._arrive(batch)
+            self._inbox_bytes += size
+            self._append_to_inbox(batch)
         finally:
             self.inbox.wake_loop()
         if self._gate is not gate:
-            self._check_taken(batch)
+            self._raise_if_rejected(batch)
         return batch
 
     def when_room(self, callback: Call) -> Call:
@@ -163,7 +163,7 @@ class Accumulator:
         """
         waiting: list[Call] = []
         self.inbox.put(lambda: waiting.append(self._wait_for_room(callback)))
-        return partial(self._take_back, waiting)
+        return partial(self._unregister, waiting)
 
     def when_flushed(self, batches: list[Completion], callback: Call) -> Call:
         """Send everything that is buffered now, and call ``callback`` on the loop once all of it is
@@ -183,19 +183,19 @@ class Accumulator:
             waiting.append(when_all_done(batches, callback))
 
         self.inbox.put(flush)
-        return partial(self._take_back, waiting)
+        return partial(self._unregister, waiting)
 
-    def _take_back(self, waiting: list[Call]) -> None:
+    def _unregister(self, waiting: list[Call]) -> None:
         """Run the unregister functions in ``waiting`` on the loop, after the loop has added them to the
         list.
         """
 
-        def take_back() -> None:
+        def unregister() -> None:
             for each in waiting:
                 each()
 
         with contextlib.suppress(Closed):  # the loop has ended, so no callback will run
-            self.inbox.put(take_back)
+            self.inbox.put(unregister)
 
     def hurry(self, batch: ProducerBatch) -> None:
         """Skip an open batch's linger time, because a caller is waiting for it.
@@ -207,7 +207,7 @@ class Accumulator:
         elif not batch.closed and not batch.hurried:
             self.inbox.put(partial(self._hurry, batch))
 
-    def _check_taken(self, arrived: Delivery | ProducerBatch) -> None:
+    def _raise_if_rejected(self, arrived: Delivery | ProducerBatch) -> None:
         """Raise the rejection error if this record or batch arrived just after the producer stopped accepting
         records.
         """
@@ -238,20 +238,20 @@ class Accumulator:
         self._take_all()
         return self._close_all()
 
-    def unsettled(self) -> list[ProducerBatch]:
+    def unresolved(self) -> list[ProducerBatch]:
         """Return all batches that are not yet acknowledged or failed, oldest first."""
         self._take_all()
-        return list(self._unsettled)
+        return list(self._unresolved)
 
-    def count_unsettled(self) -> int:
+    def count_unresolved(self) -> int:
         """Count the records that are not yet acknowledged or failed."""
-        count = sum(late.count for late in self.expected)
+        count = sum(placeholder.count for placeholder in self.expected)
         for arrival in self.inbox.arrivals:
             if isinstance(arrival, ProducerBatch):
                 count += arrival.count
             elif type(arrival) is tuple:
                 count += 1
-        for batch in self._unsettled:
+        for batch in self._unresolved:
             count += batch.count if batch.builder is None else batch.builder.count
         return count
 
@@ -269,7 +269,7 @@ class Accumulator:
         # above, so the record is accepted here.
         self._take(len(self.inbox.arrivals), before)
         batches = self._close_all()
-        self._room_wanted.wake()
+        self._room_waiters.wake()
         return batches
 
     def accept_records(self) -> None:
@@ -319,11 +319,11 @@ class Accumulator:
         """Free the buffer space of a batch that was acknowledged or has failed."""
         batch.builder = batch.unsealed = None
         batch.encoded = ()
-        self._held -= batch.bytes
-        del self._unsettled[batch]
-        ensure(self._held >= 0, "more was released than was buffered")
-        if self._room_wanted:
-            self._room_wanted.wake()
+        self._batched_bytes -= batch.bytes
+        del self._unresolved[batch]
+        ensure(self._batched_bytes >= 0, "more was released than was buffered")
+        if self._room_waiters:
+            self._room_waiters.wake()
 
     # -- the inbox -------------------------------------------------------------------------------------------
 
@@ -339,8 +339,8 @@ class Accumulator:
         record.
         """
         arrivals = self.inbox.arrivals
-        now = self._gate
-        to: PartitionQueue | Route | None = None
+        current_gate = self._gate
+        destination: PartitionQueue | Route | None = None
         batch: Any = None
         append: Any = None
         index = taken = 0
@@ -350,49 +350,52 @@ class Accumulator:
             except IndexError:  # a function called below may have drained the inbox re-entrantly
                 break
             if type(arrival) is tuple:
-                delivery, came_through, where, timestamp_ms, key, value, headers, size = arrival
-                if came_through is gate:
-                    if where is not to:
-                        if to is not None:
+                delivery, record_gate, where, timestamp_ms, key, value, headers, size = arrival
+                if record_gate is gate:
+                    if where is not destination:
+                        if destination is not None:
                             self._end_run(batch, index, taken)
-                            to = None
+                            destination = None
                         if type(where) is PartitionQueue and where.open is not None:
                             builder: Any = where.open.builder
                             if builder.direct is not None:
-                                to, batch, append = where, where.open, builder.direct
+                                destination, batch, append = where, where.open, builder.direct
                                 index, taken = builder.count, 0
-                    if to is not None and append(index, timestamp_ms, key, value, headers) is not None:
+                    if (
+                        destination is not None
+                        and append(index, timestamp_ms, key, value, headers) is not None
+                    ):
                         delivery._index = index
                         delivery._batch = batch  # set last: other threads read the index once they see this
                         index += 1
                         taken += size
                         continue
-            if to is not None:
+            if destination is not None:
                 self._end_run(batch, index, taken)
-                to = None
+                destination = None
             if type(arrival) is tuple:
-                if came_through is not gate:
+                if record_gate is not gate:
                     self._refuse_record(delivery, size)
                     continue
                 batch, index = self._place(where, timestamp_ms, key, value, headers)
                 delivery._index = index
                 delivery._batch = batch
-                to, append = where, batch.builder.direct
+                destination, append = where, batch.builder.direct
                 index += 1
                 taken = size
                 if append is None:
                     self._end_run(batch, index, taken)
-                    to = None
+                    destination = None
             elif isinstance(arrival, ProducerBatch):
                 self._take_batch(arrival, gate)
             else:
                 arrival()
-                if self._gate is not now:
-                    gate = now = self._gate
-        if to is not None:
+                if self._gate is not current_gate:
+                    gate = current_gate = self._gate
+        if destination is not None:
             self._end_run(batch, index, taken)
         if not arrivals:
-            self._announced = 0
+            self._inbox_bytes = 0
 
     def _end_run(self, batch: ProducerBatch, count: int, taken: int) -> None:
         """Update the counters after a run of appends: the batch now holds ``count`` records and grew by
@@ -401,8 +404,8 @@ class Accumulator:
         assert batch.builder is not None, "an open batch is not encoded"
         batch.builder.count = count
         batch.bytes += taken
-        self._held += taken
-        self._announced -= taken
+        self._batched_bytes += taken
+        self._inbox_bytes -= taken
 
     def _place(
         self,
@@ -428,7 +431,7 @@ class Accumulator:
             if index is not None:
                 return batch, index
             self._close_open(queue)
-            self._change(queue)
+            self._mark_changed(queue)
             if not moves:
                 break
             queue = where.next_queue()  # type: ignore[union-attr]  # it moves
@@ -440,68 +443,68 @@ class Accumulator:
         return batch, 0
 
     def _refuse_record(self, delivery: Delivery, size: int) -> None:
-        self._announced -= size
-        late = Completion("", NO_OFFSET, self._loop)
-        late.count = 1
-        self._refuse(late)
-        delivery._batch = late
+        self._inbox_bytes -= size
+        placeholder = Completion("", NO_OFFSET, self._loop)
+        placeholder.count = 1
+        self._refuse(placeholder)
+        delivery._batch = placeholder
 
     def _take_batch(self, batch: ProducerBatch, gate: Gate) -> None:
-        self._announced -= batch.bytes
+        self._inbox_bytes -= batch.bytes
         if batch.gate is not gate:
             self._refuse(batch)
             return
         queue = batch.queue
         if queue.open is not None:
             self._close_open(queue)
-        self._held += batch.bytes
+        self._batched_bytes += batch.bytes
         queue.ready.append(batch)
         self._arrived.append(batch)
-        self._unsettled[batch] = None
-        self._change(queue)
+        self._unresolved[batch] = None
+        self._mark_changed(queue)
 
-    def _refuse(self, late: Completion) -> None:
+    def _refuse(self, placeholder: Completion) -> None:
         """Fail a record or batch that was added just as the producer stopped accepting records."""
-        late.refused = True
+        placeholder.refused = True
         refusal = self._gate.refusal
-        late.complete(
+        placeholder.complete(
             NO_OFFSET,
             InvalidTransaction("the transaction has already ended") if refusal is None else refusal(),
         )
-        late.run_callbacks()
+        placeholder.run_callbacks()
 
     def _wait_for_room(self, callback: Call) -> Call:
-        take_back = self._room_wanted.add(callback)
+        unregister = self._room_waiters.add(callback)
         lingering, self._lingering = self._lingering, {}
         for batch in lingering:
             batch.hurried = True
-            self._change(batch.queue)
-        if not self._held:
-            self._room_wanted.wake()
-        return take_back
+            self._mark_changed(batch.queue)
+        if not self._batched_bytes:
+            self._room_waiters.wake()
+        return unregister
 
     # -- batches ---------------------------------------------------------------------------------------------
 
     def _hurry(self, batch: ProducerBatch) -> None:
         if not batch.closed and not batch.hurried:
             batch.hurried = True
-            self._change(batch.queue)
+            self._mark_changed(batch.queue)
 
     def _open(self, queue: PartitionQueue, builder: BatchBuilder) -> ProducerBatch:
         batch = queue.open = ProducerBatch(queue, self._loop)
         batch.builder = builder
         batch.hurry = partial(self.hurry, batch)
         self._arrived.append(batch)
-        self._unsettled[batch] = self._lingering[batch] = None
-        self._change(queue)
+        self._unresolved[batch] = self._lingering[batch] = None
+        self._mark_changed(queue)
         return batch
 
     def _close_all(self) -> list[ProducerBatch]:
-        for batch in self._unsettled:
+        for batch in self._unresolved:
             if not batch.closed:
                 self._close_open(batch.queue)
-                self._change(batch.queue)
-        return list(self._unsettled)
+                self._mark_changed(batch.queue)
+        return list(self._unresolved)
 
     def _close_open(self, queue: PartitionQueue) -> None:
         batch = queue.open
@@ -515,7 +518,7 @@ class Accumulator:
         queue.ready.append(batch)
         queue.partitioner.on_new_batch(queue.view.index, len(queue.topic.partitions))
 
-    def _change(self, queue: PartitionQueue) -> None:
+    def _mark_changed(self, queue: PartitionQueue) -> None:
         if not queue.dirty:
             queue.dirty = True
             self._changed.append(queue)

@@ -46,12 +46,12 @@ class ProducerBatch(Completion):
         "bytes",
         "closed",
         "deadline",
-        "doubt_before",
         "encoded",
         "gate",
         "hurried",
         "identity",
         "in_doubt",
+        "in_doubt_before_attempt",
         "last_error",
         "linger_until",
         "order",
@@ -95,7 +95,7 @@ class ProducerBatch(Completion):
         self.sent_at = 0.0
         self.in_doubt = False
         """True if the batch may have been written: it was sent, and no response has ruled that out."""
-        self.doubt_before = False
+        self.in_doubt_before_attempt = False
         """The value of ``in_doubt`` before the last attempt."""
         self.last_error: BaseException | None = None
 
@@ -121,7 +121,7 @@ class ProducerBatch(Completion):
         """Reassign the batch to another partition, and reset its sequence state."""
         self.queue = queue
         self.identity, self.sequence = None, NO_SEQUENCE
-        self.in_doubt = self.doubt_before = False
+        self.in_doubt = self.in_doubt_before_attempt = False
 
     def sequence_after(self) -> int:
         """Return the sequence number of the partition's next batch."""

@@ -41,29 +41,29 @@ class DeferredSends:
 
     def send(self, pending: Pending) -> Delivery:
         """Buffer a record as soon as its topic is known."""
-        late = self._put(pending.topic, 1, partial(self._send, pending))
-        return Delivery(late, 0, pending.arguments[-1])
+        placeholder = self._put(pending.topic, 1, partial(self._send, pending))
+        return Delivery(placeholder, 0, pending.arguments[-1])
 
     def send_batch(self, topic: str, values: Any, keys: Any, *how: Any) -> BatchDelivery:
         """Buffer the records of a ``send_batch`` as soon as their topic is known.
 
         Errors that ``send_batch`` would raise are reported through the returned delivery instead.
         """
-        batches = _Batches(self._core, topic, (_own(values), _own(keys), *how))
-        late = self._put(topic, len(values) if isinstance(values, Sized) else 1, batches.send)
-        batches.delivery = BatchDelivery([late])
+        batches = _Batches(self._core, topic, (_defensive_copy(values), _defensive_copy(keys), *how))
+        placeholder = self._put(topic, len(values) if isinstance(values, Sized) else 1, batches.send)
+        batches.delivery = BatchDelivery([placeholder])
         return batches.delivery
 
     def _put(self, topic: str, count: int, work: Work) -> Completion:
         accumulator = self._core.accumulator
-        late = Completion(topic, NO_OFFSET, accumulator.inbox.loop)
-        late.count = count
-        accumulator.expected[late] = None
+        placeholder = Completion(topic, NO_OFFSET, accumulator.inbox.loop)
+        placeholder.count = count
+        accumulator.expected[placeholder] = None
         waiting = self._waiting.setdefault(topic, [])
-        waiting.append((work, late))
+        waiting.append((work, placeholder))
         if len(waiting) == 1:
             self._keep_running(partial(self._send_all, topic))
-        return late
+        return placeholder
 
     async def _send_all(self, topic: str) -> None:
         core, waiting = self._core, self._waiting[topic]
@@ -73,33 +73,33 @@ class DeferredSends:
         except RaftlogError as error:
             unknown = error
         while waiting:
-            work, late = waiting[0]
+            work, placeholder = waiting[0]
             try:
                 if unknown is not None:
                     raise unknown
-                await work(late)
+                await work(placeholder)
             except RaftlogError as error:
-                self._core.complete_deferred(late, error)
+                self._core.complete_deferred(placeholder, error)
             waiting.pop(0)
         del self._waiting[topic]
         core.accumulator.close_open_batches()  # skip linger: these records have already waited
 
-    async def _send(self, pending: Pending, late: Completion) -> None:
+    async def _send(self, pending: Pending, placeholder: Completion) -> None:
         core = self._core
         while not isinstance(sent := core.resume(pending), Delivery):
             if sent.needs_topic:
                 raise UnknownTopic(f"topic {pending.topic!r} was deleted")
             await wait_until(core.accumulator.when_room, None)
-        sent.add_done_callback(partial(self._sent, late))
+        sent.add_done_callback(partial(self._sent, placeholder))
 
-    def _sent(self, late: Completion, sent: Delivery) -> None:
+    def _sent(self, placeholder: Completion, sent: Delivery) -> None:
         error = sent.exception()
         if error is None:
             metadata = sent.result()
-            late.partition = metadata.partition
-            self._core.complete_deferred(late, None, metadata.offset)
+            placeholder.partition = metadata.partition
+            self._core.complete_deferred(placeholder, None, metadata.offset)
         else:
-            self._core.complete_deferred(late, error)
+            self._core.complete_deferred(placeholder, error)
 
 
 class _Batches:
@@ -114,7 +114,7 @@ class _Batches:
         self._buffered: list[ProducerBatch] = []
         self.delivery: BatchDelivery
 
-    async def send(self, late: Completion) -> None:
+    async def send(self, placeholder: Completion) -> None:
         """Encode and buffer the batches, resuming where a cancelled call stopped. See :data:`Work`."""
         core = self._core
         try:
@@ -127,12 +127,14 @@ class _Batches:
                 self._next = None
                 self._buffered.append(batch)
         except RaftlogError:
-            self.delivery.stand_for([*self._buffered, late], late)
+            self.delivery.stand_for([*self._buffered, placeholder], placeholder)
             raise
-        self.delivery.when_sent(self._buffered, late, partial(core.complete_deferred, late, None))
+        self.delivery.when_sent(
+            self._buffered, placeholder, partial(core.complete_deferred, placeholder, None)
+        )
 
 
-def _own(given: Any) -> Any:
+def _defensive_copy(given: Any) -> Any:
     """Copy a collection that the user could modify before it is sent. Arrow columns are immutable and need no
     copy.
     """

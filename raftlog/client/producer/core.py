@@ -53,10 +53,10 @@ from raftlog.names import validate_topic_name
 from raftlog.record.batch import BATCH_BYTES_LIMIT, BATCH_HEADER_BYTES, UnsealedBatch, compression_named
 from raftlog.record.codec import check_timestamp
 from raftlog.record.partitioner import DefaultPartitioner
-from raftlog.record.record_keys import check_keys, no_key
+from raftlog.record.record_keys import check_keys, missing_key_error
 from raftlog.record.rows import ListRows, Rows, as_bytes, split_if_unsized
 from raftlog.serde import Serializer
-from raftlog.units import LIKELY_MS_MAX, LIKELY_MS_MIN, about_size, doubt_moment
+from raftlog.units import LIKELY_MS_MAX, LIKELY_MS_MIN, format_rounded_size, timestamp_unit_warning
 
 if TYPE_CHECKING:
     from raftlog.record.arrow import Column
@@ -206,7 +206,7 @@ class ProducerCore:
         self._key_serializer = config.key_serializer
         self._value_serializer = config.value_serializer
         self._routes: dict[str, Route] = {}
-        self._has_doubted = False
+        self._has_warned_of_timestamp = False
         self.transactions: TransactionManager | None = None
         identities: IdentitySource | None = None
         if config.transactional_id is not None:
@@ -230,7 +230,7 @@ class ProducerCore:
             batch_bytes=config.batch_bytes,
             call_soon=call_soon,
             load_topic=self.load_topic,
-            find_heir=self._find_heir,
+            find_successor=self._find_successor,
         )
         self.accumulator = self.sender.accumulator
         self._append = self.accumulator.append
@@ -290,7 +290,7 @@ class ProducerCore:
             else:
                 check_timestamp(timestamp_ms)
                 if not LIKELY_MS_MIN <= timestamp_ms < LIKELY_MS_MAX:
-                    self._doubt(timestamp_ms)
+                    self._warn_of_timestamp_unit(timestamp_ms)
         try:
             route = self._routes.get(topic)
         except TypeError:  # an unhashable topic is not a valid name, and load_topic rejects it
@@ -301,7 +301,7 @@ class ProducerCore:
         if key is not None:
             size += len(key)
         elif route.needs_keys:
-            raise no_key(topic)
+            raise missing_key_error(topic)
         if pairs:
             size += size_of(pairs)
         if size > route.record_bytes_max:
@@ -320,13 +320,13 @@ class ProducerCore:
         value, key, headers, partition, timestamp_ms = pending.arguments
         return self.send(pending.topic, value, key, headers, partition, timestamp_ms, checked=True)
 
-    def _doubt(self, timestamp_ms: int) -> None:
+    def _warn_of_timestamp_unit(self, timestamp_ms: int) -> None:
         """Warn once if a timestamp appears to be in the wrong unit.
 
         The timestamp is not rejected, because programs may copy records from other clients unchanged.
         """
-        if not self._has_doubted and (doubt := doubt_moment(timestamp_ms)):
-            self._has_doubted = True
+        if not self._has_warned_of_timestamp and (doubt := timestamp_unit_warning(timestamp_ms)):
+            self._has_warned_of_timestamp = True
             log.warning("timestamp_ms=%s; retention and lookups by time depend on this timestamp", doubt)
 
     def _read_headers(self, headers: Iterable[Any], topic: str) -> Pairs:
@@ -345,14 +345,14 @@ class ProducerCore:
         return made if type(made) is bytes else as_bytes(made, f"serialised {what}")
 
     def complete_deferred(
-        self, late: Completion, error: BaseException | None, offset: int = NO_OFFSET
+        self, placeholder: Completion, error: BaseException | None, offset: int = NO_OFFSET
     ) -> None:
         """Complete the placeholder of a deferred send, after its records were delivered or have failed."""
-        late.complete(offset, error)
+        placeholder.complete(offset, error)
         if error is not None:
-            self.sender.failed.add(late)
-        self.accumulator.expected.pop(late, None)
-        late.run_callbacks()
+            self.sender.failed.add(placeholder)
+        self.accumulator.expected.pop(placeholder, None)
+        placeholder.run_callbacks()
 
     # -- whole batches ---------------------------------------------------------------------------------------
 
@@ -394,7 +394,7 @@ class ProducerCore:
         if not (is_column(values) or is_column(keys)):
             pieces = split_if_unsized(values, keys, self.config.buffer_bytes)
         first = self._rows(route, *next(pieces), at)
-        self._doubt(at)
+        self._warn_of_timestamp_unit(at)
         if partition is not None:
             route.queue(partition)
         rest = (self._rows(route, *piece, at) for piece in pieces)
@@ -421,7 +421,7 @@ class ProducerCore:
         if rows.longest + RECORD_OVERHEAD + BATCH_HEADER_BYTES > route.bytes_max:
             raise route.too_large(rows.longest)
         if route.needs_keys and rows.lacks_keys:
-            raise no_key(route.topic.name, "a record of this batch")
+            raise missing_key_error(route.topic.name, "a record of this batch")
         return rows
 
     def _unchecked_rows(self, topic: str, values: Any, keys: Any, timestamp_ms: int) -> Rows:
@@ -490,13 +490,13 @@ class ProducerCore:
         self.knows_topic(name)
         if name not in self._routes:
             self._routes[name] = Route(topic, DefaultPartitioner(self._random), self.config, self._bulk_bytes)
-            self.sender.leave_deleted(name)
+            self.sender.resume_after_topic_lookup(name)
 
-    def _find_heir(self, queue: PartitionQueue) -> PartitionQueue | None:
+    def _find_successor(self, queue: PartitionQueue) -> PartitionQueue | None:
         """Return the matching queue in the recreated topic, or None if that topic is not loaded yet.
 
         The partition counts must be equal, because keys would otherwise map to different partitions. See
-        :data:`~raftlog.client.producer.sender.FindHeir`.
+        :data:`~raftlog.client.producer.sender.FindSuccessorQueue`.
         """
         name = queue.view.topic
         if not self.knows_topic(name):
@@ -535,12 +535,12 @@ class ProducerCore:
                 self._closing = loop.create_task(self._close())
             done, _ = await asyncio.wait([self._closing], timeout=deadline.left())
             if not done:
-                error = self.not_delivered(self.accumulator.count_unsettled(), timeout)
+                error = self.not_delivered(self.accumulator.count_unresolved(), timeout)
                 self.stop()
                 raise error
 
     async def _close(self) -> None:
-        is_cut_off = False
+        is_loop_stopping = False
         try:
             if self.transactions is not None:
                 await self.transactions.leave()
@@ -550,10 +550,10 @@ class ProducerCore:
             if batches and self.transactions is None:
                 await wait_until(partial(when_all_done, batches), None)
         except asyncio.CancelledError:  # the loop is shutting down; closing the client resumes this
-            is_cut_off = True
+            is_loop_stopping = True
             raise
         finally:
-            if not is_cut_off:
+            if not is_loop_stopping:
                 self.stop()
 
     def stop(self) -> None:
@@ -600,7 +600,7 @@ class ProducerCore:
         if self.closed or not inbox.is_lost():
             return
         self.sender.stopped = True
-        left = self.accumulator.count_unsettled()
+        left = self.accumulator.count_unresolved()
         if left:
             log.error(
                 "%d records were not delivered: the event loop of their producer was closed first; close the "
@@ -651,13 +651,13 @@ class ProducerCore:
         """Build the error for a ``send`` that timed out waiting for buffer space."""
         return BufferFull(
             f"the producer's buffer had no room within {self.max_block_s:g} s: "
-            f"{about_size(self.accumulator.used)} of records are not acknowledged yet{self.sender.why_late()}"
+            f"{format_rounded_size(self.accumulator.used)} of records are not acknowledged yet{self.sender.delay_reason()}"
         )
 
     def not_delivered(self, count: int, timeout: float | None) -> RequestTimeout:
         """Build the error for records that are still in flight after ``timeout`` seconds."""
         return RequestTimeout(
-            f"{count} records are still in flight after {timeout:g} s{self.sender.why_late()}"
+            f"{count} records are still in flight after {timeout:g} s{self.sender.delay_reason()}"
         )
 
 

@@ -54,8 +54,8 @@ class Completion:
     __slots__ = (
         "__weakref__",
         "_callbacks",
-        "_looked_at",
         "_loop",
+        "_observed_indices",
         "_pid",
         "base_offset",
         "count",
@@ -84,7 +84,7 @@ class Completion:
         self.hurry: Callable[[], None] | None = None
         """Called when a caller starts waiting, so that an open batch is sent without lingering."""
         self._callbacks: deque[Call] = deque()
-        self._looked_at: set[int] = set()
+        self._observed_indices: set[int] = set()
 
     def complete(self, base_offset: int, error: BaseException | None) -> None:
         """Set the batch's result: the offset of its first record (NO_OFFSET if unknown), or an error.
@@ -136,7 +136,7 @@ class Completion:
             hurry()
         loop = asyncio.get_running_loop()
         future = loop.create_future()
-        callback = partial(_settle, future) if loop is self._loop else partial(_wake, loop, future)
+        callback = partial(_resolve, future) if loop is self._loop else partial(_wake, loop, future)
         self.add_callback(callback)
         try:
             await future
@@ -148,15 +148,15 @@ class Completion:
         """Record that the user has requested this record's result, so that ``flush`` need not report its
         failure.
         """
-        self._looked_at.add(index)
+        self._observed_indices.add(index)
 
     def is_observed(self) -> bool:
         """Return whether the user has requested the result of any record in the batch."""
-        return bool(self._looked_at)
+        return bool(self._observed_indices)
 
     def unobserved_failures(self) -> int:
         """Count the failed records whose results the user has not requested."""
-        return 0 if self.error is None else self.count - len(self._looked_at)
+        return 0 if self.error is None else self.count - len(self._observed_indices)
 
     def run_callbacks(self) -> None:
         """Run the callbacks of a batch that is done."""
@@ -179,18 +179,18 @@ class FailedBatches:
 
     def __init__(self) -> None:
         self._batches: list[tuple[int, Completion]] = []
-        self._full = FAILED_KEPT_MIN
+        self._prune_at = FAILED_KEPT_MIN
         self._count = 0
-        self._told = 0
+        self._reported_count = 0
 
     def add(self, batch: Completion) -> None:
         """Add a failed batch."""
-        if len(self._batches) >= self._full:
-            told = self._told
+        if len(self._batches) >= self._prune_at:
+            reported_count = self._reported_count
             self._batches = [
-                each for each in self._batches if each[0] > told and each[1].unobserved_failures()
+                each for each in self._batches if each[0] > reported_count and each[1].unobserved_failures()
             ]
-            self._full = max(2 * len(self._batches), FAILED_KEPT_MIN)
+            self._prune_at = max(2 * len(self._batches), FAILED_KEPT_MIN)
         self._count += 1
         self._batches.append((self._count, batch))
 
@@ -198,13 +198,13 @@ class FailedBatches:
         """Return the batches that no flush has reported, oldest first, and the value to pass to
         :meth:`mark_reported`.
         """
-        known = self._told
+        known = self._reported_count
         found = [each for each in list(self._batches) if each[0] > known]
         return [batch for _, batch in found], found[-1][0] if found else known
 
     def mark_reported(self, until: int) -> None:
         """Mark all batches up to and including number ``until`` as reported."""
-        self._told = until
+        self._reported_count = until
 
 
 class Delivery(msgspec.Struct, eq=False, gc=False):
@@ -250,7 +250,7 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
         if not batch.done:
             batch = self._wait(timeout)
         if batch.error is not None:
-            self._look()
+            self._observe()
             raise _copy_error(batch.error)
         return self._metadata()
 
@@ -263,7 +263,7 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
         batch = self._batch
         if not batch.done:
             batch = self._wait(timeout)
-        self._look()
+        self._observe()
         return None if batch.error is None else _copy_error(batch.error)
 
     def done(self) -> bool:
@@ -302,7 +302,7 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
         if self._ref is None:
             if isinstance(self._batch, Inbox):
                 self._batch.wait_until_taken()
-            batch = self._look()
+            batch = self._observe()
             self._ref = _make_ref(batch, self._index, self._timestamp_ms)
         ref: ObjectRef[RecordMetadata] = self._ref
         return ref
@@ -311,7 +311,7 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
         if not self._batch.done:
             yield from self._until_done().__await__()
         if self._batch.error is not None:
-            self._look()
+            self._observe()
             raise _copy_error(self._batch.error)
         return self._metadata()
 
@@ -324,7 +324,7 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
                 self._when_done(callback)
                 await future
             except asyncio.CancelledError:
-                self._with_batch(partial(_take_back, callback))
+                self._with_batch(partial(_unregister, callback))
                 raise
         else:
             await self._batch.until_done()
@@ -333,13 +333,13 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
         """Block until the record is done."""
         self._batch.check_may_block()
         if not block_until(self._when_done, timeout):
-            raise _still_under_way(self, timeout)
+            raise _in_flight_timeout_error(self, timeout)
         return self._placed()
 
     def _when_done(self, callback: Call) -> Call:
         """Call ``callback`` when the record is done. Return a function that unregisters it."""
         self._with_batch(partial(_call_when_done, callback))
-        return partial(self._with_batch, partial(_take_back, callback))
+        return partial(self._with_batch, partial(_unregister, callback))
 
     def _with_batch(self, act: Callable[[Completion], None]) -> None:
         """Call ``act`` with the record's batch: now, or on the loop as soon as the record is in a batch."""
@@ -354,7 +354,7 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
         assert isinstance(batch, Completion), "the record must already be in a batch"
         return batch
 
-    def _look(self) -> Completion:
+    def _observe(self) -> Completion:
         """Mark the record's result as checked by the user, and return its batch."""
         batch = self._placed()
         batch.mark_observed(self._index)
@@ -377,22 +377,22 @@ class BatchDelivery:
     def __init__(self, batches: Sequence[Completion]) -> None:
         self._batches = batches
 
-    def stand_for(self, batches: Sequence[Completion], late: Completion) -> None:
-        """Replace the placeholder ``late`` by the real batches, now that the topic is known."""
-        if late.is_observed():
+    def stand_for(self, batches: Sequence[Completion], placeholder: Completion) -> None:
+        """Replace the placeholder ``placeholder`` by the real batches, now that the topic is known."""
+        if placeholder.is_observed():
             for batch in batches:
-                _look_at_all(batch)
+                _observe_all(batch)
         self._batches = batches
 
     def when_sent(
-        self, batches: Sequence[Completion], late: Completion, callback: Callable[[], None]
+        self, batches: Sequence[Completion], placeholder: Completion, callback: Callable[[], None]
     ) -> None:
         """Once the batches are done, call :meth:`stand_for` and then ``callback``, which completes the
-        placeholder ``late``.
+        placeholder ``placeholder``.
         """
 
         def run() -> None:
-            self.stand_for(batches, late)
+            self.stand_for(batches, placeholder)
             callback()
 
         when_all_done(batches, run)
@@ -428,8 +428,8 @@ class BatchDelivery:
             RequestTimeout: Some records are still in flight after ``timeout`` seconds.
         """
         if not wait_for_all(self._batches, timeout):
-            raise _still_under_way(self, timeout)
-        return self._look()
+            raise _in_flight_timeout_error(self, timeout)
+        return self._observe()
 
     def done(self) -> bool:
         """Return whether every batch has been acknowledged or has failed."""
@@ -439,7 +439,7 @@ class BatchDelivery:
         """Call ``callback(batch_delivery)`` once all batches are done; see
         :meth:`Delivery.add_done_callback`."""
         for batch in self._batches:
-            _look_at_all(batch)
+            _observe_all(batch)
 
         def run() -> None:
             try:
@@ -453,16 +453,16 @@ class BatchDelivery:
         for batch in self._batches:
             if not batch.done:
                 yield from batch.until_done().__await__()
-        error = self._look()
+        error = self._observe()
         if error is not None:
             raise error
         return self._ranges()
 
-    def _look(self) -> BaseException | None:
+    def _observe(self) -> BaseException | None:
         first: BaseException | None = None
         for batch in self._batches:
             if batch.error is not None:
-                _look_at_all(batch)
+                _observe_all(batch)
                 first = first or _copy_error(batch.error)
         return first
 
@@ -476,7 +476,7 @@ class BatchDelivery:
         raise not_picklable("a BatchDelivery", "what batch_delivery.result() returns")
 
 
-def _take_back(callback: Call, batch: Completion) -> None:
+def _unregister(callback: Call, batch: Completion) -> None:
     batch.remove_callback(callback)
 
 
@@ -488,7 +488,7 @@ def _call_when_done(callback: Call, batch: Completion) -> None:
     batch.add_callback(callback)
 
 
-def _settle(future: asyncio.Future[None]) -> None:
+def _resolve(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
 
@@ -496,7 +496,7 @@ def _settle(future: asyncio.Future[None]) -> None:
 def _wake(loop: asyncio.AbstractEventLoop, future: asyncio.Future[None]) -> None:
     """Resolve a future that belongs to a different event loop from the one that completes batches."""
     with contextlib.suppress(RuntimeError):  # that loop was closed, so the waiter is gone
-        loop.call_soon_threadsafe(_settle, future)
+        loop.call_soon_threadsafe(_resolve, future)
 
 
 def wait_for_all(batches: Sequence[Completion], timeout: float | None) -> bool:
@@ -523,13 +523,13 @@ def when_all_done(batches: Sequence[Completion], callback: Call) -> Call:
         if tokens.popleft() == 0:
             callback()
 
-    def take_back() -> None:
+    def unregister() -> None:
         for batch in batches:
             batch.remove_callback(one_is_done)
 
     for batch in batches:
         batch.add_callback(one_is_done)
-    return take_back
+    return unregister
 
 
 def _copy_error(error: BaseException) -> BaseException:
@@ -544,12 +544,12 @@ def _copy_error(error: BaseException) -> BaseException:
     return made
 
 
-def _look_at_all(batch: Completion) -> None:
+def _observe_all(batch: Completion) -> None:
     for index in range(batch.count):
         batch.mark_observed(index)
 
 
-def _still_under_way(what: object, timeout: float | None) -> RequestTimeout:
+def _in_flight_timeout_error(what: object, timeout: float | None) -> RequestTimeout:
     return RequestTimeout(f"still in flight after {timeout:g} s: {what!r}")
 
 

@@ -43,7 +43,7 @@ class Sent(Protocol):
 
     attempt: int
     deadline: float
-    doubt_before: bool
+    in_doubt_before_attempt: bool
     in_doubt: bool
     order: int
 
@@ -106,7 +106,7 @@ class InflightWindow(Generic[B]):
         self._acknowledged = False
         self._orders = 0
 
-    def unsettled(self) -> list[B]:
+    def unresolved(self) -> list[B]:
         """Return all batches of the window, the oldest first."""
         return sorted([*self.in_flight, *self.retry], key=_order)
 
@@ -167,7 +167,7 @@ class InflightWindow(Generic[B]):
     def _sent(self, batch: B) -> None:
         ensure(not self.in_flight or self.in_flight[-1].order < batch.order, "batches must be sent in order")
         batch.attempt += 1
-        batch.doubt_before = batch.in_doubt
+        batch.in_doubt_before_attempt = batch.in_doubt
         batch.in_doubt = True
         self.in_flight.append(batch)
 
@@ -186,7 +186,7 @@ class InflightWindow(Generic[B]):
         """
         oldest = self._is_oldest(batch)
         self.in_flight.remove(batch)
-        batch.in_doubt = batch.doubt_before or error.indeterminate
+        batch.in_doubt = batch.in_doubt_before_attempt or error.indeterminate
         verdict = judge(
             error,
             oldest=oldest,

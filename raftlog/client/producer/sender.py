@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from raftlog.client.cluster.cluster_client import LATE_ANSWER_S, WATCH_S, ClusterClient
+from raftlog.client.cluster.cluster_client import OVERDUE_RESPONSE_S, WATCH_S, ClusterClient
 from raftlog.client.cluster.metadata_cache import NO_LEADER, PartitionView
 from raftlog.client.cluster.producer_id_pool import Identity, PartitionKey
 from raftlog.client.cluster.retry import BACKOFF
@@ -65,7 +65,7 @@ change.
 """
 
 
-FindHeir: TypeAlias = Callable[[PartitionQueue], PartitionQueue | None]
+FindSuccessorQueue: TypeAlias = Callable[[PartitionQueue], PartitionQueue | None]
 """A function that returns the queue in the recreated topic that takes over a deleted partition's batches. It
 returns None if the topic has to be looked up first, and raises UnknownTopic if there is no such queue.
 """
@@ -86,8 +86,8 @@ class Sender:
         buffer_bytes: The size of the accumulator.
         batch_bytes: The size of one batch.
         call_soon: The loop's ``call_soon``, or its ``call_soon_threadsafe`` if other threads send.
-        load_topic: Loads the current topic of a name, and calls :meth:`leave_deleted`.
-        find_heir: Finds the queue that replaces one of a deleted topic. See :data:`FindHeir`.
+        load_topic: Loads the current topic of a name, and calls :meth:`resume_after_topic_lookup`.
+        find_successor: Finds the queue that replaces one of a deleted topic. See :data:`FindSuccessorQueue`.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class Sender:
         batch_bytes: int,
         call_soon: Callable[..., Any],
         load_topic: Callable[[str, float], Awaitable[None]],
-        find_heir: FindHeir,
+        find_successor: FindSuccessorQueue,
     ) -> None:
         self._cluster = cluster
         self._loop = loop
@@ -115,7 +115,7 @@ class Sender:
         self._identities = identities
         self._transactional = identities is not None and identities.transactional
         self._advance = self._advance_unacknowledged if identities is None else self._advance_window
-        self._outbox = ProduceRequests(None if identities is None else self._answered)
+        self._outbox = ProduceRequests(None if identities is None else self._handle_response)
         self.accumulator = Accumulator(
             loop, buffer_bytes=buffer_bytes, batch_bytes=batch_bytes, wake=lambda: call_soon(self._run_turn)
         )
@@ -123,14 +123,14 @@ class Sender:
         self._active: dict[PartitionQueue, None] = {}
         self._by_view: dict[PartitionView, PartitionQueue] = {}
         self._load_topic = load_topic
-        self._find_heir = find_heir
+        self._find_successor = find_successor
         self._orphans: dict[str, dict[PartitionQueue, None]] = {}
         """The queues of deleted topics that are waiting for the lookup of a recreated topic, by topic
         name.
         """
         self._lingering: deque[ProducerBatch] = deque()
         self._linger_timer: asyncio.TimerHandle | None = None
-        self._turned_at = 0.0
+        self._last_pass_at = 0.0
         self._watch_timer: asyncio.TimerHandle | None = None
         self._retried: ProducerBatch | None = None
         """The batch that was most recently rejected with a retriable error, unless it has completed since."""
@@ -149,14 +149,14 @@ class Sender:
         for timer in (self._linger_timer, self._watch_timer):
             if timer is not None:
                 timer.cancel()
-        unsettled = self.accumulator.unsettled()
+        unresolved = self.accumulator.unresolved()
         if self._identities is not None:
-            self._identities.close(None if unsettled else self._sequences())
+            self._identities.close(None if unresolved else self._sequences())
         error = Closed("the producer was closed before the record was delivered")
-        for batch in unsettled:
+        for batch in unresolved:
             self._fail(batch, error)
 
-    def why_late(self) -> str:
+    def delay_reason(self) -> str:
         """Return a suffix for an error message that explains why records are unacknowledged, if known.
         Thread-safe.
         """
@@ -182,7 +182,7 @@ class Sender:
 
     def abandon(self, error: RaftlogError) -> None:
         """Fail all outstanding batches. Responses that arrive later are ignored."""
-        for batch in self.accumulator.unsettled():
+        for batch in self.accumulator.unresolved():
             self._fail_queue(batch.queue, error)
 
     def end_windows(self) -> None:
@@ -199,7 +199,7 @@ class Sender:
         expired.
         """
         inbox = self.accumulator.inbox
-        came_round = inbox.due == inbox.turn
+        was_scheduled_by_linger = inbox.due == inbox.turn
         arrived, changed = self.accumulator.begin_turn()
         if self.stopped:
             return  # begin_turn has already rejected any late records
@@ -207,14 +207,14 @@ class Sender:
         for batch in arrived:
             batch.deadline = now + self._delivery_timeout_s
             if self._linger_s > 0:
-                since = self._turned_at if came_round and batch.waited else now
+                since = self._last_pass_at if was_scheduled_by_linger and batch.waited else now
                 batch.linger_until = since + self._linger_s
                 self._lingering.append(batch)
             else:
                 batch.hurried = True
             self._active[batch.queue] = None
             self._by_view[batch.queue.view] = batch.queue
-        self._turned_at = now
+        self._last_pass_at = now
         for queue in changed:
             self._advance(queue)
         while self._lingering and (self._lingering[0].closed or self._lingering[0].linger_until <= now):
@@ -223,7 +223,7 @@ class Sender:
                 self._advance(batch.queue)
         self._outbox.flush()
         if self._lingering and self._linger_timer is None:
-            self._linger_timer = self._loop.call_at(self._lingering[0].linger_until, self._lingered)
+            self._linger_timer = self._loop.call_at(self._lingering[0].linger_until, self._linger_expired)
         if self._linger_timer is not None:
             inbox.due = inbox.turn
         if arrived and self._watch_timer is None:
@@ -231,7 +231,7 @@ class Sender:
                 min(WATCH_S, self._delivery_timeout_s), self._check_deadlines
             )
 
-    def _lingered(self) -> None:
+    def _linger_expired(self) -> None:
         self._linger_timer = None
         self._run_turn()
 
@@ -247,7 +247,7 @@ class Sender:
                 assert queue.connection is not None, "batches in flight have a connection"
                 log.info("%s: no response for %.1f s, closing the connection", queue.view, waited)
                 queue.connection.close()
-            elif waited >= LATE_ANSWER_S:
+            elif waited >= OVERDUE_RESPONSE_S:
                 late.add(queue.view.topic)
                 if self._leader_has_changed(queue):
                     queue.window.abandon_in_flight()
@@ -271,7 +271,7 @@ class Sender:
 
     def _expire(self, queue: PartitionQueue, now: float) -> None:
         unsent = self.accumulator.remove_expired(queue, now)
-        sent = [batch for batch in queue.window.unsettled() if batch.deadline <= now]
+        sent = [batch for batch in queue.window.unresolved() if batch.deadline <= now]
         for batch in sent:
             queue.window.give_up(batch)
         why = self._cluster.leaderless.why(queue.view)
@@ -295,7 +295,7 @@ class Sender:
         window = queue.window
         while not queue.waiting and not self.stopped:
             if queue.view.deleted:
-                self._leave(queue)
+                self._move_to_recreated_topic(queue)
                 return
             if not (queue.ready or queue.open or window.retry or window.broken):
                 return  # nothing to send; most calls end here
@@ -341,7 +341,7 @@ class Sender:
         queue.target = ProducePartition(queue.view.topic_id, queue.view.index, before)
         return queue.target
 
-    def _answered(
+    def _handle_response(
         self,
         flight: ProduceRequestInFlight,
         response: ProduceResponse | None,
@@ -353,16 +353,16 @@ class Sender:
         if response is not None:
             try:
                 answered = flight.take(response)
-            except ProtocolError as nonsense:
-                log.warning("closed %r because of an invalid response: %s", connection, nonsense)
+            except ProtocolError as protocol_error:
+                log.warning("closed %r because of an invalid response: %s", connection, protocol_error)
                 connection.close()
-                error = ConnectionLost(str(nonsense), indeterminate=True)
+                error = ConnectionLost(str(protocol_error), indeterminate=True)
             else:
-                produced = self._take_in(flight, answered, response.batches)
+                produced = self._apply_results(flight, answered, response.batches)
         if error is not None:
             for number, batch in flight.take_rest():
                 if not self.stopped and flight.is_current(number, batch):
-                    self._refused(batch.queue, batch, connection, error)
+                    self._handle_batch_error(batch.queue, batch, connection, error)
                     self._advance(batch.queue)
         if self._outbox.gathered:
             self._outbox.flush()
@@ -370,9 +370,9 @@ class Sender:
         # iteration ends.
         for batch, base_offset in produced:
             if not batch.done:  # an earlier batch's callback may have closed the producer
-                self._settle(batch, base_offset)
+                self._resolve(batch, base_offset)
 
-    def _take_in(
+    def _apply_results(
         self,
         flight: ProduceRequestInFlight,
         answered: list[tuple[int, ProducerBatch]],
@@ -392,18 +392,18 @@ class Sender:
                 produced.append((batch, each.base_offset))
             else:
                 refusal = from_wire(each.error.name, each.error.message, each.error.details)
-                self._refused(queue, batch, flight.connection, refusal)
+                self._handle_batch_error(queue, batch, flight.connection, refusal)
             self._advance(queue)
         return produced
 
-    def _refused(
+    def _handle_batch_error(
         self, queue: PartitionQueue, batch: ProducerBatch, connection: RpcConnection, error: RaftlogError
     ) -> None:
         batch.last_error = error
         verdict = queue.window.refused(batch, error, renewable=not self._transactional)
         log.debug("%s: %s: %s; %s", queue.view, type(error).__name__, error, verdict.value)
         if verdict is Verdict.WRITTEN:
-            self._settle(batch, NO_OFFSET)
+            self._resolve(batch, NO_OFFSET)
             return
         if verdict is Verdict.FAIL:
             self._fail(batch, error)
@@ -412,7 +412,7 @@ class Sender:
         if isinstance(error, StorageFull):
             self._cluster.full_disk.note(error)
         if isinstance(error, NotLeader):
-            self._cluster.note_refusal(queue.view, connection, error)
+            self._cluster.note_not_leader(queue.view, connection, error)
         elif isinstance(error, (LeadershipLost, UnknownReplica)):
             queue.view.deny(connection.peer.broker_id, queue.view.term)
         if not queue.window.in_flight:
@@ -427,7 +427,7 @@ class Sender:
         """
         while not queue.waiting and not self.stopped:
             if queue.view.deleted:
-                self._leave(queue)
+                self._move_to_recreated_topic(queue)
                 return
             batch = self.accumulator.next_batch(queue, self._loop.time())
             if batch is None:
@@ -444,7 +444,7 @@ class Sender:
                 return
             batch.encode(self._compression, None, NO_SEQUENCE)
             self._outbox.add(connection, queue.target or self._target(queue), batch)
-            self._settle(batch, NO_OFFSET)
+            self._resolve(batch, NO_OFFSET)
 
     async def _drain(self, queue: PartitionQueue, connection: RpcConnection) -> None:
         await connection.drain()
@@ -459,9 +459,9 @@ class Sender:
 
     def _seek(self, queue: PartitionQueue) -> None:
         queue.waiting = True
-        self._cluster.seek_leader(queue.view).add_done_callback(partial(self._found, queue))
+        self._cluster.seek_leader(queue.view).add_done_callback(partial(self._leader_found, queue))
 
-    def _found(self, queue: PartitionQueue, future: asyncio.Future[RpcConnection]) -> None:
+    def _leader_found(self, queue: PartitionQueue, future: asyncio.Future[RpcConnection]) -> None:
         queue.waiting = False
         error = future.exception()
         if self.stopped:
@@ -496,7 +496,7 @@ class Sender:
 
     # -- deleted topics --------------------------------------------------------------------------------------
 
-    def _leave(self, queue: PartitionQueue) -> None:
+    def _move_to_recreated_topic(self, queue: PartitionQueue) -> None:
         """Move the unacknowledged batches of a deleted topic to the recreated topic of the same name.
 
         A transaction fails instead if the deleted topic has acknowledged any of its records, because those
@@ -514,25 +514,25 @@ class Sender:
             self._fail_queue(queue, TransactionAborted(f"topic {topic!r} was deleted during the transaction"))
             return
         try:
-            heir = self._find_heir(queue)
+            successor = self._find_successor(queue)
         except UnknownTopic as error:
             self._fail_queue(queue, error)
             return
-        if heir is None:
+        if successor is None:
             queue.waiting = True
             self._orphans[topic] = {queue: None}
-            self._cluster.keep_running(partial(self._look_for, topic))
+            self._cluster.keep_running(partial(self._look_up_recreated_topic, topic))
             return
-        sent = queue.window.unsettled()
+        sent = queue.window.unresolved()
         for batch in sent:
             queue.window.give_up(batch)
         moved = [*sent, *self.accumulator.remove_all(queue)]
         for batch in moved:
-            batch.move(heir)
-        self.accumulator.put_back(heir, moved)
-        self._active[heir] = None
-        self._by_view[heir.view] = heir
-        self._advance(heir)
+            batch.move(successor)
+        self.accumulator.put_back(successor, moved)
+        self._active[successor] = None
+        self._by_view[successor.view] = successor
+        self._advance(successor)
 
     def _has_acknowledged(self, queue: PartitionQueue) -> bool:
         """Return whether any partition of the same topic has acknowledged a batch in this transaction."""
@@ -541,16 +541,16 @@ class Sender:
             each.window.has_acknowledged for view, each in self._by_view.items() if view.topic_id == topic_id
         )
 
-    async def _look_for(self, topic: str) -> None:
+    async def _look_up_recreated_topic(self, topic: str) -> None:
         """Check whether a deleted topic has been recreated, and resume or fail its waiting queues."""
         failure: RaftlogError | None = None
         try:
             await self._load_topic(topic, self._delivery_timeout_s)
         except RaftlogError as error:
             failure = error
-        self.leave_deleted(topic, failure)
+        self.resume_after_topic_lookup(topic, failure)
 
-    def leave_deleted(self, topic: str, failure: RaftlogError | None = None) -> None:
+    def resume_after_topic_lookup(self, topic: str, failure: RaftlogError | None = None) -> None:
         """Resume the waiting queues of a deleted topic after its lookup, or fail them if the lookup
         failed.
         """
@@ -606,7 +606,7 @@ class Sender:
 
     # -- the end of a batch ----------------------------------------------------------------------------------
 
-    def _settle(self, batch: ProducerBatch, base_offset: int, error: BaseException | None = None) -> None:
+    def _resolve(self, batch: ProducerBatch, base_offset: int, error: BaseException | None = None) -> None:
         batch.complete(base_offset, error)
         if batch is self._retried:
             self._retried = None
@@ -624,12 +624,12 @@ class Sender:
         if not self._transactional:
             batch.error = error  # set early: a flushing thread may read self.failed at any time
             self.failed.add(batch)
-        self._settle(batch, NO_OFFSET, error)
+        self._resolve(batch, NO_OFFSET, error)
         if self._identities is not None:
             self._identities.failed(error)
 
     def _fail_queue(self, queue: PartitionQueue, error: BaseException) -> None:
-        sent = queue.window.unsettled()
+        sent = queue.window.unresolved()
         for batch in sent:
             queue.window.give_up(batch)
         for batch in [*sent, *self.accumulator.remove_all(queue)]:

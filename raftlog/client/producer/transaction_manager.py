@@ -70,13 +70,13 @@ LEAVE_TIMEOUT_S: Final = 1.0
 """How long closing a producer waits for the abort of a transaction that was begun in advance but never
 used.
 """
-FOLLOWS_S: Final = 1.0
+CHAIN_WINDOW_S: Final = 1.0
 """If a transaction ends within this time of the previous one, its commit also begins the next transaction,
 which must then be used within the same time. The time is capped at a tenth of the transaction timeout,
 because that timeout is already running.
 """
 
-_MISSING_PAUSE_S: Final = 0.1
+_UNKNOWN_PARTITION_BACKOFF_S: Final = 0.1
 """The backoff before retrying an enlist request after the coordinator did not know one of the partitions."""
 
 
@@ -135,7 +135,7 @@ class TransactionManager:
         self._timeout_ms = timeout_ms
         self._request_timeout_s = request_timeout_s
         self._sender: Sender
-        self._place: PartitionView
+        self._coordinator: PartitionView
         """The partition of ``__transactions`` whose leader is the coordinator."""
         self._identity = Identity(-1, -1)
         self._begun = False
@@ -146,10 +146,10 @@ class TransactionManager:
         """The previous transaction's commit, if that commit also began this transaction. See
         :class:`raftlog.client.producer.producer_identity.IdentitySource`.
         """
-        self._follows_s = min(FOLLOWS_S, timeout_ms / 10_000)
+        self._chain_window_s = min(CHAIN_WINDOW_S, timeout_ms / 10_000)
         self._ended_at = -inf
-        self._giving_back: asyncio.Task[None] | None = None
-        self._members: set[PartitionView] = set()
+        self._aborting_unused: asyncio.Task[None] | None = None
+        self._enlisted_partitions: set[PartitionView] = set()
         self._groups: set[str] = set()
         self._written: dict[PartitionView, None] = {}
         """The partitions that this transaction writes to."""
@@ -191,7 +191,7 @@ class TransactionManager:
         if self.state is State.FAILED:
             return self._failure()
         if self.state is State.DEAD:
-            return _again(self.error) if self.error is not None else Closed("the producer is closed")
+            return _copy_error(self.error) if self.error is not None else Closed("the producer is closed")
         hint = (
             {"hint": "begin one with producer.transaction()"}
             if self.state in (State.NEW, State.READY)
@@ -204,7 +204,7 @@ class TransactionManager:
         error = self.error
         assert error is not None, "a failed transaction must have an error"
         if isinstance(error, (TransactionAborted, PermissionDenied)):
-            return _again(error)
+            return _copy_error(error)
         failure = TransactionAborted(
             f"the transaction of {self.transactional_id!r} cannot commit: {type(error).__name__}: "
             f"{error.message}"
@@ -224,7 +224,7 @@ class TransactionManager:
             InvalidTransaction: A transaction is already open.
             RaftlogError: This producer can no longer be used.
         """
-        if self.state in (State.NEW, State.FAILED) or self._giving_back is not None:
+        if self.state in (State.NEW, State.FAILED) or self._aborting_unused is not None:
             return False
         if self.state is not State.READY:
             raise self._refusal()
@@ -244,8 +244,8 @@ class TransactionManager:
             ConnectionLost, RequestTimeout, ConcurrentTransactions: The operation did not finish in time. Try
             again.
         """
-        if self._giving_back is not None:
-            await asyncio.wait([self._giving_back], timeout=timeout)
+        if self._aborting_unused is not None:
+            await asyncio.wait([self._aborting_unused], timeout=timeout)
         if self.state is State.FAILED:
             await self.abort(timeout)
         elif self.state is State.NEW:
@@ -260,7 +260,7 @@ class TransactionManager:
         )
         left = max(deadline - loop.time(), 0.001)
         answer, _ = await self._cluster.call_leader(place, request, timeout=left)
-        self._place = place
+        self._coordinator = place
         self._identity = Identity(answer.producer_id, answer.epoch)
         self._move(State.READY, State.NEW)
 
@@ -270,7 +270,7 @@ class TransactionManager:
         """Return the transaction's identity and sequence number 0, or None if the partition is not enlisted
         yet.
         """
-        if view not in self._members:
+        if view not in self._enlisted_partitions:
             return None
         self._written[view] = None
         return self._identity, 0
@@ -294,13 +294,13 @@ class TransactionManager:
             error = RaftlogError(repr(error))
         self.error = error
         self.state = State.DEAD if error.fatal else State.FAILED
-        self._fail_unsettled()
+        self._fail_unresolved()
 
-    def _fail_unsettled(self) -> None:
+    def _fail_unresolved(self) -> None:
         self._sender.accumulator.refuse_records(self._refusal)
         error: RaftlogError = TransactionAborted(f"the transaction of {self.transactional_id!r} is aborted")
         if isinstance(self.error, PermissionDenied):
-            error = _again(self.error)
+            error = _copy_error(self.error)
         self._sender.abandon(error)
 
     def close(self, sequences: object) -> None:
@@ -341,8 +341,12 @@ class TransactionManager:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._request_timeout_s
-        usual = [view for view in self._previous_partitions if not view.deleted and view not in self._members]
-        usual_queues = [
+        previous_partitions = [
+            view
+            for view in self._previous_partitions
+            if not view.deleted and view not in self._enlisted_partitions
+        ]
+        previous_queues = [
             view for view in self._previous_queues if not view.deleted and view not in self._queues
         ]
         while self._wanted or self._wanted_groups or self._wanted_queues:
@@ -351,29 +355,29 @@ class TransactionManager:
                 dict(self._wanted_groups),
                 dict(self._wanted_queues),
             )
-            views = list(dict.fromkeys([*wanted, *usual]))
-            queue_views = list(dict.fromkeys([*queues, *usual_queues]))
+            views = list(dict.fromkeys([*wanted, *previous_partitions]))
+            queue_views = list(dict.fromkeys([*queues, *previous_queues]))
             self._begun = True
             try:
                 await self._ask_to_enlist(views, groups, queue_views)
             except (UnknownReplica, PermissionDenied) as error:
-                if usual or usual_queues:
+                if previous_partitions or previous_queues:
                     # A partition of the previous transaction may be deleted or no longer writable. Retry
                     # without those partitions, because this transaction may not need them.
-                    usual, usual_queues = [], []
+                    previous_partitions, previous_queues = [], []
                 elif isinstance(error, PermissionDenied) or loop.time() >= deadline:
                     raise
                 else:
                     topics = sorted({view.topic for view in (*views, *queue_views)})
                     await self._cluster.metadata(topics, timeout=max(deadline - loop.time(), 0.001))
                     if not self._drop_deleted():
-                        await asyncio.sleep(_MISSING_PAUSE_S)
+                        await asyncio.sleep(_UNKNOWN_PARTITION_BACKOFF_S)
                 continue
-            usual, usual_queues = [], []
-            self._members.update(views)
+            previous_partitions, previous_queues = [], []
+            self._enlisted_partitions.update(views)
             self._queues.update(queue_views)
             self._groups.update(groups)
-            for view in [view for view in self._wanted if view in self._members]:
+            for view in [view for view in self._wanted if view in self._enlisted_partitions]:
                 self._wanted.pop(view)(None)
             for group, future in groups.items():
                 del self._wanted_groups[group]
@@ -399,8 +403,8 @@ class TransactionManager:
         self, views: Iterable[PartitionView], groups: Iterable[str], queues: Iterable[PartitionView]
     ) -> None:
         request = EnlistRequest(
-            self._place.topic_id,
-            self._place.index,
+            self._coordinator.topic_id,
+            self._coordinator.index,
             self.transactional_id,
             *self._identity,
             [(view.topic_id, view.index) for view in views],
@@ -408,7 +412,10 @@ class TransactionManager:
             queues=[(view.topic_id, view.index) for view in queues],
         )
         await self._cluster.call_leader(
-            self._place, request, timeout=self._request_timeout_s, retriable=_is_retriable_but_missing
+            self._coordinator,
+            request,
+            timeout=self._request_timeout_s,
+            retriable=_is_retriable_except_unknown_replica,
         )
 
     def _enlisted(self, task: asyncio.Task[None]) -> None:
@@ -645,9 +652,9 @@ class TransactionManager:
             else:
                 self.failed(TransactionAborted(f"the commit was interrupted: {error!r}"))
         elif error.fatal:
-            self._fail_for_good(error)
+            self._fail_permanently(error)
             if doubtful:  # it may have been committed before it was fenced
-                raise _again(error, indeterminate=True)
+                raise _copy_error(error, indeterminate=True)
         elif doubtful and not error.abortable:
             self.state = State.IN_DOUBT
             raise CommitInDoubt(
@@ -671,14 +678,14 @@ class TransactionManager:
         """
         self._move(State.ABORTING, State.OPEN, State.FAILED)
         self.ending = asyncio.current_task()
-        self._fail_unsettled()
+        self._fail_unresolved()
         try:
             await self._stop_tasks()
             if self._begun:
                 await self._end(False, ABORT_TIMEOUT_S if timeout is None else timeout, is_retriable)
         except BaseException as error:  # CancelledError too: the abort can be repeated
             if _is_final(error):
-                self._fail_for_good(error)
+                self._fail_permanently(error)
             else:
                 self.error = self.error or TransactionAborted("the abort was not finished")
                 self.state = State.FAILED
@@ -690,7 +697,11 @@ class TransactionManager:
     async def _end(self, commit: bool, timeout: float, retriable: Callable[[BaseException], bool]) -> None:
         loop = asyncio.get_running_loop()
         request = EndTransactionRequest(
-            self._place.topic_id, self._place.index, self.transactional_id, *self._identity, commit
+            self._coordinator.topic_id,
+            self._coordinator.index,
+            self.transactional_id,
+            *self._identity,
+            commit,
         )
         if commit:
             request = msgspec.structs.replace(
@@ -698,10 +709,10 @@ class TransactionManager:
                 partitions=[(view.topic_id, view.index) for view in self._written],
                 groups=list(self._staged_groups),
                 queues=[(view.topic_id, view.index) for view in self._finished_in],
-                again=loop.time() - self._ended_at < self._follows_s,
+                again=loop.time() - self._ended_at < self._chain_window_s,
             )
         answer, _ = await self._cluster.call_leader(
-            self._place, request, timeout=timeout, retriable=retriable
+            self._coordinator, request, timeout=timeout, retriable=retriable
         )
         self.before = (
             CommittedBefore(self._identity.epoch, answer.coordinator_epoch) if answer.begun else None
@@ -715,19 +726,19 @@ class TransactionManager:
         """
         self._sender.end_windows()
         self._begun = self.before is not None
-        self._members = set(self._written) if self._begun else set()
+        self._enlisted_partitions = set(self._written) if self._begun else set()
         self._groups = set(self._staged_groups) if self._begun else set()
         self._queues = set(self._finished_in) if self._begun else set()
         self._previous_partitions, self._written, self._staged_groups = self._written, {}, {}
         self._previous_queues, self._finished_in = self._finished_in, {}
         committed, self._when_committed = self._when_committed, []
         if self.state is State.COMMITTING:
-            for tell in committed:
-                tell()
+            for callback in committed:
+                callback()
         self.error = None
         self._move(to, State.COMMITTING, State.ABORTING)
         if self._begun:
-            asyncio.get_running_loop().call_later(self._follows_s, self._abort_if_unused, self._identity)
+            asyncio.get_running_loop().call_later(self._chain_window_s, self._abort_if_unused, self._identity)
 
     # -- an unused transaction -------------------------------------------------------------------------------
 
@@ -738,22 +749,22 @@ class TransactionManager:
         timeout.
         """
         if self.state is State.READY and self._begun and self._identity == identity:
-            self._giving_back = self._cluster.spawn(self._abort_unused(ABORT_TIMEOUT_S))
+            self._aborting_unused = self._cluster.spawn(self._abort_unused(ABORT_TIMEOUT_S))
 
     async def _abort_unused(self, timeout: float) -> None:
         try:
             await self._end(False, timeout, is_retriable)
         except RaftlogError as error:
             if _is_final(error):
-                self._fail_for_good(error)
+                self._fail_permanently(error)
             elif self.state is State.READY:
                 self.error = TransactionAborted("an unused transaction could not be aborted")
                 self._move(State.FAILED, State.READY)
         else:
             self._begun = False
-            self._members, self._groups, self._queues = set(), set(), set()
+            self._enlisted_partitions, self._groups, self._queues = set(), set(), set()
         finally:
-            self._giving_back = None
+            self._aborting_unused = None
 
     async def clean_up_interrupted(self) -> None:
         """Clean up after an interrupted begin, commit or abort.
@@ -786,15 +797,15 @@ class TransactionManager:
                     "transaction: %s",
                     failure,
                 )
-        if self._giving_back is not None:
-            await asyncio.wait([self._giving_back])
+        if self._aborting_unused is not None:
+            await asyncio.wait([self._aborting_unused])
         elif self.state is State.READY and self._begun:
             await self._abort_unused(LEAVE_TIMEOUT_S)
 
-    def _fail_for_good(self, error: RaftlogError) -> None:
+    def _fail_permanently(self, error: RaftlogError) -> None:
         self.error = error
         self.state = State.DEAD
-        self._fail_unsettled()
+        self._fail_unresolved()
 
 
 def _is_final(error: BaseException) -> TypeGuard[RaftlogError]:
@@ -805,14 +816,14 @@ def _is_final(error: BaseException) -> TypeGuard[RaftlogError]:
     return isinstance(error, RaftlogError) and not error.retriable and not isinstance(error, PermissionDenied)
 
 
-def _is_retriable_but_missing(error: BaseException) -> bool:
+def _is_retriable_except_unknown_replica(error: BaseException) -> bool:
     """Return whether the error is retriable, excluding UnknownReplica because the partition may no longer
     exist.
     """
     return is_retriable(error) and not isinstance(error, UnknownReplica)
 
 
-def _again(error: RaftlogError, **details: bool) -> RaftlogError:
+def _copy_error(error: RaftlogError, **details: bool) -> RaftlogError:
     """Copy an error, so that raising it again does not share the original's traceback."""
     copy = type(error)(error.message, **{**error.details, **details})
     copy.__cause__ = error

@@ -5,7 +5,7 @@ be retried, or failed permanently. A task that fails permanently is copied to a 
 *worker* is the process, and a *receiver* is one of its threads or asyncio tasks that processes tasks.
 
 Start with ``core``, which is bound to one event loop and connects the other modules. ``worker`` fetches tasks
-for each receiver (``taker``), ``reports`` tells the brokers which tasks have started, ``outcomes`` tells them
+for each receiver (``receiver``), ``reports`` tells the brokers which tasks have started, ``outcomes`` tells them
 how tasks ended, and ``results`` looks up what tasks returned.
 
 ``blocking`` and ``aio_queue`` are the public handles. Their ``work`` methods are implemented in

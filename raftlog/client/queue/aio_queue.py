@@ -14,9 +14,9 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.handle import Handle, leaving
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.consumer.offsets import check_count, check_timeout
-from raftlog.client.queue.core import OPEN_S, PUT_SETTINGS, QueueCore, id_of_put, ids_of_put
+from raftlog.client.queue.core import MIN_OPEN_TIMEOUT_S, PUT_SETTINGS, QueueCore, task_id_of, task_ids_of
 from raftlog.client.queue.running import STOP_S, THREADS, check_work
-from raftlog.client.queue.taker import Taker
+from raftlog.client.queue.taker import TaskReceiver
 from raftlog.client.queue.task import Task, TaskDescription, TaskStatus
 from raftlog.client.queue.work_aio import AioWork
 from raftlog.config import QueueConfig
@@ -24,7 +24,7 @@ from raftlog.errors import Closed, ConnectionLost, RequestTimeout
 from raftlog.record.value_types import MaybeNone, ValueT
 from raftlog.units import Span
 
-ANSWER_S: Final = 0.2
+MIN_TAKE_TIMEOUT_S: Final = 0.2
 """Minimum timeout of ``take``, so that the partition leaders have time to respond."""
 
 
@@ -59,7 +59,7 @@ class Queue(Handle, Generic[ValueT]):
         if id is not None:
             return await self._core.put_once(id, record)
         producer = await self._writer()
-        return id_of_put(await (await producer.send(*record)))
+        return task_id_of(await (await producer.send(*record)))
 
     async def put_many(
         self,
@@ -76,11 +76,11 @@ class Queue(Handle, Generic[ValueT]):
             encoded, now_ms = core.encode(values), core.now_ms()
             producer = await self._writer()
             written = await (await producer.send_batch(core.topic, encoded, timestamp_ms=now_ms))
-            return ids_of_put(written, now_ms)
+            return task_ids_of(written, now_ms)
         records = core.records(values, keys, delay, priority)
         producer = await self._writer()
         sent = [await producer.send(*record) for record in records]
-        return [id_of_put(await each) for each in sent]
+        return [task_id_of(await each) for each in sent]
 
     async def _writer(self) -> Producer:
         await self._core.open()
@@ -98,18 +98,18 @@ class Queue(Handle, Generic[ValueT]):
         """Wait for tasks and return up to ``count`` of them. See :meth:`raftlog.Queue.take`."""
         self._check_open()
         check_count(count, "count")
-        seconds = None if timeout is None else max(check_timeout(timeout), ANSWER_S)
+        seconds = None if timeout is None else max(check_timeout(timeout), MIN_TAKE_TIMEOUT_S)
         worker = await self._core.worker_within(seconds)
         if worker is None:
             return []
-        taker, deadline = Taker(worker, count), Deadline(seconds, asyncio.get_running_loop().time)
-        await self._wait(taker, seconds)
+        receiver, deadline = TaskReceiver(worker, count), Deadline(seconds, asyncio.get_running_loop().time)
+        await self._wait(receiver, seconds)
         # The wait ends early, without tasks, if the topic was deleted and recreated.
-        while not (taker.chunk.tasks or deadline.over() or self.is_stopped):
-            await self._wait(taker, deadline.left())
+        while not (receiver.chunk.tasks or deadline.over() or self.is_stopped):
+            await self._wait(receiver, deadline.left())
         if self.is_stopped:
             return []
-        chunk = taker.chunk
+        chunk = receiver.chunk
         tasks = [task for task in chunk.tasks if not task.is_lost and self._core.prepare(task)]
         chunk.at = len(chunk.tasks)
         return tasks
@@ -127,14 +127,14 @@ class Queue(Handle, Generic[ValueT]):
         stop_s = check_work(fn, threads, stop_timeout)
         return await AioWork(self, fn, threads).run(stop_s)
 
-    async def _iteration(self) -> tuple[AsyncIterator[Task], Taker] | None:
+    async def _iteration(self) -> tuple[AsyncIterator[Task], TaskReceiver] | None:
         """Return a new task iterator and its receiver, or None if the queue is stopped."""
         self._check_open()
         worker = await self._core.worker_within(None)
         if worker is None:
             return None
-        taker = Taker(worker)
-        return Tasks(self, taker), taker
+        receiver = TaskReceiver(worker)
+        return Tasks(self, receiver), receiver
 
     def stop(self) -> None:
         """Stop starting new tasks. See :meth:`raftlog.Queue.stop`. This method is not a coroutine."""
@@ -147,7 +147,7 @@ class Queue(Handle, Generic[ValueT]):
         """Whether :meth:`stop` was called."""
         return self._core.is_stopped
 
-    async def _wait(self, taker: Taker, timeout: float | None) -> None:
+    async def _wait(self, receiver: TaskReceiver, timeout: float | None) -> None:
         """Wait until the receiver has tasks or the timeout expires."""
         core = self._core
         worker = await core.worker_within(timeout)
@@ -155,11 +155,11 @@ class Queue(Handle, Generic[ValueT]):
             return
 
         def register(callback: Any) -> Any:
-            core.ask(taker, callback)
-            return partial(worker.stop_asking, taker)
+            core.ask(receiver, callback)
+            return partial(worker.cancel_wait, receiver)
 
         await wait_until(register, timeout)
-        error, taker.error = taker.error, None
+        error, receiver.error = receiver.error, None
         if error is not None:
             raise error
 
@@ -168,11 +168,11 @@ class Queue(Handle, Generic[ValueT]):
         self._check_open()
         try:
             async with asyncio.timeout(check_timeout(timeout)):
-                return self._core.read_result(await self._core.result(task_id))
+                return self._core.deserialize_result(await self._core.result(task_id))
         except TimeoutError as error:
             if isinstance(error, RequestTimeout):
                 raise
-            raise not_ended(task_id, timeout) from None
+            raise result_timeout_error(task_id, timeout) from None
 
     async def status(self, task_id: str) -> str:
         """Return the state of a task. See :meth:`raftlog.Queue.status`."""
@@ -220,7 +220,7 @@ class Queue(Handle, Generic[ValueT]):
         self._check_open()
         # Unreachable brokers are not an error yet: workers wait for them, and other calls raise on their own.
         with suppress(TimeoutError, ConnectionLost):
-            async with asyncio.timeout(OPEN_S):
+            async with asyncio.timeout(MIN_OPEN_TIMEOUT_S):
                 await self._core.open()
         return self
 
@@ -234,37 +234,37 @@ class Queue(Handle, Generic[ValueT]):
 class Tasks(AsyncIterator[Task]):
     """An iterator over the tasks of a queue. Each asyncio task needs its own."""
 
-    __slots__ = ("_queue", "_taker")
+    __slots__ = ("_queue", "_receiver")
 
-    def __init__(self, queue: Queue, taker: Taker | None = None) -> None:
+    def __init__(self, queue: Queue, receiver: TaskReceiver | None = None) -> None:
         self._queue = queue
-        self._taker = taker
+        self._receiver = receiver
 
     async def __anext__(self) -> Task:
         queue = self._queue
-        if self._taker is None:
+        if self._receiver is None:
             try:
                 worker = await queue._core.worker_within(None)
             except Closed:
                 worker = None
             if worker is None:
                 raise StopAsyncIteration
-            self._taker = Taker(worker)
-        taker = self._taker
+            self._receiver = TaskReceiver(worker)
+        receiver = self._receiver
         while not queue._core.is_stopped:
-            chunk, clock = taker.chunk, asyncio.get_running_loop().time
+            chunk, clock = receiver.chunk, asyncio.get_running_loop().time
             if not chunk.at:
-                taker.began_at = clock()
+                receiver.began_at = clock()
             while chunk.at < len(chunk.tasks):
                 task = chunk.tasks[chunk.at]
-                if not (task.is_lost or chunk.may_begin(task)):
+                if not (task.is_lost or chunk.announce_start(task)):
                     break
                 chunk.at += 1
                 if not task.is_lost and queue._core.prepare(task):
                     return task
-            taker.measure(clock())
+            receiver.measure(clock())
             try:
-                await queue._wait(taker, None)
+                await queue._wait(receiver, None)
             except Closed:
                 break
         raise StopAsyncIteration
@@ -302,6 +302,6 @@ async def inspect_within(core: QueueCore, task_id: str, timeout: float | None) -
         ) from None
 
 
-def not_ended(task_id: str, timeout: float | None) -> RequestTimeout:
+def result_timeout_error(task_id: str, timeout: float | None) -> RequestTimeout:
     """Build the error for a task that did not end within the timeout."""
     return RequestTimeout(f"task {task_id!r} has not ended within {timeout} s", indeterminate=False)

@@ -14,13 +14,18 @@ from time import monotonic
 from typing import Any, Generic
 
 from raftlog.client.cluster.io_handle import IoHandle
-from raftlog.client.cluster.process_client import Connects, ProcessClient
+from raftlog.client.cluster.process_client import HasProcessClient, ProcessClient
 from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
 from raftlog.client.consumer.offsets import check_count, check_timeout
-from raftlog.client.queue.aio_queue import ANSWER_S, flush_within, inspect_within, not_ended
-from raftlog.client.queue.core import PUT_SETTINGS, QueueCore, id_of_put, ids_of_put
+from raftlog.client.queue.aio_queue import (
+    MIN_TAKE_TIMEOUT_S,
+    flush_within,
+    inspect_within,
+    result_timeout_error,
+)
+from raftlog.client.queue.core import PUT_SETTINGS, QueueCore, task_id_of, task_ids_of
 from raftlog.client.queue.running import STOP_S, THREADS, check_work
-from raftlog.client.queue.taker import Taker
+from raftlog.client.queue.taker import TaskReceiver
 from raftlog.client.queue.task import Task, TaskDescription, TaskStatus
 from raftlog.client.queue.work_threads import WorkThreads
 from raftlog.client.queue.worker import Worker
@@ -37,12 +42,14 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
     Create one with :meth:`raftlog.Log.queue`. A queue is thread-safe, and can be pickled like the Log.
     """
 
-    def __init__(self, owner: Connects, client: ProcessClient, topic: str, config: QueueConfig) -> None:
+    def __init__(
+        self, owner: HasProcessClient, client: ProcessClient, topic: str, config: QueueConfig
+    ) -> None:
         super().__init__("queue", owner, client)
         self._own(QueueCore(client.cluster, topic, config, self._io.call_soon))
         self._producer: Producer | None = None
         self._worker: Worker | None = None
-        self._takers = threading.local()
+        self._receivers = threading.local()
         self._changed = Waiters()
         """Wakes calls of :meth:`work` that are waiting, for example for the queue to be stopped."""
 
@@ -82,7 +89,7 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         record = self._core.record(value, key, delay, headers, priority)
         if id is not None:
             return self._io.call(self._core.put_once(id, record), keep=True)
-        return id_of_put(self._writer().send(*record).result())
+        return task_id_of(self._writer().send(*record).result())
 
     def put_many(
         self,
@@ -107,10 +114,10 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         if keys is None and not delay and not priority:
             encoded, now_ms = core.encode(values), core.now_ms()
             written = self._writer().send_batch(core.topic, encoded, timestamp_ms=now_ms)
-            return ids_of_put(written.result(), now_ms)
+            return task_ids_of(written.result(), now_ms)
         records, producer = core.records(values, keys, delay, priority), self._writer()
         sent = [producer.send(*record) for record in records]
-        return [id_of_put(each.result()) for each in sent]
+        return [task_id_of(each.result()) for each in sent]
 
     def _writer(self) -> Producer:
         """Return the producer that writes tasks, creating it on first use.
@@ -133,7 +140,7 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         """
         self._check_open()
         try:
-            worker = self._begin()
+            worker = self._get_worker()
         except Closed:  # the queue was closed while this call waited for the brokers
             worker = None
         return iter(()) if worker is None else Tasks(self, worker)
@@ -153,16 +160,16 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
             Closed: the queue is closed.
         """
         self._check_open()
-        deadline = Deadline(None if timeout is None else max(check_timeout(timeout), ANSWER_S))
-        taker: Taker | None = getattr(self._takers, "own", None)
-        if taker is None:
-            worker = self._begin(deadline.left())
+        deadline = Deadline(None if timeout is None else max(check_timeout(timeout), MIN_TAKE_TIMEOUT_S))
+        receiver: TaskReceiver | None = getattr(self._receivers, "own", None)
+        if receiver is None:
+            worker = self._get_worker(deadline.left())
             if worker is None:
                 return []
-            taker = self._takers.own = Taker(worker, 1)
-        taker.room = check_count(count, "count")
+            receiver = self._receivers.own = TaskReceiver(worker, 1)
+        receiver.room = check_count(count, "count")
         while not self._core.is_stopped:
-            chunk = taker.chunk
+            chunk = receiver.chunk
             at, all_tasks = chunk.at, chunk.tasks
             tasks = all_tasks[at : at + count]
             for task in tasks:
@@ -177,8 +184,8 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
                 return taken
             if deadline.over():
                 return []
-            self._wait(taker, deadline.left())
-        self._takers.own = None  # Dropping the receiver also releases the tasks that it has not started.
+            self._wait(receiver, deadline.left())
+        self._receivers.own = None  # Dropping the receiver also releases the tasks that it has not started.
         return []
 
     def work(
@@ -218,14 +225,14 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         stop_s = check_work(fn, threads, stop_timeout)
         return WorkThreads(self, fn, threads).run(stop_s)
 
-    def _iteration(self) -> tuple[Iterator[Task], Taker] | None:
+    def _iteration(self) -> tuple[Iterator[Task], TaskReceiver] | None:
         """Return a new task iterator and its receiver, or None if the queue is stopped."""
         self._check_open()
-        worker = self._begin()
+        worker = self._get_worker()
         if worker is None:
             return None
         tasks = Tasks(self, worker)
-        return tasks, tasks._taker
+        return tasks, tasks._receiver
 
     def stop(self) -> None:
         """Permanently stop starting new tasks.
@@ -245,7 +252,7 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         """Whether :meth:`stop` was called."""
         return self._core.is_stopped
 
-    def _begin(self, timeout: float | None = None) -> Worker | None:
+    def _get_worker(self, timeout: float | None = None) -> Worker | None:
         """Return the worker, creating it if needed. Return None if the brokers did not respond in time or the
         queue is stopped.
         """
@@ -253,18 +260,18 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
             self._worker = self._io.call(self._core.worker_within(timeout))
         return self._worker
 
-    def _wait(self, taker: Taker, timeout: float | None) -> None:
+    def _wait(self, receiver: TaskReceiver, timeout: float | None) -> None:
         """Wait until the receiver has tasks. If the thread is interrupted, its next call finds them."""
-        worker, io, core = self._begin(timeout), self._io, self._core
+        worker, io, core = self._get_worker(timeout), self._io, self._core
         if worker is None:
             return
 
         def register(callback: Any) -> Any:
-            io.call_soon(core.ask, taker, callback)
-            return partial(io.call_soon, worker.stop_asking, taker)
+            io.call_soon(core.ask, receiver, callback)
+            return partial(io.call_soon, worker.cancel_wait, receiver)
 
         block_until(register, timeout)
-        error, taker.error = taker.error, None
+        error, receiver.error = receiver.error, None
         if error is not None:
             raise error
 
@@ -291,8 +298,8 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         except TimeoutError as error:
             if isinstance(error, RaftlogError):
                 raise
-            raise not_ended(task_id, timeout) from None
-        return self._core.read_result(value)
+            raise result_timeout_error(task_id, timeout) from None
+        return self._core.deserialize_result(value)
 
     def status(self, task_id: str) -> str:
         """Return the state of a task: "waiting", "running", "delayed" or "finished".
@@ -383,26 +390,26 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
 class Tasks(Iterator[Task]):
     """An iterator over the tasks of a queue."""
 
-    __slots__ = ("_prepares", "_queue", "_taker")
+    __slots__ = ("_has_serde", "_queue", "_receiver")
 
     def __init__(self, queue: Queue, worker: Worker) -> None:
         self._queue = queue
-        self._prepares = queue._core.config.serde is not None
-        self._taker = Taker(worker)
+        self._has_serde = queue._core.config.serde is not None
+        self._receiver = TaskReceiver(worker)
 
     def __next__(self) -> Task:
-        queue, taker, core = self._queue, self._taker, self._queue._core
+        queue, receiver, core = self._queue, self._receiver, self._queue._core
         while queue._usable and not core.is_stopped:
-            chunk = taker.chunk
+            chunk = receiver.chunk
             at, tasks = chunk.at, chunk.tasks
             if at < len(tasks):
                 if not at:
-                    taker.began_at = monotonic()
+                    receiver.began_at = monotonic()
                 task = tasks[at]
-                if task.is_lost or (self._prepares and not core.prepare(task)):
+                if task.is_lost or (self._has_serde and not core.prepare(task)):
                     chunk.at = at + 1
                     continue
-                if chunk.may_begin(task):
+                if chunk.announce_start(task):
                     if chunk.at == at:  # otherwise a signal handler has taken this task meanwhile
                         # No calls from here to the return, so an interrupt cannot lose the task.
                         chunk.at = at + 1
@@ -410,9 +417,9 @@ class Tasks(Iterator[Task]):
                             return task
                         chunk.at = at  # the I/O loop took tasks back meanwhile; see Chunk
                     continue
-            taker.measure(monotonic())
+            receiver.measure(monotonic())
             try:
-                queue._wait(taker, None)
+                queue._wait(receiver, None)
             except Closed:
                 break
         with suppress(Closed):

@@ -26,23 +26,28 @@ from raftlog.client.admin.transactions import TransactionAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.retry import is_retriable, retry
-from raftlog.client.processing.dead_letters import DeadLetterTopics, dead_letter, text_of, topic_for
+from raftlog.client.processing.dead_letters import (
+    DeadLetterTopics,
+    dead_letter,
+    dead_letter_topic_for,
+    format_error,
+)
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.core import ProducerCore
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
 from raftlog.client.queue.outcomes import (
-    COLLECT_S,
-    ORDERED_COLLECT_S,
+    ACK_LINGER_S,
+    ORDERED_ACK_LINGER_S,
     SMALL_RESULT_BYTES,
     Acknowledgements,
-    TransactionalEnds,
-    Written,
+    TaskCompletion,
+    TransactionalFinisher,
 )
-from raftlog.client.queue.own_ids import find_own, may_be_own, put_once
-from raftlog.client.queue.questions import Questions
+from raftlog.client.queue.own_ids import find_by_custom_id, is_valid_custom_id, put_once
+from raftlog.client.queue.questions import TaskStateQueries
 from raftlog.client.queue.results import EXPIRED, Results, ResultTopic, unknown_task
-from raftlog.client.queue.taker import Taker
-from raftlog.client.queue.task import Held, Task, TaskDescription, TaskId, TaskStatus
+from raftlog.client.queue.taker import TaskReceiver
+from raftlog.client.queue.task import HeldTask, Task, TaskDescription, TaskId, TaskStatus
 from raftlog.client.queue.task_ids import TaskIds
 from raftlog.client.queue.worker import Worker
 from raftlog.config import KIB, ProducerConfig, QueueConfig
@@ -86,9 +91,9 @@ PUT_SETTINGS: Final = ProducerConfig(batch_bytes=16 * KIB)
 Header: TypeAlias = tuple[str, bytes | None]
 DELAY_MAX_S: Final = 3600.0
 """Maximum backoff before a task is retried. An explicit delay passed to ``retry`` is not capped."""
-CLOSE_S: Final = 30.0
+CLOSE_TIMEOUT_S: Final = 30.0
 """How long ``close`` waits for the brokers to commit the remaining task outcomes."""
-OPEN_S: Final = 5.0
+MIN_OPEN_TIMEOUT_S: Final = 5.0
 """Minimum time allowed for opening a queue, so that a missing topic is reported even if the caller's timeout
 is very short.
 """
@@ -118,28 +123,28 @@ class QueueCore:
         self._keeps_results: Final = config.results == "keep"
         self._cluster = cluster
         self._call_soon = call_soon
-        self._notes: deque[tuple[Task, Callable[[Task], None] | None]] = deque()
+        self._pending_outcomes: deque[tuple[Task, Callable[[Task], None] | None]] = deque()
         """Settled tasks that the event loop has not processed yet, each with the function that applies its
         outcome. The function is None if the task is done and has no result.
         """
-        self._turn = 0
+        self._collect_count = 0
         """The number of times that :meth:`collect` has run."""
-        self._asked = -1
-        """The value of ``_turn`` when a collection was last scheduled on the event loop. It is set after
+        self._collect_scheduled_at = -1
+        """The value of ``_collect_count`` when a collection was last scheduled on the event loop. It is set after
         scheduling, so if a thread is interrupted in between, the next thread schedules one again.
         """
-        self._dropped: deque[Held] = deque()
+        self._dropped: deque[HeldTask] = deque()
         self._opening: asyncio.Task[TopicView] | None = None
         self._view: TopicView | None = None
-        self._begun = 0
+        self._opened_partitions = 0
         """The number of partitions in which the queue has been opened."""
         self._worker: Worker | None = None
         self._acknowledgements: Acknowledgements
-        self._ends: TransactionalEnds | None = None
-        self._cancels: TransactionalEnds | None = None
+        self._finisher: TransactionalFinisher | None = None
+        self._cancel_finisher: TransactionalFinisher | None = None
         self._writers: list[ProducerCore] = []
         self._results: Results | None = None
-        self._questions = Questions(cluster, config.group)
+        self._state_queries = TaskStateQueries(cluster, config.group)
         self._progressed: set[Task] = set()
         """Tasks with a progress update that the event loop has not processed yet."""
         self._ids: TaskIds
@@ -148,11 +153,11 @@ class QueueCore:
         self._unwritten: dict[Task, int] = {}
         """Maps each task whose result is still being written to the size of that result in bytes."""
         self._unwritten_bytes = 0
-        self._busy: set[asyncio.Task[None]] = set()
+        self._background_tasks: set[asyncio.Task[None]] = set()
         """Background asyncio tasks that prepare dead letters and results."""
         self._tracebacks = itertools.count(1)
         self._has_warned = False
-        self._refusal: PermissionDenied | None = None
+        self._permission_error: PermissionDenied | None = None
         """The permission error that prevented a task from being settled. The next flush raises it."""
         self.is_stopped = False
         """True once :meth:`stop` has been called. The process then starts no new tasks."""
@@ -190,7 +195,11 @@ class QueueCore:
         read from any thread.
         """
         view = self._view
-        return view is not None and len(view.partitions) == self._begun and not view.partitions[0].deleted
+        return (
+            view is not None
+            and len(view.partitions) == self._opened_partitions
+            and not view.partitions[0].deleted
+        )
 
     async def _open(self) -> TopicView:
         began_ms = self.now_ms()
@@ -199,7 +208,7 @@ class QueueCore:
             raise InvalidTopic(f"topic {self.topic!r} is internal and cannot be used as a task queue")
         is_new, count = view is not self._view, len(view.partitions)
         try:
-            await self._begin_in(view.partitions[0 if is_new else self._begun :])
+            await self._open_in(view.partitions[0 if is_new else self._opened_partitions :])
         except PermissionDenied:  # A user who may only add tasks leaves creating the queue to the workers.
             pass
         except UnknownTopic:  # the metadata cache held a topic that has since been deleted
@@ -211,13 +220,13 @@ class QueueCore:
             results, self._results = self._results, None
             if results is not None:
                 self._cluster.spawn(results.close())
-            cancels, self._cancels = self._cancels, None
-            if cancels is not None:
-                self._cluster.spawn(cancels.finish())
-        self._view, self._begun = view, count
+            cancel_finisher, self._cancel_finisher = self._cancel_finisher, None
+            if cancel_finisher is not None:
+                self._cluster.spawn(cancel_finisher.finish())
+        self._view, self._opened_partitions = view, count
         return view
 
-    async def _begin_in(self, partitions: Iterable[PartitionView]) -> None:
+    async def _open_in(self, partitions: Iterable[PartitionView]) -> None:
         """Make sure that the queue exists in these partitions."""
         requests = [
             self._cluster.call_leader(
@@ -237,10 +246,10 @@ class QueueCore:
 
     async def create(self) -> None:
         """Create the queue and its result and dead-letter topics, unless they already exist."""
-        await self._begin_in((await self.open()).partitions)
+        await self._open_in((await self.open()).partitions)
         if self._keeps_results:
             await self._result_topic.create()
-        await self._dead_letters.create(self.config.dead_letters or topic_for(self.topic))
+        await self._dead_letters.create(self.config.dead_letters or dead_letter_topic_for(self.topic))
 
     async def worker(self) -> Worker:
         """Return the worker that fetches tasks for this process, creating it if needed.
@@ -254,7 +263,7 @@ class QueueCore:
             self.open, random=self._cluster.runtime.random, deadline=math.inf, retriable=self._is_outage
         )
         if self._worker is None or self._worker.is_outdated:
-            self._leave_former_topic()
+            self._discard_old_worker()
             config = self.config
             self._worker = Worker(
                 self._cluster,
@@ -264,20 +273,22 @@ class QueueCore:
                 owner=self,
                 call_soon=self._call_soon,
             )
-            collect_s = ORDERED_COLLECT_S if config.order == "key" else COLLECT_S
+            linger_s = ORDERED_ACK_LINGER_S if config.order == "key" else ACK_LINGER_S
             self._acknowledgements = Acknowledgements(
-                self._cluster, view, config.group, self._worker, self, collect_s
+                self._cluster, view, config.group, self._worker, self, linger_s
             )
         return self._worker
 
     async def worker_within(self, timeout: float | None) -> Worker | None:
         """Return the :meth:`worker`, or None if the queue is stopped or the timeout expires. The timeout is
-        raised to at least :data:`OPEN_S`.
+        raised to at least :data:`MIN_OPEN_TIMEOUT_S`.
         """
         if self.is_stopped:
             return None
         with suppress(TimeoutError):
-            async with asyncio.timeout(None if timeout is None else max(timeout, OPEN_S)) as waiting:
+            async with asyncio.timeout(
+                None if timeout is None else max(timeout, MIN_OPEN_TIMEOUT_S)
+            ) as waiting:
                 self._awaiting_worker.add(waiting)
                 try:
                     worker = await self.worker()
@@ -307,16 +318,16 @@ class QueueCore:
             )
         return is_retriable(error)
 
-    def _leave_former_topic(self) -> None:
+    def _discard_old_worker(self) -> None:
         """Discard the previous worker and its tasks, if any, because the topic was deleted and recreated."""
-        worker, ends, self._ends = self._worker, self._ends, None
+        worker, finisher, self._finisher = self._worker, self._finisher, None
         self._unwritten.clear()
         self._unwritten_bytes = 0
         if worker is not None:
             worker.lose_all()
             self._cluster.spawn(worker.close())
-        if ends is not None:
-            self._cluster.spawn(ends.stop())
+        if finisher is not None:
+            self._cluster.spawn(finisher.stop())
 
     # -- adding tasks ----------------------------------------------------------------------------------------
 
@@ -373,8 +384,8 @@ class QueueCore:
         self, values: Iterable[Any], keys: Iterable[Any] | None, delay: Span, priority: int
     ) -> list[tuple[str, bytes | None, Any, Iterable[Header]]]:
         """Build the records for many tasks. See :meth:`record`."""
-        given, delay = list(_each(values, "values")), _seconds(delay)
-        keyed = [None] * len(given) if keys is None else list(_each(keys, "keys"))
+        given, delay = list(_check_is_list(values, "values")), _seconds(delay)
+        keyed = [None] * len(given) if keys is None else list(_check_is_list(keys, "keys"))
         if len(keyed) != len(given):
             raise InvalidRecord(f"expected one key per task, got {len(given)} tasks and {len(keyed)} keys")
         return [self.record(value, key, delay, (), priority) for value, key in zip(given, keyed, strict=True)]
@@ -385,7 +396,7 @@ class QueueCore:
         Raises:
             InvalidRecord, SerializationError: one of the values cannot be serialised.
         """
-        return [self._encode(value, "a task") for value in _each(values, "values")]
+        return [self._encode(value, "a task") for value in _check_is_list(values, "values")]
 
     def _encode(self, given: Any, what: str) -> bytes | None:
         """Serialise a task's value or its result.
@@ -408,7 +419,7 @@ class QueueCore:
 
     # -- settling tasks, from any thread ---------------------------------------------------------------------
 
-    def _note(self, task: Task, end: Callable[[Task], None] | None) -> None:
+    def _add_outcome(self, task: Task, end: Callable[[Task], None] | None) -> None:
         if task.is_over:
             return
         if self._is_inherited:
@@ -418,25 +429,25 @@ class QueueCore:
             )
         if self._is_closed:
             raise Closed("the queue is closed, and this task has been released to other workers")
-        self._notes.append((task, end))
+        self._pending_outcomes.append((task, end))
         task.is_over = True
         worker = self._worker
         if end is None and worker is not None and worker.marks.is_used and not task.is_lost:
             worker.marks.done.append(task)
-        turn = self._turn
+        collect_count = self._collect_count
         if end is not None:
             # Collect immediately: a caller may be waiting for the result, or a worker for the retry.
             self._call_soon(self.collect)
-        elif self._asked != turn:
+        elif self._collect_scheduled_at != collect_count:
             self._call_soon(self._collect_soon)
-            self._asked = turn
+            self._collect_scheduled_at = collect_count
 
     def finish(self, task: Task, result: Any) -> None:
         """Mark a task as done, with an optional result."""
         if result is None or not self._keeps_results:
-            self._note(task, None)
+            self._add_outcome(task, None)
             return
-        self._note(task, partial(self._done_with, self._encode(result, "the result") or b""))
+        self._add_outcome(task, partial(self._finish_with_result, self._encode(result, "the result") or b""))
 
     def give_back(self, task: Task, delay: Span | None, *, counts: bool) -> None:
         """Return a task to the queue. If ``counts`` is true, count a failed attempt, and dead-letter the task
@@ -444,24 +455,24 @@ class QueueCore:
         """
         delay = None if delay is None else _seconds(delay)
         if not counts:
-            self._note(task, partial(self._return, 0, delay or 0.0))
+            self._add_outcome(task, partial(self._return, 0, delay or 0.0))
         elif task.failed >= self.config.retries:
             self.fail(task, "the task has no retries left")
         else:
             pause = min(self.config.retry_delay * 2**task.failed, DELAY_MAX_S) if delay is None else delay
-            self._note(task, partial(self._return, 1, pause))
+            self._add_outcome(task, partial(self._return, 1, pause))
 
     def fail(self, task: Task, why: str | BaseException, dead_letters: str | None = None) -> None:
         """Fail a task permanently and move it to a dead-letter topic."""
         if dead_letters is not None:
             validate_topic_name(dead_letters)
         error = why if isinstance(why, BaseException) else RaftlogError(why or "the worker gave up")
-        self._note(task, partial(self._begin_dead_letter, error, dead_letters))
+        self._add_outcome(task, partial(self._begin_dead_letter, error, dead_letters))
 
     def raised(self, task: Task, error: Exception) -> None:
         """Log an exception raised while processing a task, then retry or dead-letter the task."""
         has_traceback = next(self._tracebacks) <= _TRACEBACKS_MAX
-        log.warning("%r failed: %s", task, text_of(error), exc_info=error if has_traceback else None)
+        log.warning("%r failed: %s", task, format_error(error), exc_info=error if has_traceback else None)
         if task.failed >= self.config.retries:
             self.fail(task, error)
         else:
@@ -478,7 +489,7 @@ class QueueCore:
         if self._worker is not None and not (task.is_lost or task.is_over or self._is_closed):
             self._worker.reports.progress(task)
 
-    def dropped(self, task: Held) -> None:
+    def dropped(self, task: HeldTask) -> None:
         """Retry a task that was garbage-collected without being settled. Safe to call from ``__del__``, at
         any point in any thread.
         """
@@ -502,24 +513,24 @@ class QueueCore:
 
     # -- settling tasks, on the event loop -------------------------------------------------------------------
 
-    def ask(self, taker: Taker, arrived: Callable[[], object]) -> None:
+    def ask(self, receiver: TaskReceiver, arrived: Callable[[], object]) -> None:
         """Request tasks for a receiver, and call ``arrived`` when it has tasks or an error.
 
         Also collect pending outcomes, since an interrupted thread may have left some without scheduling a
         collection.
         """
         assert self._worker is not None, "a receiver cannot exist without a worker"
-        taker.arrived = arrived
+        receiver.arrived = arrived
         try:
             # Ask first: if the receiver now has to wait, the outcomes of its last tasks are sent immediately.
-            self._worker.ask(taker)
+            self._worker.ask(receiver)
             self.collect()
-            self._acknowledgements.send_if_awaited()
+            self._acknowledgements.send_if_receiver_waits()
         # The event loop would only log the error, and the thread would wait forever.
         except Exception as bug:
             log.exception("internal error in queue %s of topic %s", self.config.group, self.topic)
-            taker.error = RaftlogError(f"the queue cannot continue after an internal error: {bug!r}")
-            taker.tell()
+            receiver.error = RaftlogError(f"the queue cannot continue after an internal error: {bug!r}")
+            receiver.wake()
 
     def _collect_soon(self) -> None:
         """Schedule one collection for all tasks that finish within a short interval. Collecting each task
@@ -530,11 +541,11 @@ class QueueCore:
     def collect(self) -> None:
         """Process the pending task outcomes, and queue them for sending to the brokers."""
         # Increment first, so that a thread that adds an outcome from now on schedules another collection.
-        self._turn += 1
-        notes = self._notes
+        self._collect_count += 1
+        outcomes = self._pending_outcomes
         done: dict[int, list[Task]] = {}
-        while notes:
-            task, end = notes.popleft()
+        while outcomes:
+            task, end = outcomes.popleft()
             if task.is_lost:
                 continue
             if end is None:
@@ -545,9 +556,9 @@ class QueueCore:
             newest = max(tasks, key=_offset_of)
             self._acknowledgements.done(partition, Runs.of(map(_offset_of, tasks)), newest._term)
         while self._dropped:
-            self._try_again(self._dropped.popleft())
+            self._retry_dropped(self._dropped.popleft())
 
-    def _try_again(self, task: Held) -> None:
+    def _retry_dropped(self, task: HeldTask) -> None:
         """Retry a task that user code dropped without settling it, by mistake or because it was
         interrupted.
         """
@@ -568,9 +579,9 @@ class QueueCore:
             return
         self._acknowledgements.returned(task._held, task.failed + failures, int(delay * 1000))
 
-    def _done_with(self, value: bytes, task: Task) -> None:
+    def _finish_with_result(self, value: bytes, task: Task) -> None:
         self._unwritten[task] = len(value)
-        self._hold(len(value))
+        self._add_unwritten_bytes(len(value))
         if self._result_topic.is_known:
             self._send_result(task, value)
         else:
@@ -581,13 +592,13 @@ class QueueCore:
         if self._worker.takes_results and len(value) <= SMALL_RESULT_BYTES and not task.is_lost:
             self._acknowledgements.done_with(task, value)
         else:
-            self.result_refused(task, value)
+            self.result_rejected(task, value)
 
-    def result_taken(self, task: Task) -> None:
+    def result_acknowledged(self, task: Task) -> None:
         """Stop counting a task's result as unwritten, because its leader has responded."""
-        self._hold(-self._unwritten.pop(task, 0))
+        self._add_unwritten_bytes(-self._unwritten.pop(task, 0))
 
-    def result_refused(self, task: Task, value: bytes) -> None:
+    def result_rejected(self, task: Task, value: bytes) -> None:
         """Write a result in a transaction, because the task's leader cannot accept it with the
         acknowledgement.
         """
@@ -595,9 +606,9 @@ class QueueCore:
             self._spawn(self._create_and_send_result, task, value)
             return
         outputs = [self._result_topic.output(_id_of(task), DONE, value)]
-        self._write(task, outputs, partial(self._refit_result, task, outputs))
+        self._write(task, outputs, partial(self._replace_rejected_result, task, outputs))
 
-    def _hold(self, size: int) -> None:
+    def _add_unwritten_bytes(self, size: int) -> None:
         """Add ``size``, which may be negative, to the bytes of unwritten results. Pause new tasks while the
         total is above the limit.
         """
@@ -610,8 +621,8 @@ class QueueCore:
             await self._result_topic.create()
         except RaftlogError as error:
             log.error("the result of %r cannot be written: %s", task, error)
-            self._hold(-self._unwritten.pop(task, 0))
-            self._not_ended(task, error)
+            self._add_unwritten_bytes(-self._unwritten.pop(task, 0))
+            self._return_unsettled(task, error)
             return
         self._send_result(task, value)
 
@@ -619,7 +630,7 @@ class QueueCore:
         """Forget that the result topic exists, because it was deleted. Its next use recreates it."""
         self._result_topic.forget()
 
-    async def _create_anew(self, outputs: Sequence[Output]) -> Sequence[Output]:
+    async def _recreate_topics(self, outputs: Sequence[Output]) -> Sequence[Output]:
         """Recreate the topics of these outputs, after one of them was found to be deleted."""
         self._result_topic.forget()
         self._dead_letters.forget()
@@ -629,7 +640,7 @@ class QueueCore:
             await self._result_topic.create()
         return outputs
 
-    async def _refit_result(
+    async def _replace_rejected_result(
         self, task: Task, outputs: Sequence[Output], error: RaftlogError
     ) -> Sequence[Output]:
         """Return the outputs to write after a result was rejected.
@@ -637,63 +648,65 @@ class QueueCore:
         If the result topic was deleted, recreate it and retry. Otherwise the task fails and is dead-lettered.
         """
         if isinstance(error, UnknownTopic):
-            return await self._create_anew(outputs)
+            return await self._recreate_topics(outputs)
         log.error("the result of %r cannot be written: %s", task, error)
-        return await self._letter_and_result(task, error)
+        return await self._dead_letter_outputs(task, error)
 
     def _begin_dead_letter(self, error: BaseException, topic: str | None, task: Task) -> None:
         self._spawn(self._write_dead_letter, task, error, topic)
 
     async def _write_dead_letter(self, task: Task, error: BaseException, topic: str | None) -> None:
         try:
-            outputs = await self._letter_and_result(task, error, topic)
+            outputs = await self._dead_letter_outputs(task, error, topic)
         except RaftlogError as failure:
             log.error("cannot write the dead letter for %r now: %s", task, failure)
-            self._not_ended(task, failure)
+            self._return_unsettled(task, failure)
             return
-        log.warning("%r is being dead-lettered: %s", task, text_of(error))
-        self._write(task, outputs, partial(self._refit_letter, task, outputs))
+        log.warning("%r is being dead-lettered: %s", task, format_error(error))
+        self._write(task, outputs, partial(self._fix_rejected_dead_letter, task, outputs))
 
-    async def _letter_and_result(
+    async def _dead_letter_outputs(
         self, task: Task, error: BaseException, topic: str | None = None
     ) -> list[Output]:
         """Build a task's dead letter and, if the queue keeps results, the result that records the failure."""
-        topic = topic or self.config.dead_letters or topic_for(self.topic)
+        topic = topic or self.config.dead_letters or dead_letter_topic_for(self.topic)
         await self._dead_letters.create(topic)
         letter = dead_letter(task.record, topic, self.config.group, error, task.failed + 1)
-        return [letter, await self.failure_of(task, letter)] if self._keeps_results else [letter]
+        return [letter, await self.failure_result_of(task, letter)] if self._keeps_results else [letter]
 
-    async def failure_of(self, task: Task, letter: Output) -> Output:
+    async def failure_result_of(self, task: Task, letter: Output) -> Output:
         """Build the result record that reports a dead-lettered task as failed."""
         await self._result_topic.create()
         reason = next((value or b"" for name, value in letter.headers if name == "dead.error"), b"")
         return self._result_topic.output(_id_of(task), FAILED, None, reason.decode(errors="replace"))
 
-    async def _refit_letter(self, task: Task, outputs: list[Output], error: RaftlogError) -> Sequence[Output]:
+    async def _fix_rejected_dead_letter(
+        self, task: Task, outputs: list[Output], error: RaftlogError
+    ) -> Sequence[Output]:
         if isinstance(error, UnknownTopic):
-            return await self._create_anew(outputs)
-        outputs[0] = await self._dead_letters.refit(outputs[0], task.record, error)
+            return await self._recreate_topics(outputs)
+        outputs[0] = await self._dead_letters.fix_rejected(outputs[0], task.record, error)
         return outputs
 
-    def _write(self, task: Task, outputs: Sequence[Output], refit: Any) -> None:
+    def _write(self, task: Task, outputs: Sequence[Output], fix_rejected: Any) -> None:
         """Finish a task and write its outputs in one transaction."""
         # The task was lost while its outputs were prepared. By now the worker may belong to a recreated
         # topic.
         if task.is_lost:
-            self._hold(-self._unwritten.pop(task, 0))
+            self._add_unwritten_bytes(-self._unwritten.pop(task, 0))
             return
-        if self._ends is None:
+        if self._finisher is None:
             assert self._worker is not None, "a task cannot exist without a worker"
             owner = self.owner
             name = transactional_id_of(owner.group, owner.worker)
-            self._ends = TransactionalEnds(self._cluster, owner, name, self._dead_letters)
+            self._finisher = TransactionalFinisher(self._cluster, owner, name, self._dead_letters)
         tasks = {task.partition: Runs.of((task.offset,))}
-        ended = partial(self._ended, task)
-        self._ends.add(Written(tasks, {task.partition: task._term}, outputs, refit, ended))
+        ended = partial(self._on_transaction_ended, task)
+        self._finisher.add(TaskCompletion(tasks, {task.partition: task._term}, outputs, fix_rejected, ended))
 
-    def _ended(self, task: Task, error: RaftlogError | None) -> None:
+    def _on_transaction_ended(self, task: Task, error: RaftlogError | None) -> None:
         assert self._worker is not None, "a task cannot exist without a worker"
-        self._hold(-self._unwritten.pop(task, 0))
+        self._add_unwritten_bytes(-self._unwritten.pop(task, 0))
         tasks = Runs.of((task.offset,))
         if error is None:
             self._worker.forget(task.partition, tasks)
@@ -703,21 +716,21 @@ class QueueCore:
             self._worker.lose(task.partition, tasks)
         else:
             log.error("%r could not be settled, and will be retried: %s", task, error)
-            self._not_ended(task, error)
+            self._return_unsettled(task, error)
 
-    def _not_ended(self, task: Task, error: RaftlogError) -> None:
+    def _return_unsettled(self, task: Task, error: RaftlogError) -> None:
         """Return a task to the queue because its outcome cannot be written. Retrying does not fix a missing
         permission, so the next flush raises that error.
         """
         self._return(1, self.config.retry_delay, task)
         if isinstance(error, PermissionDenied):
-            self._refusal = error
+            self._permission_error = error
 
     def _spawn(self, work: Callable[..., Coroutine[Any, Any, None]], *args: Any) -> None:
         running = self._cluster.spawn(work(*args))
-        self._cluster.if_cut_off(running, partial(self._spawn, work, *args))
-        self._busy.add(running)
-        running.add_done_callback(self._busy.discard)
+        self._cluster.restart_if_cancelled(running, partial(self._spawn, work, *args))
+        self._background_tasks.add(running)
+        running.add_done_callback(self._background_tasks.discard)
 
     # -- in a user's transaction -----------------------------------------------------------------------------
 
@@ -766,7 +779,7 @@ class QueueCore:
 
     # -- tasks that this process does not start --------------------------------------------------------------
 
-    def not_begun(self, task: Task, delay_ms: int) -> None:
+    def release_unstarted(self, task: Task, delay_ms: int) -> None:
         """Release a task that was never started, without counting an attempt."""
         task.is_over = True
         self._acknowledgements.returned(task._held, task.failed, delay_ms)
@@ -775,7 +788,7 @@ class QueueCore:
         """Acknowledge tasks whose records no longer exist."""
         self._acknowledgements.done(partition, tasks, newest_term)
 
-    def worn_out(self, task: Task) -> None:
+    def attempts_exhausted(self, task: Task) -> None:
         """Dead-letter a task that arrived with no attempts left."""
         task.is_over = True
         task.failed -= 1  # the current attempt never starts, so it is not counted
@@ -804,10 +817,10 @@ class QueueCore:
             UnknownTask: the id is unknown, or belongs to a deleted topic.
         """
         view = await self.open()
-        if may_be_own(task_id):
+        if is_valid_custom_id(task_id):
             found = None
             with suppress(IncompatibleVersion, NeedsUpgrade):  # older clusters have no caller-supplied ids
-                found = await find_own(self._cluster, view, task_id)
+                found = await find_by_custom_id(self._cluster, view, task_id)
             if found is not None:
                 return found
         task = TaskId.parse(task_id)
@@ -831,7 +844,7 @@ class QueueCore:
     async def inspect(self, task_id: str) -> TaskStatus:
         """Return a task's state, progress or outcome. See :meth:`raftlog.Queue.inspect`."""
         task = await self._find(task_id)
-        row = await self._ask(task)
+        row = await self._query_state(task)
         if row.state != FINISHED or not self._keeps_results:
             progress, note = row.progress or (None, "")
             return TaskStatus(row.state, row.failed, row.due_in_ms / 1000, progress, note)
@@ -841,10 +854,10 @@ class QueueCore:
         state = FINISHED if result.state == EXPIRED else result.state.decode(errors="replace")
         return TaskStatus(state, note=result.reason)
 
-    async def _ask(self, task: TaskId) -> TaskRow:
-        return await self._questions.ask(await self.open(), task)
+    async def _query_state(self, task: TaskId) -> TaskRow:
+        return await self._state_queries.ask(await self.open(), task)
 
-    def read_result(self, value: bytes | None) -> Any:
+    def deserialize_result(self, value: bytes | None) -> Any:
         """Deserialise a result."""
         serde = self.config.serde
         if serde is None or value is None:
@@ -856,12 +869,12 @@ class QueueCore:
 
     async def describe(self, task_id: str) -> TaskDescription:
         """Return a task's state and its number of failed attempts."""
-        row = await self._ask(await self._find(task_id))
+        row = await self._query_state(await self._find(task_id))
         return TaskDescription(row.state, row.failed)
 
     async def state_of(self, task: TaskId) -> str:
         """Return the state of a task: waiting, running, delayed or finished."""
-        return (await self._ask(task)).state
+        return (await self._query_state(task)).state
 
     async def size(self) -> int:
         """Return the number of unfinished tasks."""
@@ -884,7 +897,7 @@ class QueueCore:
         unknown = [each for each in view.partitions if each.index not in rows]
         if unknown:
             with suppress(PermissionDenied):  # the workers will open the queue in those partitions
-                await self._begin_in(unknown)
+                await self._open_in(unknown)
                 raise Busy(f"some partitions of {self.topic!r} are new or have changed leader")
         return sum(row.waiting + row.running + row.delayed for row in rows.values())
 
@@ -898,23 +911,27 @@ class QueueCore:
             await self._result_topic.create()
         if view is not self._view:
             raise unknown_task(task, self.topic)
-        if self._cancels is None:
+        if self._cancel_finisher is None:
             name = transactional_id_of(
                 self.config.group, f"cancel-{self._cluster.runtime.random.randbytes(12).hex()}"
             )
             owner = TaskOwner(self.topic, view.topic_id, self.config.group, NO_WORKER)
-            self._cancels = TransactionalEnds(self._cluster, owner, name, self._dead_letters)
+            self._cancel_finisher = TransactionalFinisher(self._cluster, owner, name, self._dead_letters)
         ended: asyncio.Future[RaftlogError | None] = asyncio.get_running_loop().create_future()
 
         tasks = {task.partition: Runs.of((task.offset,))}
         outputs = [self._result_topic.output(task, CANCELLED, None)] if self._keeps_results else []
 
-        async def refit(error: RaftlogError) -> Sequence[Output]:
+        async def fix_rejected(error: RaftlogError) -> Sequence[Output]:
             if isinstance(error, UnknownTopic):
-                return await self._create_anew(outputs)
+                return await self._recreate_topics(outputs)
             raise error
 
-        self._cancels.add(Written(tasks, {task.partition: -1}, outputs, refit, partial(_settle, ended)))
+        self._cancel_finisher.add(
+            TaskCompletion(
+                tasks, {task.partition: -1}, outputs, fix_rejected, partial(_set_result_if_pending, ended)
+            )
+        )
         error = await ended
         if error is None:
             return True
@@ -931,7 +948,7 @@ class QueueCore:
             PermissionDenied: a task's outcome could not be written, so the task was returned to the queue.
         """
         await self._flush()
-        refusal, self._refusal = self._refusal, None
+        refusal, self._permission_error = self._permission_error, None
         if refusal is not None:
             raise refusal
 
@@ -940,10 +957,10 @@ class QueueCore:
         # Two rounds: a rejected result falls back to a transaction, and a failed transaction returns its task
         # with an acknowledgement.
         for _ in range(2):
-            while self._busy:
-                await asyncio.wait(self._busy)
-            if self._ends is not None:
-                await self._ends.flush()
+            while self._background_tasks:
+                await asyncio.wait(self._background_tasks)
+            if self._finisher is not None:
+                await self._finisher.flush()
             if self._worker is not None:
                 await self._acknowledgements.flush()
 
@@ -956,7 +973,7 @@ class QueueCore:
             self._opening.cancel()
         if self._worker is not None:
             try:
-                async with asyncio.timeout(CLOSE_S):
+                async with asyncio.timeout(CLOSE_TIMEOUT_S):
                     await self._flush()
             except TimeoutError:
                 log.warning(
@@ -965,7 +982,7 @@ class QueueCore:
                     self.topic,
                 )
             await self._worker.close()
-        for each in (self._ends, self._cancels):
+        for each in (self._finisher, self._cancel_finisher):
             if each is not None:
                 await each.stop()
         if self._results is not None:
@@ -975,12 +992,12 @@ class QueueCore:
             producer.raise_failures()
 
 
-def id_of_put(written: RecordMetadata) -> str:
+def task_id_of(written: RecordMetadata) -> str:
     """Return the id of a task that was just written."""
     return str(TaskId(written.partition, written.offset, written.timestamp_ms))
 
 
-def ids_of_put(written: Iterable[BatchRange], time_ms: int) -> list[str]:
+def task_ids_of(written: Iterable[BatchRange], time_ms: int) -> list[str]:
     """Return the ids of tasks that were just written, all with the timestamp ``time_ms``."""
     return [
         f"{each.partition}-{offset}-{time_ms}"
@@ -1012,7 +1029,7 @@ def _seconds(delay: Span) -> float:
     return seconds
 
 
-def _each(given: Iterable[Any], name: str) -> Iterable[Any]:
+def _check_is_list(given: Iterable[Any], name: str) -> Iterable[Any]:
     """Reject a single string or mapping, which would otherwise become one task per character or key."""
     if isinstance(given, str | bytes | Mapping) and given:
         raise InvalidRecord(
@@ -1021,6 +1038,6 @@ def _each(given: Iterable[Any], name: str) -> Iterable[Any]:
     return given
 
 
-def _settle(future: asyncio.Future[Any], value: Any) -> None:
+def _set_result_if_pending(future: asyncio.Future[Any], value: Any) -> None:
     if not future.done():
         future.set_result(value)

@@ -25,12 +25,12 @@ from raftlog.client.aio.producer import Producer
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.consumer.offsets import OffsetFinder, check_count
-from raftlog.client.processing.dead_letters import exists, revived, topic_for, why_dead
+from raftlog.client.processing.dead_letters import dead_letter_headers, dead_letter_topic_for, exists, revived
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.delivery import Delivery
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
-from raftlog.client.queue.core import id_of_put
-from raftlog.client.queue.looking import Page, QueuePartition, id_of, present_topic, record_at
+from raftlog.client.queue.core import task_id_of
+from raftlog.client.queue.looking import Page, QueuePartition, current_topic, id_of, record_at
 from raftlog.client.queue.outcomes import TRANSACTION_TIMEOUT_MS, wait_for_outcome
 from raftlog.client.queue.task import TaskId
 from raftlog.config import ProducerConfig
@@ -53,20 +53,20 @@ from raftlog.net.rpc_queues import (
     transactional_id_of,
 )
 from raftlog.record.runs import Runs
-from raftlog.record.task_records import revive_group
+from raftlog.record.task_records import dead_letter_admin_group
 from raftlog.record.types import Headers, Record
 
 Letters: TypeAlias = Literal["all"] | Iterable[str]
 
 _ID: Final = re.compile(r"([0-9]{1,9}):([0-9]{1,18})")
-_PATIENCE_S: Final = 4 * TRANSACTION_TIMEOUT_MS / 1000
+_RETRY_TIMEOUT_S: Final = 4 * TRANSACTION_TIMEOUT_MS / 1000
 """How long to keep retrying. If a process was killed while retrying dead letters, they stay locked until its
 transaction times out.
 """
-_CLOSE_S: Final = 5.0
-_CLOCKS_MS: Final = 5_000
+_CLOSE_TIMEOUT_S: Final = 5.0
+_CLOCK_SKEW_MS: Final = 5_000
 """Allowed clock skew. The time in a task id may come from a broker's clock rather than from the record."""
-_NOT_DEAD: Final = "the dead letter does not exist, or was already retried or removed"
+_NOT_FOUND_MESSAGE: Final = "the dead letter does not exist, or was already retried or removed"
 
 
 class DeadLetter(msgspec.Struct, frozen=True):
@@ -118,10 +118,10 @@ class DeadLetterAdmin:
             )
         self._cluster = cluster
         self._topic = validate_topic_name(topic)
-        self.source: Final = topic_for(topic) if source is None else source
-        self._is_named = source is not None
-        self._group = revive_group(topic)
-        self._revived_below: dict[int, int] = {}
+        self.source: Final = dead_letter_topic_for(topic) if source is None else source
+        self._has_explicit_source = source is not None
+        self._group = dead_letter_admin_group(topic)
+        self._legacy_committed_offsets: dict[int, int] = {}
 
     # -- listing ---------------------------------------------------------------------------------------------
 
@@ -140,7 +140,7 @@ class DeadLetterAdmin:
         """Return the dead letter with this id. See :meth:`raftlog.Log.describe_dead_letter`."""
         found = await self._find(await self._partitions(), _parse(letter_id))
         if found is None:
-            raise UnknownTask(f"{letter_id} of {self.source!r}: {_NOT_DEAD}")
+            raise UnknownTask(f"{letter_id} of {self.source!r}: {_NOT_FOUND_MESSAGE}")
         return _describe(found)
 
     async def of_task(self, task: TaskId, group: str, record: Record | None) -> DeadLetter | None:
@@ -148,15 +148,15 @@ class DeadLetterAdmin:
 
         ``record`` is the task's record, or None if that no longer exists.
         """
-        put_ms = task.time_ms - _CLOCKS_MS if record is None else record.timestamp_ms
+        put_ms = task.time_ms - _CLOCK_SKEW_MS if record is None else record.timestamp_ms
         wanted = self._topic, group, task.partition, task.offset
         async with aclosing(self._pages(await self._partitions(), None)) as pages:
             async for _, page in pages:
                 for letter, _ in page.unfinished:
-                    why = why_dead(letter)
+                    why = dead_letter_headers(letter)
                     # Compare timestamps too, because a deleted topic with the same name used the same
                     # offsets.
-                    if (why.get("topic"), why.get("group"), *(_place(why) or ())) == wanted and (
+                    if (why.get("topic"), why.get("group"), *(_original_location(why) or ())) == wanted and (
                         letter.timestamp_ms >= put_ms
                     ):
                         return _describe(letter)
@@ -166,13 +166,13 @@ class DeadLetterAdmin:
         """Return the partitions of the dead-letter topic. The list may be empty, because that topic is only
         created with the first dead letter.
         """
-        await present_topic(self._cluster, self._topic)
-        if not (self._is_named or await exists(self._cluster, self.source)):
+        await current_topic(self._cluster, self._topic)
+        if not (self._has_explicit_source or await exists(self._cluster, self.source)):
             return []
-        views = (await present_topic(self._cluster, self.source)).partitions
+        views = (await current_topic(self._cluster, self.source)).partitions
         places = [(self.source, each.index) for each in views]
         offsets = await GroupAdmin(self._cluster).committed(self._group, places, CALL_TIMEOUT_S)
-        self._revived_below = {index: offset for (_, index), offset in offsets.items()}
+        self._legacy_committed_offsets = {index: offset for (_, index), offset in offsets.items()}
         return [QueuePartition(self._cluster, each, self._group) for each in views]
 
     async def _pages(
@@ -180,14 +180,14 @@ class DeadLetterAdmin:
     ) -> AsyncGenerator[tuple[QueuePartition, Page]]:
         first, last_seen = (0, -1) if after is None else _parse(after)
         for index, partition in enumerate(partitions[first:], first):
-            start = max(self._revived_below.get(index, 0), last_seen + 1 if index == first else 0)
+            start = max(self._legacy_committed_offsets.get(index, 0), last_seen + 1 if index == first else 0)
             async with aclosing(partition.pages(start)) as pages:
                 async for page in pages:
                     yield partition, page
 
     async def _find(self, partitions: Sequence[QueuePartition], place: tuple[int, int]) -> Record | None:
         index, offset = place
-        if index >= len(partitions) or offset < self._revived_below.get(index, 0):
+        if index >= len(partitions) or offset < self._legacy_committed_offsets.get(index, 0):
             return None
         letter = await record_at(self._cluster, partitions[index].view, offset)
         return letter if letter is not None and await partitions[index].unfinished([letter]) else None
@@ -209,17 +209,19 @@ class DeadLetterAdmin:
             for place in places:
                 letter = await self._find(partitions, place)
                 done = (
-                    [] if letter is None else await self._end(producer, partitions[place[0]], [letter], retry)
+                    []
+                    if letter is None
+                    else await self._finish_batch(producer, partitions[place[0]], [letter], retry)
                 )
-                outcomes += done or [LetterOutcome(_id(*place), refusal=_NOT_DEAD)]
+                outcomes += done or [LetterOutcome(_id(*place), refusal=_NOT_FOUND_MESSAGE)]
             async with aclosing(self._pages(partitions if is_all else (), None)) as pages:
                 async for partition, page in pages:
-                    outcomes += await self._end(
+                    outcomes += await self._finish_batch(
                         producer, partition, [each for each, _ in page.unfinished], retry
                     )
                     # Finish offsets without records too, or each would leave a gap among the finished
                     # offsets.
-                    await self._settle(partition, page.no_records)
+                    await self._settle(partition, page.empty_offsets)
         return outcomes
 
     async def _open(self, partitions: Sequence[QueuePartition]) -> None:
@@ -230,7 +232,7 @@ class DeadLetterAdmin:
         for partition in partitions:
             view = partition.view
             await partition.open()
-            if below := self._revived_below.get(view.index, 0):
+            if below := self._legacy_committed_offsets.get(view.index, 0):
                 end = await OffsetFinder(self._cluster).find(view, OFFSET_LATEST)
                 await self._settle(partition, Runs([(0, min(below, end))] if end else ()))
 
@@ -250,16 +252,16 @@ class DeadLetterAdmin:
             yield producer
         finally:
             with suppress(RaftlogError):  # either no transaction is open, or it will time out
-                await producer.close(_CLOSE_S)
+                await producer.close(_CLOSE_TIMEOUT_S)
 
-    async def _end(
+    async def _finish_batch(
         self, producer: Producer, partition: QueuePartition, letters: list[Record], retry: bool
     ) -> list[LetterOutcome]:
         """Retry or remove these dead letters together. Omit the outcome of any that another caller finishes
         first.
         """
         clock = asyncio.get_running_loop().time
-        deadline, failures = clock() + _PATIENCE_S, 0
+        deadline, failures = clock() + _RETRY_TIMEOUT_S, 0
         refused: list[LetterOutcome] = []
         while letters:
             try:
@@ -274,8 +276,8 @@ class DeadLetterAdmin:
             if not any(each.refusal for each in outcomes):
                 return refused + outcomes
             refused += outcomes
-            unfit = {each.letter for each in outcomes}
-            letters = [each for each in letters if _id(each.partition, each.offset) not in unfit]
+            rejected_ids = {each.letter for each in outcomes}
+            letters = [each for each in letters if _id(each.partition, each.offset) not in rejected_ids]
         return refused
 
     async def _commit(
@@ -312,7 +314,7 @@ class DeadLetterAdmin:
             await wait_for_outcome(txn, self._group)
         if not retry:
             return [LetterOutcome(_id(each.partition, each.offset)) for each in letters]
-        return [LetterOutcome(name, id_of_put(await each)) for name, each in deliveries.items()]
+        return [LetterOutcome(name, task_id_of(await each)) for name, each in deliveries.items()]
 
     async def _task_of(self, letter: Record) -> Output:
         """Rebuild the task from its dead letter. If the task was too large to copy, read it from its original
@@ -321,12 +323,12 @@ class DeadLetterAdmin:
         Raises:
             UnknownTask: the original record no longer exists.
         """
-        why = why_dead(letter)
+        why = dead_letter_headers(letter)
         if "left_out" not in why:
             return revived(letter)
-        place = _place(why)
+        place = _original_location(why)
         with suppress(UnknownTopic, InvalidTopic):
-            views = (await present_topic(self._cluster, why.get("topic", ""))).partitions
+            views = (await current_topic(self._cluster, why.get("topic", ""))).partitions
             if place is not None and place[0] < len(views):
                 record = await record_at(self._cluster, views[place[0]], place[1])
                 if record is not None and record.timestamp_ms <= letter.timestamp_ms:
@@ -348,7 +350,7 @@ def _parse(letter_id: object) -> tuple[int, int]:
     return int(found[1]), int(found[2])
 
 
-def _place(why: dict[str, str]) -> tuple[int, int] | None:
+def _original_location(why: dict[str, str]) -> tuple[int, int] | None:
     """Return the partition and offset of a dead letter's original record, or None if the headers lack
     them.
     """
@@ -357,8 +359,8 @@ def _place(why: dict[str, str]) -> tuple[int, int] | None:
 
 
 def _describe(letter: Record) -> DeadLetter:
-    why = why_dead(letter)
-    place, attempts = _place(why), why.get("attempts", "")
+    why = dead_letter_headers(letter)
+    place, attempts = _original_location(why), why.get("attempts", "")
     return DeadLetter(
         _id(letter.partition, letter.offset),
         None if place is None else id_of(letter, place),

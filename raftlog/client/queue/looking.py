@@ -41,11 +41,11 @@ class Page(NamedTuple):
     """Each task's record and its state. The state is None if the queue does not exist in the partition
     yet.
     """
-    no_records: Runs
+    empty_offsets: Runs
     """Offsets without a visible record: transaction markers, aborted records and compacted records."""
 
 
-async def present_topic(cluster: ClusterClient, name: str) -> TopicView:
+async def current_topic(cluster: ClusterClient, name: str) -> TopicView:
     """Refresh the metadata and return the topic that currently has this name, with all of its partitions.
 
     Raises:
@@ -163,8 +163,8 @@ class QueuePartition:
             for at in range(0, max(len(records), 1), PAGE_RECORDS):
                 some, later = records[at : at + PAGE_RECORDS], at + PAGE_RECORDS
                 until = records[later].offset if later < len(records) else next_offset
-                no_records = Runs([(offset, until)]).without(Runs.of(each.offset for each in some))
-                yield Page(await self.unfinished(some), no_records)
+                empty_offsets = Runs([(offset, until)]).without(Runs.of(each.offset for each in some))
+                yield Page(await self.unfinished(some), empty_offsets)
                 offset = until
 
     async def unfinished(self, records: Sequence[Record]) -> list[tuple[Record, TaskRow | None]]:

@@ -27,14 +27,14 @@ from raftlog.net.rpc_queues import NO_TASK, TaskMarks
 
 log = logging.getLogger("raftlog.client")
 
-_LOOK_S: Final = 0.2
+_REPORT_INTERVAL_S: Final = 0.2
 """Interval at which the event loop also reports started tasks that are still running, because a start
 notification (mark) is lost if its connection breaks.
 """
 _REDIAL_S: Final = 10.0
 
 
-class Marks:
+class MarkSender:
     """Sends one worker's start and completion notifications (marks) directly from the threads that process
     tasks.
 
@@ -71,8 +71,8 @@ class Marks:
         self._loop = asyncio.get_running_loop()
         self._begun: deque[Task] = deque()
         self._dials: dict[int, asyncio.Task[None]] = {}
-        self._of_broker: dict[int, RpcConnection] = {}
-        self._of_partition: dict[int, RpcConnection] = {}
+        self._connection_by_broker: dict[int, RpcConnection] = {}
+        self._connection_by_partition: dict[int, RpcConnection] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def can_mark(self, partition: int) -> bool | None:
@@ -89,22 +89,22 @@ class Marks:
         dial = self._dials[broker]
         if not dial.done():
             return None
-        connection = self._of_broker.get(broker)
+        connection = self._connection_by_broker.get(broker)
         if dial.cancelled() or (connection is not None and not connection.is_writable):
             del self._dials[broker]
             return None
         if connection is None:
             return False
-        self._of_partition[partition] = connection
+        self._connection_by_partition[partition] = connection
         self.is_used = True
         if self._timer is None:
-            self._timer = self._loop.call_later(_LOOK_S, self._look)
+            self._timer = self._loop.call_later(_REPORT_INTERVAL_S, self._report_running)
         return True
 
     async def _dial(self, broker: int) -> None:
-        self._of_broker.pop(broker, None)
+        self._connection_by_broker.pop(broker, None)
         try:
-            self._of_broker[broker] = await self._cluster.connections.dial_directly(broker)
+            self._connection_by_broker[broker] = await self._cluster.connections.dial_directly(broker)
         except RaftlogError as error:
             log.warning(
                 "cannot open a direct connection for %s, so short tasks will not be redelivered if this "
@@ -120,11 +120,11 @@ class Marks:
         Return False if the task must not start, because the leader cannot be notified or may already have
         redelivered it.
         """
-        connections = self._of_partition
+        connections = self._connection_by_partition
         own = None
-        if task._safe_until < math.inf:
+        if task._start_deadline < math.inf:
             own = connections.get(task.partition)
-            if own is None or self._clock_s() > task._safe_until:
+            if own is None or self._clock_s() > task._start_deadline:
                 return False
         done: dict[RpcConnection | None, list[tuple[int, int]]] = {}
         for each in _drain(self.done):
@@ -138,16 +138,16 @@ class Marks:
         self._begun.append(task)
         return own.send_directly(self._message(task.partition, task.offset, done.get(own, ())))
 
-    def _look(self) -> None:
+    def _report_running(self) -> None:
         """Report the started tasks that are still running, and drop the completion marks of tasks whose
         outcome is already committed. Runs periodically on the event loop.
         """
         running = [task for task in _drain(self._begun) if not (task.is_over or task.is_lost)]
         self._report(running)
         self.done.extend([task for task in _drain(self.done) if self._is_held(task)])
-        self._timer = self._loop.call_later(_LOOK_S, self._look)
+        self._timer = self._loop.call_later(_REPORT_INTERVAL_S, self._report_running)
 
-    def rest(self) -> None:
+    def reset(self) -> None:
         """Stop the timer and clear all state, because the worker holds no tasks."""
         if self._timer is not None:
             self._timer.cancel()
@@ -157,11 +157,11 @@ class Marks:
 
     def close(self) -> None:
         """Stop sending notifications and close the connections."""
-        self.rest()
-        self._of_partition.clear()
+        self.reset()
+        self._connection_by_partition.clear()
         for dial in self._dials.values():
             dial.cancel()
-        for connection in self._of_broker.values():
+        for connection in self._connection_by_broker.values():
             connection.close()
 
 

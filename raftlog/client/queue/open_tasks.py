@@ -18,13 +18,13 @@ from weakref import ref
 from raftlog.client.queue.task import Task
 
 BACKLOG_MIN: Final = 16
-LOOK_S: Final = 0.02
+BACKLOG_CHECK_INTERVAL_S: Final = 0.02
 """How often to check whether a loop that reached its backlog limit may receive tasks again."""
-_SLOW_S: Final = 0.2
+_SHRINK_AFTER_S: Final = 0.2
 """If a loop has been blocked by its backlog limit for this long, the backlog is too large and the limit is
 halved.
 """
-_ONE_S: Final = 1.0
+_SINGLE_TASK_GROW_AFTER_S: Final = 1.0
 """If a loop has been blocked for this long while only one task is running, its backlog limit is doubled."""
 
 
@@ -59,15 +59,15 @@ class OpenTasks:
         self._tasks = list(map(ref, tasks))
         running = sum(task._entered_by not in (0, loop) for task in tasks)
         backlog, since = len(tasks) - running, self._waits_since
-        if since is not None and now - since >= LOOK_S / 2 and not (running and backlog):
+        if since is not None and now - since >= BACKLOG_CHECK_INTERVAL_S / 2 and not (running and backlog):
             # Either the program is collecting tasks, or the pool has run out of work.
             self.limit = 2 * max(self.limit, backlog)
         # Single-thread pools are rare, so this is probably a program that collects tasks and has passed one
         # on.
         elif running == 1:
-            if since is not None and now - since >= _ONE_S:
+            if since is not None and now - since >= _SINGLE_TASK_GROW_AFTER_S:
                 self.limit = 2 * max(self.limit, backlog)
-        elif since is not None and now - since >= _SLOW_S:
+        elif since is not None and now - since >= _SHRINK_AFTER_S:
             self.limit, self._waits_since = max(self.limit // 2, BACKLOG_MIN), now
         self.limit = max(self.limit, running)
         if backlog < self.limit:

@@ -23,7 +23,7 @@ from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.processing.dead_letters import DeadLetterTopics
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
-from raftlog.client.queue.task import Held, Task
+from raftlog.client.queue.task import HeldTask, Task
 from raftlog.client.queue.worker import Worker
 from raftlog.config import ProducerConfig
 from raftlog.errors import (
@@ -43,11 +43,11 @@ from raftlog.record.runs import Runs
 
 log = logging.getLogger("raftlog.client")
 
-COLLECT_S: Final = 0.02
+ACK_LINGER_S: Final = 0.02
 """How long task outcomes are batched while the worker has other tasks to process. One request costs as much
 as dozens of tasks.
 """
-ORDERED_COLLECT_S: Final = 0.005
+ORDERED_ACK_LINGER_S: Final = 0.005
 """The shorter batching interval for queues ordered by key, where later tasks wait for the acknowledgement."""
 RANGES_MAX: Final = 5_000
 """Maximum number of offset ranges, and of returned tasks, that one request carries per partition. The
@@ -59,20 +59,20 @@ the result topic write them, and the former also keep them in memory for a secon
 """
 TRANSACTION_TIMEOUT_MS: Final = 15_000
 _REQUEST_TIMEOUT_S: Final = 10.0
-_CLOSE_S: Final = 5.0
+_CLOSE_TIMEOUT_S: Final = 5.0
 _BYTES_MAX: Final = 1 << 20
 """No more tasks are added to a transaction or request once it has reached this size."""
 _TASKS_MAX: Final = 1_000
 
 
 @dataclass(slots=True)
-class _Ended:
+class _PendingOutcomes:
     """The task outcomes that have yet to be sent to the leader of one partition."""
 
     done: Runs = field(default_factory=Runs)
     returned: dict[int, tuple[int, int]] = field(default_factory=dict)
     """Maps each returned task's offset to (failed attempts, milliseconds until it may be redelivered)."""
-    given: dict[int, object] = field(default_factory=dict)
+    held_entry: dict[int, object] = field(default_factory=dict)
     """Maps each returned task's offset to its entry in ``Worker.held`` at the time it was returned. This
     identifies the delivery, since the task may be redelivered to this worker before the leader confirms the
     return.
@@ -95,7 +95,7 @@ class _Ended:
     def note(self, offset: int, term: int) -> None:
         self.newest = max(self.newest, (offset, term))
 
-    def split(self, term_of: Callable[[int], int]) -> _Ended | None:
+    def split(self, term_of: Callable[[int], int]) -> _PendingOutcomes | None:
         """Keep only as many outcomes as fit in one request, and return the rest, or None if all fit.
 
         ``term_of`` returns the Raft term of the record at an offset.
@@ -106,33 +106,38 @@ class _Ended:
             return None
         ranges = list(self.done)
         first, others = Runs(ranges[:RANGES_MAX]), Runs(ranges[RANGES_MAX:])
-        rest = _Ended(others, newest=self.newest, results={task: self.results.pop(task) for task in later})
+        rest = _PendingOutcomes(
+            others, newest=self.newest, results={task: self.results.pop(task) for task in later}
+        )
         for offset in sorted(self.returned)[RANGES_MAX:]:
-            rest.returned[offset], rest.given[offset] = self.returned.pop(offset), self.given.pop(offset)
+            rest.returned[offset], rest.held_entry[offset] = (
+                self.returned.pop(offset),
+                self.held_entry.pop(offset),
+            )
         self.done = first
         last = max(self.all_done.end - 1, max(self.returned, default=-1))
         self.newest = last, term_of(last)
         return rest
 
-    def merge(self, earlier: _Ended) -> None:
+    def merge(self, earlier: _PendingOutcomes) -> None:
         """Merge in the outcomes of an earlier request that failed, so that they are sent again."""
         self.done.update(earlier.done)
         self.returned = {**earlier.returned, **self.returned}
-        self.given = {**earlier.given, **self.given}
+        self.held_entry = {**earlier.held_entry, **self.held_entry}
         self.results = {**earlier.results, **self.results}
         self.newest = max(self.newest, earlier.newest)
 
 
-class EndingTasks(Protocol):
+class AcknowledgementCallbacks(Protocol):
     """The callbacks that :class:`Acknowledgements` needs from the queue."""
 
     def collect(self) -> None:
         """Process the pending task outcomes. Called just before they are sent to the leaders."""
 
-    def result_taken(self, task: Task) -> None:
+    def result_acknowledged(self, task: Task) -> None:
         """Called when the leader has responded to an acknowledgement that carried this task's result."""
 
-    def result_refused(self, task: Task, value: bytes) -> None:
+    def result_rejected(self, task: Task, value: bytes) -> None:
         """Called when the leader has rejected this task's result, which leaves the task unfinished."""
 
 
@@ -145,7 +150,7 @@ class Acknowledgements:
         group: the queue's group.
         worker: the worker that holds the tasks.
         queue: the queue that the tasks belong to.
-        collect_s: how long outcomes are batched while the worker has other tasks to process.
+        linger_s: how long outcomes are batched while the worker has other tasks to process.
     """
 
     def __init__(
@@ -154,60 +159,60 @@ class Acknowledgements:
         topic: TopicView,
         group: str,
         worker: Worker,
-        queue: EndingTasks,
-        collect_s: float,
+        queue: AcknowledgementCallbacks,
+        linger_s: float,
     ) -> None:
         self._cluster = cluster
         self._topic = topic
         self._group = group
         self._worker = worker
         self._queue = queue
-        self._collect_s = collect_s
+        self._linger_s = linger_s
         self._loop = asyncio.get_running_loop()
-        self._ended: dict[int, _Ended] = {}
+        self._ended: dict[int, _PendingOutcomes] = {}
         self._in_flight: set[int] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._is_urgent = False
         """Whether the send timer was set to fire immediately, because a receiver is waiting for tasks."""
         self._failures = 0
-        self._idle: list[asyncio.Future[None]] = []
+        self._flush_waiters: list[asyncio.Future[None]] = []
 
     def done(self, partition: int, tasks: Runs, newest_term: int) -> None:
         """Queue an acknowledgement for these finished tasks."""
-        ended = self._ended.setdefault(partition, _Ended())
+        ended = self._ended.setdefault(partition, _PendingOutcomes())
         ended.done.update(tasks)
         ended.note(tasks.end - 1, newest_term)
         self.send_soon()
 
     def done_with(self, task: Task, result: bytes) -> None:
         """Queue an acknowledgement for a finished task, together with its small result."""
-        ended = self._ended.setdefault(task.partition, _Ended())
+        ended = self._ended.setdefault(task.partition, _PendingOutcomes())
         ended.results[task] = result
         ended.note(task.offset, task._term)
         self.send_soon()
 
-    def returned(self, task: Held, failed: int, delay_ms: int) -> None:
+    def returned(self, task: HeldTask, failed: int, delay_ms: int) -> None:
         """Return a task to the queue, for redelivery after ``delay_ms``. ``failed`` is its total number of
         failed attempts.
         """
-        ended = self._ended.setdefault(task.partition, _Ended())
+        ended = self._ended.setdefault(task.partition, _PendingOutcomes())
         ended.returned[task.offset] = failed, delay_ms
-        given = self._worker.held.get(task.partition, {}).get(task.offset)
-        ended.given[task.offset] = self._worker.given_back[task.partition, task.offset] = given
+        held_entry = self._worker.held.get(task.partition, {}).get(task.offset)
+        ended.held_entry[task.offset] = self._worker.pending_returns[task.partition, task.offset] = held_entry
         ended.note(task.offset, task.term)
         self.send_soon()
 
     def send_soon(self) -> None:
         """Schedule a send after the batching interval, or immediately if a receiver is waiting for tasks."""
-        is_urgent = self._worker.is_awaited
+        is_urgent = self._worker.has_waiters
         if self._timer is not None:
             if self._is_urgent or not is_urgent:
                 return
             self._timer.cancel()
         self._is_urgent = is_urgent
-        self._timer = self._loop.call_later(0.0 if is_urgent else self._collect_s, self.send)
+        self._timer = self._loop.call_later(0.0 if is_urgent else self._linger_s, self.send)
 
-    def send_if_awaited(self) -> None:
+    def send_if_receiver_waits(self) -> None:
         """Send the pending outcomes immediately if a receiver is now waiting, since no more would join the
         batch.
         """
@@ -220,7 +225,7 @@ class Acknowledgements:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        due: dict[RpcConnection, dict[int, _Ended]] = {}
+        due: dict[RpcConnection, dict[int, _PendingOutcomes]] = {}
         for partition in [each for each in self._ended if each not in self._in_flight]:
             view = self._topic.partitions[partition]
             connection = self._cluster.route(view)
@@ -231,20 +236,20 @@ class Acknowledgements:
             self._in_flight.add(partition)
             if connection is None:
                 found = self._cluster.seek_leader(view)
-                found.add_done_callback(partial(self._found, partition, ended))
+                found.add_done_callback(partial(self._on_leader_found, partition, ended))
             else:
                 due.setdefault(connection, {})[partition] = ended
-        for connection, told in due.items():
-            part: dict[int, _Ended] = {}
+        for connection, outcomes in due.items():
+            part: dict[int, _PendingOutcomes] = {}
             count = result_bytes = 0
-            for partition, ended in told.items():
+            for partition, ended in outcomes.items():
                 size = 1 + len(ended.done) + len(ended.returned) + 2 * len(ended.results)
                 if count + size > ITEMS_MAX or result_bytes > _BYTES_MAX:
-                    self._tell(connection, part)
+                    self._send_request(connection, part)
                     part, count, result_bytes = {}, 0, 0
                 part[partition], count = ended, count + size
                 result_bytes += ended.result_bytes
-            self._tell(connection, part)
+            self._send_request(connection, part)
 
     def _term_of(self, partition: int, offset: int) -> int:
         """Return the Raft term of a task's record, or -1 if it is unknown. With -1, the leader does not
@@ -253,15 +258,17 @@ class Acknowledgements:
         held = self._worker.held.get(partition, {}).get(offset)
         return -1 if held is None else held[0]
 
-    def _found(self, partition: int, ended: _Ended, found: asyncio.Future[RpcConnection]) -> None:
+    def _on_leader_found(
+        self, partition: int, ended: _PendingOutcomes, found: asyncio.Future[RpcConnection]
+    ) -> None:
         error = Closed("the client is closed") if found.cancelled() else found.exception()
         if isinstance(error, RaftlogError):
             self._give_up(partition, ended, error)
-            self._landed([partition])
+            self._on_request_done([partition])
         else:
-            self._tell(found.result(), {partition: ended})
+            self._send_request(found.result(), {partition: ended})
 
-    def _tell(self, connection: RpcConnection, told: dict[int, _Ended]) -> None:
+    def _send_request(self, connection: RpcConnection, outcomes: dict[int, _PendingOutcomes]) -> None:
         rows = [
             SettledTasks(
                 partition,
@@ -270,16 +277,16 @@ class Acknowledgements:
                 ended.newest[1],
                 [(task.offset, result) for task, result in ended.results.items()],
             )
-            for partition, ended in told.items()
+            for partition, ended in outcomes.items()
         ]
         request = SettleTasksRequest(self._topic.topic_id, self._group, self._worker.id, rows)
         late = self._loop.call_later(_REQUEST_TIMEOUT_S, connection.close)
-        connection.ask(request, (), partial(self._answered, connection, told, late))
+        connection.ask(request, (), partial(self._on_response, connection, outcomes, late))
 
-    def _answered(
+    def _on_response(
         self,
         connection: RpcConnection,
-        told: dict[int, _Ended],
+        outcomes: dict[int, _PendingOutcomes],
         late: asyncio.TimerHandle,
         answer: SettleTasksResponse | None,
         _: memoryview | None,
@@ -287,61 +294,65 @@ class Acknowledgements:
     ) -> None:
         late.cancel()
         failed = False
-        for number, (partition, ended) in enumerate(told.items()):
+        for number, (partition, ended) in enumerate(outcomes.items()):
             refusal = error
             if answer is not None:
                 row = answer.partitions[number]
                 if row.error is None:
-                    self._accepted(partition, ended, Runs.unpack(row.refused))
+                    self._on_accepted(partition, ended, Runs.unpack(row.refused))
                     continue
                 refusal = from_wire(row.error.name, row.error.message, row.error.details)
             assert refusal is not None, "expected either a response or an error"
-            failed |= self._refused(connection, partition, ended, refusal)
+            failed |= self._on_rejected(connection, partition, ended, refusal)
         self._failures = self._failures + 1 if failed else 0
         if failed:
             delay = BACKOFF.delay(self._failures, self._cluster.runtime.random)
-            self._loop.call_later(delay, self._landed, list(told))
+            self._loop.call_later(delay, self._on_request_done, list(outcomes))
         else:
-            self._landed(told)
+            self._on_request_done(outcomes)
 
-    def _accepted(self, partition: int, ended: _Ended, refused: Runs) -> None:
+    def _on_accepted(self, partition: int, ended: _PendingOutcomes, refused: Runs) -> None:
         done = ended.all_done
-        if twice := refused.common(done):
+        if not_held := refused.common(done):
             log.warning(
                 "%d tasks of %s[%d] were no longer held by this worker when they finished, starting at "
                 "offset %d: other workers will process them too",
-                twice.size,
+                not_held.size,
                 self._topic.name,
                 partition,
-                next(twice.offsets()),
+                next(not_held.offsets()),
             )
-            self._worker.lose(partition, twice)
+            self._worker.lose(partition, not_held)
         self._worker.forget(partition, done)
         for task in ended.results:
-            self._queue.result_taken(task)
-        self._forget_given_back(partition, ended)
+            self._queue.result_acknowledged(task)
+        self._clear_pending_returns(partition, ended)
         held = self._worker.held.get(partition, {})
-        returned = Runs.of(offset for offset, given in ended.given.items() if held.get(offset) is given)
+        returned = Runs.of(
+            offset for offset, held_entry in ended.held_entry.items() if held.get(offset) is held_entry
+        )
         self._worker.forget(partition, returned)
 
-    def _forget_given_back(self, partition: int, ended: _Ended) -> None:
-        given_back = self._worker.given_back
-        for offset, given in ended.given.items():
-            if given_back.get((partition, offset)) is given:
-                given_back.pop((partition, offset), None)
+    def _clear_pending_returns(self, partition: int, ended: _PendingOutcomes) -> None:
+        pending_returns = self._worker.pending_returns
+        for offset, held_entry in ended.held_entry.items():
+            if pending_returns.get((partition, offset)) is held_entry:
+                pending_returns.pop((partition, offset), None)
 
-    def _refused(self, connection: RpcConnection, partition: int, ended: _Ended, error: RaftlogError) -> bool:
+    def _on_rejected(
+        self, connection: RpcConnection, partition: int, ended: _PendingOutcomes, error: RaftlogError
+    ) -> bool:
         """Handle rejected outcomes, and return True if they were queued to be sent again.
 
         Resending is safe: an outcome that the previous leader already recorded counts as a success.
         """
         if isinstance(error, NotLeader | UnknownReplica):
-            self._cluster.note_refusal(self._topic.partitions[partition], connection, error)
+            self._cluster.note_not_leader(self._topic.partitions[partition], connection, error)
         # Retry the results in a transaction, which finds out which one is invalid and why.
         if not error.retriable and ended.results:
             results, ended.results = ended.results, {}
             for task, result in results.items():
-                self._queue.result_refused(task, result)
+                self._queue.result_rejected(task, result)
             if not (ended.done or ended.returned):
                 return False
         elif not error.retriable:
@@ -354,21 +365,21 @@ class Acknowledgements:
             later.merge(ended)
         return True
 
-    def _give_up(self, partition: int, ended: _Ended, error: RaftlogError) -> None:
+    def _give_up(self, partition: int, ended: _PendingOutcomes, error: RaftlogError) -> None:
         if not isinstance(error, Closed):  # the caller of close() has already been warned
             log.error("cannot record the outcomes of tasks of %s[%d]: %s", self._topic.name, partition, error)
-        self._forget_given_back(partition, ended)
+        self._clear_pending_returns(partition, ended)
         for task in ended.results:
-            self._queue.result_taken(task)
+            self._queue.result_acknowledged(task)
         self._worker.lose(partition, ended.all_done)
         self._worker.lose(partition, Runs.of(ended.returned))
 
-    def _landed(self, partitions: Iterable[int]) -> None:
+    def _on_request_done(self, partitions: Iterable[int]) -> None:
         self._in_flight.difference_update(partitions)
         if self._ended:
             self.send_soon()
         elif not self._in_flight:
-            idle, self._idle = self._idle, []
+            idle, self._flush_waiters = self._flush_waiters, []
             for each in idle:
                 if not each.done():
                     each.set_result(None)
@@ -379,19 +390,19 @@ class Acknowledgements:
             self.send()
         if self._ended or self._in_flight:
             idle: asyncio.Future[None] = self._loop.create_future()
-            self._idle.append(idle)
+            self._flush_waiters.append(idle)
             await idle
 
 
 @dataclass(slots=True, eq=False)
-class Written:
+class TaskCompletion:
     """Tasks that must be finished in the same transaction that writes their outputs.
 
     Args:
         tasks: maps each partition to the offsets of the tasks.
         newest_term: maps each partition to the Raft term of its newest task record.
         outputs: the records to write.
-        refit: returns replacement outputs if these are permanently rejected.
+        fix_rejected: returns replacement outputs if these are permanently rejected.
         ended: called with None once everything is committed, or with the error if it never will be. The error
             is TaskLost if another worker holds one of the tasks.
     """
@@ -399,7 +410,7 @@ class Written:
     tasks: dict[int, Runs]
     newest_term: dict[int, int]
     outputs: Sequence[Output]
-    refit: Callable[[RaftlogError], Awaitable[Sequence[Output]]]
+    fix_rejected: Callable[[RaftlogError], Awaitable[Sequence[Output]]]
     ended: Callable[[RaftlogError | None], None]
 
     @property
@@ -408,7 +419,7 @@ class Written:
         return sum(len(each.value or b"") for each in self.outputs)
 
 
-class TransactionalEnds:
+class TransactionalFinisher:
     """Finishes tasks in consecutive transactions. Each transaction includes the tasks that were added while
     the previous one ran.
 
@@ -425,11 +436,11 @@ class TransactionalEnds:
         self._owner = owner
         self._name = name
         self._producer: Producer | None = None
-        self._waiting: list[Written] = []
+        self._waiting: list[TaskCompletion] = []
         self._running: asyncio.Task[None] | None = None
         self._is_stopped = False
 
-    def add(self, written: Written) -> None:
+    def add(self, written: TaskCompletion) -> None:
         """Queue tasks and their outputs for the next transaction."""
         self._waiting.append(written)
         self._start()
@@ -438,7 +449,7 @@ class TransactionalEnds:
         if self._running is None or self._running.done():
             self._running = None if self._is_stopped else self._cluster.spawn(self._run())
             if self._running is not None:
-                self._cluster.if_cut_off(self._running, self._start)
+                self._cluster.restart_if_cancelled(self._running, self._start)
 
     async def flush(self) -> None:
         """Wait until everything added so far is committed or rejected."""
@@ -450,7 +461,7 @@ class TransactionalEnds:
         producer, self._producer = self._producer, None
         if producer is not None:
             with suppress(RaftlogError):  # either no transaction is open, or it will time out
-                await producer.close(_CLOSE_S)
+                await producer.close(_CLOSE_TIMEOUT_S)
 
     async def finish(self) -> None:
         """Wait until everything added so far is committed or rejected, then close the producer."""
@@ -497,7 +508,7 @@ class TransactionalEnds:
         for each in waiting:
             each.ended(error)
 
-    def _next_batch(self) -> list[Written]:
+    def _next_batch(self) -> list[TaskCompletion]:
         size = count = 0
         for each in self._waiting:
             if count and (size + each.size > _BYTES_MAX or count >= _TASKS_MAX):
@@ -506,7 +517,7 @@ class TransactionalEnds:
         batch, self._waiting = self._waiting[:count], self._waiting[count:]
         return batch
 
-    async def _write(self, batch: list[Written]) -> None:
+    async def _write(self, batch: list[TaskCompletion]) -> None:
         """Commit the batch in one transaction. Drop lost tasks from it, and replace outputs that are
         permanently rejected.
         """
@@ -519,29 +530,29 @@ class TransactionalEnds:
             producer._core.has_owner = True
         while batch:
             txn = producer.transaction()
-            refused: tuple[Written, RaftlogError] | None = None
+            refused: tuple[TaskCompletion, RaftlogError] | None = None
             try:
                 async with txn:
                     refused = await _send(producer, batch)
                     if refused is None:
-                        finishing = producer._manager.finish(self._owner, _joined(batch), _nothing)
+                        finishing = producer._manager.finish(self._owner, _merge_tasks(batch), _noop)
                         await asyncio.wait([finishing])
                     else:
                         await txn.abort()
             except CommitInDoubt:
                 await wait_for_outcome(txn, self._owner.group)
             except RaftlogError as error:
-                lost = _lost_in(error)
+                lost = _find_lost_tasks(error)
                 if lost is None:
                     raise
-                batch[:] = _without(batch, lost)
+                batch[:] = _drop_lost(batch, lost)
                 continue
             if refused is None:
                 for each in batch:
                     each.ended(None)
                 return
             written, reason = refused
-            written.outputs = await written.refit(reason)
+            written.outputs = await written.fix_rejected(reason)
 
 
 async def wait_for_outcome(txn: Transaction, group: str) -> None:
@@ -555,7 +566,9 @@ async def wait_for_outcome(txn: Transaction, group: str) -> None:
             return
 
 
-async def _send(producer: Producer, batch: list[Written]) -> tuple[Written, RaftlogError] | None:
+async def _send(
+    producer: Producer, batch: list[TaskCompletion]
+) -> tuple[TaskCompletion, RaftlogError] | None:
     """Send all outputs. If one is permanently rejected, stop and return its entry and the error."""
     for each in batch:
         try:
@@ -576,7 +589,7 @@ async def _send(producer: Producer, batch: list[Written]) -> tuple[Written, Raft
     return None
 
 
-def _joined(batch: Iterable[Written]) -> dict[int, FinishedTasks]:
+def _merge_tasks(batch: Iterable[TaskCompletion]) -> dict[int, FinishedTasks]:
     tasks: dict[int, Runs] = {}
     newest: dict[int, tuple[int, int]] = {}
     for each in batch:
@@ -587,7 +600,7 @@ def _joined(batch: Iterable[Written]) -> dict[int, FinishedTasks]:
     return {each: FinishedTasks(offsets.packed(), newest[each][1]) for each, offsets in tasks.items()}
 
 
-def _lost_in(error: BaseException | None) -> tuple[int, Runs] | None:
+def _find_lost_tasks(error: BaseException | None) -> tuple[int, Runs] | None:
     """Return the partition and offsets of the lost tasks that caused this error, or None if it has another
     cause.
     """
@@ -598,7 +611,7 @@ def _lost_in(error: BaseException | None) -> tuple[int, Runs] | None:
     return None
 
 
-def _without(batch: list[Written], lost: tuple[int, Runs]) -> list[Written]:
+def _drop_lost(batch: list[TaskCompletion], lost: tuple[int, Runs]) -> list[TaskCompletion]:
     """Return the entries that contain none of the lost tasks, and fail the other entries with TaskLost."""
     partition, tasks = lost
     left = []
@@ -612,5 +625,5 @@ def _without(batch: list[Written], lost: tuple[int, Runs]) -> list[Written]:
     return left
 
 
-def _nothing(*_: Any) -> None:
+def _noop(*_: Any) -> None:
     """Do nothing. Used where a callback is required but not needed."""

@@ -17,11 +17,11 @@ from raftlog.client.queue.task import TaskId
 from raftlog.errors import Closed, RaftlogError
 from raftlog.net.rpc_queues import DescribeQueuesRequest, DescribeQueuesResponse, TaskRow
 
-_QUESTIONS_MAX: Final = 5_000
+_QUERIES_PER_REQUEST_MAX: Final = 5_000
 """Maximum number of tasks in one request to a leader."""
 
 
-class Questions:
+class TaskStateQueries:
     """Batches queries for the states of one queue's tasks.
 
     Args:
@@ -32,17 +32,17 @@ class Questions:
     def __init__(self, cluster: ClusterClient, group: str) -> None:
         self._cluster = cluster
         self._group = group
-        self._questions: dict[PartitionView, list[tuple[int, asyncio.Future[TaskRow]]]] = {}
+        self._pending: dict[PartitionView, list[tuple[int, asyncio.Future[TaskRow]]]] = {}
         """The queries, per partition, that are waiting for the request in flight to complete."""
 
     async def ask(self, topic: TopicView, task: TaskId) -> TaskRow:
         """Return the state of a task, as reported by its partition's leader."""
         view = partition_of(topic, task.partition)
         asked: asyncio.Future[TaskRow] = asyncio.get_running_loop().create_future()
-        if view not in self._questions:
-            self._questions[view] = []
+        if view not in self._pending:
+            self._pending[view] = []
             self._cluster.spawn(self._ask_leader(view))
-        self._questions[view].append((task.offset, asked))
+        self._pending[view].append((task.offset, asked))
         row = await asked
         if not row.state:
             raise unknown_task(task, topic.name)
@@ -50,26 +50,29 @@ class Questions:
 
     async def _ask_leader(self, view: PartitionView) -> None:
         """Send the pending queries for one partition in batches, until none are left."""
-        now: list[tuple[int, asyncio.Future[TaskRow]]] = []
+        in_flight: list[tuple[int, asyncio.Future[TaskRow]]] = []
         try:
-            while questions := self._questions[view]:
-                now, self._questions[view] = questions[:_QUESTIONS_MAX], questions[_QUESTIONS_MAX:]
-                rows = await self._describe_tasks(view, sorted({offset for offset, _ in now}))
-                for offset, asked in now:
+            while pending := self._pending[view]:
+                in_flight, self._pending[view] = (
+                    pending[:_QUERIES_PER_REQUEST_MAX],
+                    pending[_QUERIES_PER_REQUEST_MAX:],
+                )
+                rows = await self._describe_tasks(view, sorted({offset for offset, _ in in_flight}))
+                for offset, asked in in_flight:
                     if not asked.done():
                         asked.set_result(rows.get(offset) or TaskRow(view.index, offset, "", 0))
         except RaftlogError as error:
-            self._refuse_questions(view, now, error)
+            self._fail_queries(view, in_flight, error)
         except asyncio.CancelledError:
-            self._refuse_questions(view, now, Closed("the client is closed"))
+            self._fail_queries(view, in_flight, Closed("the client is closed"))
             raise
         else:
-            del self._questions[view]
+            del self._pending[view]
 
-    def _refuse_questions(
-        self, view: PartitionView, now: list[tuple[int, asyncio.Future[TaskRow]]], error: RaftlogError
+    def _fail_queries(
+        self, view: PartitionView, in_flight: list[tuple[int, asyncio.Future[TaskRow]]], error: RaftlogError
     ) -> None:
-        for _, asked in now + self._questions.pop(view):
+        for _, asked in in_flight + self._pending.pop(view):
             if not asked.done():
                 asked.set_exception(error)
 

@@ -17,21 +17,21 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.queue.task import Task
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc_queues import UNBEGUN_MS, ReportTasksRequest, ReportTasksResponse
+from raftlog.net.rpc_queues import UNSTARTED_RELEASE_MS, ReportTasksRequest, ReportTasksResponse
 from raftlog.record.runs import Runs
 
-SAFE_S: Final = UNBEGUN_MS / 3000
+SAFE_START_WINDOW_S: Final = UNSTARTED_RELEASE_MS / 3000
 """A start report sent within this time after delivery reaches the leader before it redelivers the task."""
-_PROGRESS_S: Final = 0.2
+_PROGRESS_INTERVAL_S: Final = 0.2
 """Minimum interval between progress reports."""
 
-Answered = Callable[[list[Task], Runs | None], None]
+ReportCallback = Callable[[list[Task], Runs | None], None]
 """Callback for the response to a start report. It receives the reported tasks of one partition, and the
 offsets that the worker no longer holds, or None if the report failed.
 """
 
 
-class Reports:
+class TaskReporter:
     """Sends one worker's task start reports and progress reports.
 
     Args:
@@ -51,14 +51,14 @@ class Reports:
         self._progress: dict[int, dict[int, tuple[float, str]]] = {}
         self._timer: asyncio.TimerHandle | None = None
 
-    def begin(self, tasks: Iterable[Task], answered: Answered) -> None:
+    def begin(self, tasks: Iterable[Task], answered: ReportCallback) -> None:
         """Report these tasks as started, so that their leaders do not redeliver them. Skip tasks that need no
         report.
         """
         by_partition: dict[int, list[Task]] = {}
         for task in tasks:
-            if task._safe_until < math.inf:
-                task._safe_until = math.inf
+            if task._start_deadline < math.inf:
+                task._start_deadline = math.inf
                 by_partition.setdefault(task.partition, []).append(task)
         for partition, begun in by_partition.items():
             connection = self._cluster.route(self._topic.partitions[partition])
@@ -70,7 +70,7 @@ class Reports:
                 for failed in sorted({task.failed for task in begun})
             ]
             request = self._request(partition, attempts, self._limit_ms)
-            connection.ask(request, (), partial(_tell, answered, begun))
+            connection.ask(request, (), partial(_on_response, answered, begun))
 
     def progress(self, task: Task) -> None:
         """Schedule a report of the task's latest progress."""
@@ -88,7 +88,7 @@ class Reports:
                 rows = [(offset, *each) for offset, each in tasks.items()]
                 connection.ask(self._request(partition, [], 0, rows), (), _ignore)
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(_PROGRESS_S, self._send_progress) if noted else None
+        self._timer = loop.call_later(_PROGRESS_INTERVAL_S, self._send_progress) if noted else None
 
     def close(self) -> None:
         """Stop sending progress reports."""
@@ -96,8 +96,8 @@ class Reports:
             self._timer.cancel()
 
 
-def _tell(
-    answered: Answered,
+def _on_response(
+    answered: ReportCallback,
     tasks: list[Task],
     answer: ReportTasksResponse | None,
     _payload: memoryview | None,

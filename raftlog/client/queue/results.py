@@ -20,12 +20,12 @@ from raftlog.client.aio.consumer import Consumer
 from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.consumer.offsets import OffsetFinder
-from raftlog.client.processing.dead_letters import exists, replicas_as
+from raftlog.client.processing.dead_letters import exists, replication_factor_like
 from raftlog.client.processing.work import Output
 from raftlog.client.queue.task import TaskId
 from raftlog.config import DAY_MS, ConsumerConfig
 from raftlog.errors import OffsetOutOfRange, RaftlogError, TaskCancelled, TaskFailed, UnknownTask
-from raftlog.names import name_with_ending
+from raftlog.names import name_with_suffix
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.net.rpc_queues import FINISHED
 from raftlog.record.codec import decode_batch
@@ -35,7 +35,7 @@ from raftlog.record.task_records import (
     DONE,
     FAILED,
     REASON_HEADER,
-    RESULTS_ENDING,
+    RESULTS_SUFFIX,
     STATE_HEADER,
     TOPIC_HEADER,
     result_key,
@@ -44,17 +44,17 @@ from raftlog.record.types import Record, TopicPartition
 
 EXPIRED: Final = b"expired"
 """The state of a task that ended long enough ago that retention may have deleted its result."""
-_EARLIER_MS: Final = 5_000, 300_000, 2**63
+_CLOCK_SKEW_MARGINS_MS: Final = 5_000, 300_000, 2**63
 """How far before a task's timestamp to start searching for its result, to allow for clock skew. If the result
 is not found with one margin, the next is tried.
 """
-_REMEMBERED_BYTES: Final = 32 << 20
-_REMEMBERED: Final = 100_000
+_CACHED_BYTES_MAX: Final = 32 << 20
+_CACHED_OFFSETS_MAX: Final = 100_000
 """Maximum number of result offsets that a reader caches per partition."""
 _PREFETCH_BYTES: Final = 4 << 20
-_ASK_FIRST_S: Final = 0.1
-_ASK_S_MAX: Final = 2.0
-_ASK_PART: Final = 0.1
+_STATE_POLL_FIRST_S: Final = 0.1
+_STATE_POLL_MAX_S: Final = 2.0
+_STATE_POLL_WAIT_FRACTION: Final = 0.1
 """After a long wait for a result, the task's state is polled at this fraction of the time waited so far."""
 _POLL_S: Final = 0.1
 _POLL_S_MAX: Final = 0.5
@@ -95,7 +95,7 @@ class ResultTopic:
     """
 
     def __init__(self, cluster: ClusterClient, topic: TopicView) -> None:
-        self.name: Final = name_with_ending(topic.name, RESULTS_ENDING)
+        self.name: Final = name_with_suffix(topic.name, RESULTS_SUFFIX)
         self._cluster = cluster
         self._topic = topic
         self._view: TopicView | None = None
@@ -120,7 +120,7 @@ class ResultTopic:
                 "message_timestamp_type": "LogAppendTime",
             }
             count = len(self._topic.partitions)
-            replicas = await replicas_as(self._cluster, [self._topic.name])
+            replicas = await replication_factor_like(self._cluster, [self._topic.name])
             await Admin(self._cluster).create_topic(self.name, count, replicas, config, True, CALL_TIMEOUT_S)
         self._view = await self._cluster.topic(self.name, timeout=CALL_TIMEOUT_S)
 
@@ -173,34 +173,34 @@ class _Reader:
         self._place = TopicPartition(topic.name, partition)
         config = ConsumerConfig(assign=(self._place,), prefetch_bytes=_PREFETCH_BYTES)
         self._consumer = Consumer(cluster, (), config)
-        self._known: OrderedDict[bytes, Result] = OrderedDict()
+        self._cache: OrderedDict[bytes, Result] = OrderedDict()
         self._bytes = 0
-        self._places: OrderedDict[bytes, int] = OrderedDict()
+        self._offsets: OrderedDict[bytes, int] = OrderedDict()
         """The offset of each result by key, including results that were evicted from memory."""
-        self._begins_ms: int | None = None
+        self._covered_from_ms: int | None = None
         """All results with this timestamp or later have been read or will be read."""
-        self._begin_at: int | None = None
+        self._seek_to_ms: int | None = None
         """The timestamp to seek to before the next poll, or None if no seek is pending."""
         self._position = -1
         """The read position. All results between the last seek and this offset have been processed."""
-        self._passing: list[tuple[int, asyncio.Future[None]]] = []
+        self._offset_waiters: list[tuple[int, asyncio.Future[None]]] = []
         """Pairs of an offset and a future that completes once the reader has reached that offset."""
         self._waiting: dict[bytes, list[asyncio.Future[Result]]] = {}
         self._running: asyncio.Task[None] | None = None
         self._poll_s = _POLL_S
-        self._has_forgotten = False
+        self._has_evicted_offsets = False
 
     def find(self, task: TaskId) -> asyncio.Future[Result]:
         """Return a future for the task's result."""
         found: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         key, self._poll_s = key_of(task), _POLL_S
-        if key in self._known:
-            found.set_result(self._known[key])
-        elif key in self._places:
-            self._cluster.spawn(self._fetch(self._places[key], found))
+        if key in self._cache:
+            found.set_result(self._cache[key])
+        elif key in self._offsets:
+            self._cluster.spawn(self._fetch(self._offsets[key], found))
         else:
             self._waiting.setdefault(key, []).append(found)
-            self._begin(task.time_ms - _EARLIER_MS[0])
+            self._begin(task.time_ms - _CLOCK_SKEW_MARGINS_MS[0])
         return found
 
     def _begin(self, begin_ms: int, *, again: bool = False) -> None:
@@ -208,9 +208,11 @@ class _Reader:
         false.
         """
         begin_ms = max(begin_ms, 0)
-        if again or self._begins_ms is None or begin_ms < self._begins_ms:
-            self._begin_at = begin_ms if self._begin_at is None else min(begin_ms, self._begin_at)
-            self._begins_ms = begin_ms if self._begins_ms is None else min(begin_ms, self._begins_ms)
+        if again or self._covered_from_ms is None or begin_ms < self._covered_from_ms:
+            self._seek_to_ms = begin_ms if self._seek_to_ms is None else min(begin_ms, self._seek_to_ms)
+            self._covered_from_ms = (
+                begin_ms if self._covered_from_ms is None else min(begin_ms, self._covered_from_ms)
+            )
         if self._running is None:
             self._running = self._cluster.spawn(self._read())
 
@@ -240,7 +242,7 @@ class _Reader:
     async def _read(self) -> None:
         try:
             while self._waiting:
-                begin, self._begin_at = self._begin_at, None
+                begin, self._seek_to_ms = self._seek_to_ms, None
                 if begin is not None:
                     self._position = -1
                     await self._consumer.seek_to_time(begin, self._place)
@@ -248,7 +250,7 @@ class _Reader:
                 for record in await self._consumer.poll(poll_s):
                     self._note(record)
                 self._position = await self._consumer.position(self._place)
-                self._pass()
+                self._wake_offset_waiters()
                 for key in [key for key, futures in self._waiting.items() if all(map(_is_done, futures))]:
                     del self._waiting[key]
         except RaftlogError as error:
@@ -260,24 +262,24 @@ class _Reader:
         finally:
             self._running = None
 
-    def _pass(self) -> None:
+    def _wake_offset_waiters(self) -> None:
         """Complete the futures that are waiting for an offset that the reader has now reached."""
-        if self._begin_at is None and self._passing:
-            passing, self._passing = self._passing, []
-            for end, passed in passing:
+        if self._seek_to_ms is None and self._offset_waiters:
+            offset_waiters, self._offset_waiters = self._offset_waiters, []
+            for end, passed in offset_waiters:
                 if end > self._position:
-                    self._passing.append((end, passed))
+                    self._offset_waiters.append((end, passed))
                 elif not passed.done():
                     passed.set_result(None)
 
     async def search(self, task: TaskId, found: asyncio.Future[Result]) -> None:
         """Search for the result of a finished task, until it is found or is certain not to exist."""
         await self._read_to_end(found)
-        for earlier_ms in _EARLIER_MS:
-            again, self._has_forgotten = self._has_forgotten, False
-            if found.done() or (not again and self._begins_ms == 0):
+        for margin_ms in _CLOCK_SKEW_MARGINS_MS:
+            again, self._has_evicted_offsets = self._has_evicted_offsets, False
+            if found.done() or (not again and self._covered_from_ms == 0):
                 return
-            self._begin(task.time_ms - earlier_ms, again=again)
+            self._begin(task.time_ms - margin_ms, again=again)
             await self._read_to_end(found)
 
     async def may_have_expired(self, task: TaskId) -> bool:
@@ -297,8 +299,8 @@ class _Reader:
         end = await OffsetFinder(self._cluster, READ_UNCOMMITTED).find(await self._view(), OFFSET_LATEST)
         passed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._poll_s = _POLL_S
-        self._passing.append((end, passed))
-        self._pass()
+        self._offset_waiters.append((end, passed))
+        self._wake_offset_waiters()
         either: list[asyncio.Future[Any]] = [found, passed]
         try:
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -309,18 +311,18 @@ class _Reader:
         result = self._topic.read(record)
         if result is None or record.key is None:
             return
-        earlier = self._known.pop(record.key, None)
+        earlier = self._cache.pop(record.key, None)
         if earlier is not None:
             self._bytes -= _size_of(earlier)
         self._bytes += _size_of(result)
-        self._known[record.key] = result
-        while self._bytes > _REMEMBERED_BYTES:
-            _, oldest = self._known.popitem(last=False)
+        self._cache[record.key] = result
+        while self._bytes > _CACHED_BYTES_MAX:
+            _, oldest = self._cache.popitem(last=False)
             self._bytes -= _size_of(oldest)
-        self._places[record.key] = record.offset
-        if len(self._places) > _REMEMBERED:
-            self._places.popitem(last=False)
-            self._has_forgotten = True
+        self._offsets[record.key] = record.offset
+        if len(self._offsets) > _CACHED_OFFSETS_MAX:
+            self._offsets.popitem(last=False)
+            self._has_evicted_offsets = True
         for each in self._waiting.pop(record.key, ()):
             if not each.done():
                 each.set_result(result)
@@ -347,7 +349,7 @@ class Results:
         self._topic = topic
         self._state_of = state_of
         self._readers: dict[int, _Reader] = {}
-        self._asks_first = False
+        self._queries_state_first = False
         """True if the last task ended without a result. The next one may have none either, so its state is
         queried immediately instead of first waiting for a result record.
         """
@@ -365,7 +367,7 @@ class Results:
             reader = self._readers[partition] = _Reader(self._cluster, self._topic, partition)
         found = reader.find(task)
         clock = asyncio.get_running_loop().time
-        pause, began = 0.0 if self._asks_first or has_ended else _ASK_FIRST_S, clock()
+        pause, began = 0.0 if self._queries_state_first or has_ended else _STATE_POLL_FIRST_S, clock()
         was_open = False
         try:
             while not await _within(found, pause):
@@ -374,13 +376,16 @@ class Results:
                     if not found.done() and await self._topic.has_moved(task, partition):
                         return await self.get(task, has_ended=True)
                     if not found.done():
-                        self._asks_first = True
+                        self._queries_state_first = True
                         is_old = not was_open and await reader.may_have_expired(task)
                         return Result(EXPIRED if is_old else DONE, None, "")
                     break
                 was_open = True
-                pause = min(max(2 * pause, _ASK_FIRST_S), max(_ASK_S_MAX, _ASK_PART * (clock() - began)))
-            self._asks_first = False
+                pause = min(
+                    max(2 * pause, _STATE_POLL_FIRST_S),
+                    max(_STATE_POLL_MAX_S, _STATE_POLL_WAIT_FRACTION * (clock() - began)),
+                )
+            self._queries_state_first = False
             return found.result()
         finally:
             found.cancel()

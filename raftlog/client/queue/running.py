@@ -20,10 +20,10 @@ from typing import Any, Final, TypeAlias
 
 from raftlog.client.cluster.waiting import Call, Waiters
 from raftlog.client.consumer.offsets import check_count, check_timeout
-from raftlog.client.processing.dead_letters import text_of
-from raftlog.client.processing.output import is_end
+from raftlog.client.processing.dead_letters import format_error
+from raftlog.client.processing.output import is_exit_request
 from raftlog.client.queue.core import QueueCore
-from raftlog.client.queue.taker import Taker
+from raftlog.client.queue.taker import TaskReceiver
 from raftlog.client.queue.task import Task
 from raftlog.errors import Closed, ConfigError, RequestTimeout
 from raftlog.units import Span, seconds_of
@@ -34,21 +34,21 @@ THREADS: Final = 8
 THREADS_MAX: Final = 10_000
 STOP_S: Final = 25.0
 """Default stop timeout, chosen to fit within the 30 s termination grace period of Kubernetes pods."""
-TELL_S: Final = 2.0
+FLUSH_GRACE_S: Final = 2.0
 """Extra time after the stop timeout for the brokers to commit the last task outcomes."""
-HURRY_S: Final = 1.0
+INTERRUPT_GRACE_S: Final = 1.0
 """Time allowed for committing the last task outcomes after an interrupt, and for cancelled coroutines to
 clean up.
 """
-DEADLY_FROM: Final = 2
+RUN_ALONE_AFTER_FAILURES: Final = 2
 """A task whose last worker was lost runs alone once it has this many failed attempts."""
-ALONE_S: Final = 60.0
+RUN_ALONE_WAIT_S: Final = 60.0
 """How long a task that must run alone waits for the other running tasks to finish."""
-LOOK_S: Final = 0.5
+LOST_CHECK_INTERVAL_S: Final = 0.5
 """How often to check whether a running coroutine's task was lost or cancelled."""
 
 Function: TypeAlias = Callable[[Task], Any]
-Failed: TypeAlias = Callable[[Task, Any], None]
+FailureHandler: TypeAlias = Callable[[Task, Any], None]
 
 
 def check_work(fn: object, threads: int, stop_timeout: Span | None) -> float | None:
@@ -77,7 +77,7 @@ def check_work(fn: object, threads: int, stop_timeout: Span | None) -> float | N
     return seconds
 
 
-class Running:
+class RunningTasks:
     """The state shared by all threads or asyncio tasks of one ``queue.work`` call.
 
     Args:
@@ -89,36 +89,40 @@ class Running:
     """
 
     def __init__(
-        self, core: QueueCore, call_soon: Callable[..., object], changed: Waiters, failed: Failed | None
+        self,
+        core: QueueCore,
+        call_soon: Callable[..., object],
+        changed: Waiters,
+        failed: FailureHandler | None,
     ) -> None:
-        self.takers: set[Taker] = set()
+        self.receivers: set[TaskReceiver] = set()
         """The receivers of the active iterators."""
         self.has_paused = False
         """Whether the iterators have ever been ended to let a task run alone."""
         self._core = core
         self._call_soon = call_soon
         self._changed = changed
-        self._failed: Failed = failed or core.raised
+        self._failed: FailureHandler = failed or core.raised
         self._lock = threading.Lock()
         self._tasks: set[Task] = set()
         self._alone: Task | None = None
 
     # -- conditions to wait for ------------------------------------------------------------------------------
 
-    def when(self, holds: Callable[[], bool], callback: Call) -> Call:
-        """Register ``callback`` to be called when the condition ``holds`` may have become true, and return a
+    def when(self, condition: Callable[[], bool], callback: Call) -> Call:
+        """Register ``callback`` to be called when the condition ``condition`` may have become true, and return a
         function that unregisters it. See :data:`~raftlog.client.cluster.waiting.Register`.
         """
-        take_back = self._changed.add(callback)
-        if holds():
+        unregister = self._changed.add(callback)
+        if condition():
             self._changed.wake()
-        return take_back
+        return unregister
 
     def is_stopped(self) -> bool:
         """Return whether the queue is stopped."""
         return self._core.is_stopped
 
-    def is_open(self) -> bool:
+    def may_start_tasks(self) -> bool:
         """Return True if no task is running alone, or if the queue is stopped and there is no point in
         waiting.
         """
@@ -144,15 +148,15 @@ class Running:
             is_admitted = self._alone is None and not self._core.is_stopped
             if is_admitted:
                 self._tasks.add(task)
-                if task.is_suspect and task.failed >= DEADLY_FROM:
+                if task.is_suspect and task.failed >= RUN_ALONE_AFTER_FAILURES:
                     self._alone = task
                     self.has_paused = True
-                    self._call_soon(_dismiss, list(self.takers))
+                    self._call_soon(_end_iterators, list(self.receivers))
         if not is_admitted:
             _release(task)
         return is_admitted
 
-    def has_to_be_alone(self, task: Task) -> bool:
+    def must_run_alone(self, task: Task) -> bool:
         """Return whether this task must wait until all other tasks have ended and their outcomes are
         committed.
         """
@@ -163,10 +167,10 @@ class Running:
         _release(task)
         with self._lock:
             self._tasks.discard(task)
-            is_awaited = self._alone is not None or self._core.is_stopped
+            has_waiters = self._alone is not None or self._core.is_stopped
             if task is self._alone:
                 self._alone = None
-        if is_awaited:
+        if has_waiters:
             self._changed.wake()
 
     def call(self, fn: Function, task: Task) -> Awaitable[Any] | None:
@@ -188,7 +192,7 @@ class Running:
         awaiting = asyncio.ensure_future(self._await(task, work))
         try:
             while not (awaiting.done() or task.is_lost):
-                await asyncio.wait([awaiting], timeout=LOOK_S)
+                await asyncio.wait([awaiting], timeout=LOST_CHECK_INTERVAL_S)
         except asyncio.CancelledError:
             await _cancel(awaiting)
             raise
@@ -198,7 +202,7 @@ class Running:
         try:
             result = await work
         except BaseException as error:  # re-raised below unless it is a failure of the task
-            if is_end(error) and not isinstance(error, SystemExit):
+            if is_exit_request(error) and not isinstance(error, SystemExit):
                 raise
             self._raised(task, error)
         else:
@@ -216,12 +220,12 @@ class Running:
         on. Once the queue is stopped, a failure therefore does not count against the task.
         """
         if task.is_over or task.is_lost:
-            log.warning("%r failed, but is no longer held by this worker: %s", task, text_of(error))
+            log.warning("%r failed, but is no longer held by this worker: %s", task, format_error(error))
         elif self._core.is_stopped:
             log.warning(
                 "%r failed while its worker was stopping, so the attempt is not counted: %s",
                 task,
-                text_of(error),
+                format_error(error),
             )
         else:
             with suppress(Closed):  # if the queue is closed, the task has already been released
@@ -229,11 +233,11 @@ class Running:
 
     # -- shutdown --------------------------------------------------------------------------------------------
 
-    def announce(self, threads: int) -> None:
+    def log_started(self, threads: int) -> None:
         """Log that the queue is open and processing has started."""
         log.info("queue %s: processing up to %d tasks at a time", self._core.topic, threads)
 
-    def announce_stop(self, timeout: float | None) -> None:
+    def log_stopping(self, timeout: float | None) -> None:
         """Log how many running tasks the shutdown is waiting for."""
         if self._tasks and timeout != 0:
             within = "" if timeout is None else f" for up to {timeout:g} s"
@@ -257,7 +261,7 @@ class Running:
 
 
 @contextmanager
-def telling(cut_off: list[Task]) -> Iterator[None]:
+def final_flush(cut_off: list[Task]) -> Iterator[None]:
     """Wrap the final flush, and mark the abandoned tasks as lost afterwards.
 
     They must not be marked earlier, because the release of a lost task is not sent to the brokers.
@@ -289,11 +293,11 @@ def _release(task: Task, delay: float = 0.0) -> None:
             task.release(delay)
 
 
-def _dismiss(takers: list[Taker]) -> None:
+def _end_iterators(receivers: list[TaskReceiver]) -> None:
     """End these receivers' iterators and take back their prefetched tasks. Runs on the queue's event loop."""
-    for taker in takers:
-        taker.error = Closed("paused while a task runs alone")
-        taker._worker.stop_asking(taker)
-    for taker in takers:
-        taker._worker.put_back(taker.chunk)
-        taker.tell()
+    for receiver in receivers:
+        receiver.error = Closed("paused while a task runs alone")
+        receiver._worker.cancel_wait(receiver)
+    for receiver in receivers:
+        receiver._worker.put_back(receiver.chunk)
+        receiver.wake()

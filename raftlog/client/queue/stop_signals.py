@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from typing import Any, Protocol
 
 
-class Stops(Protocol):
+class Stoppable(Protocol):
     """The part of a queue that the signal handler needs."""
 
     @property
@@ -24,13 +24,13 @@ class Stops(Protocol):
     def stop(self) -> None: ...
 
 
-_queues: list[Stops] = []
-_former: dict[signal.Signals, Any] = {}
+_queues: list[Stoppable] = []
+_original_handlers: dict[signal.Signals, Any] = {}
 """The program's original signal handlers, to be restored later."""
 
 
 @contextmanager
-def stopped_by_signals(queue: Stops) -> Iterator[None]:
+def stopped_by_signals(queue: Stoppable) -> Iterator[None]:
     """Make SIGTERM and Ctrl-C stop the queue within the ``with`` block. Once it is stopped, Ctrl-C raises
     KeyboardInterrupt.
 
@@ -44,9 +44,9 @@ def stopped_by_signals(queue: Stops) -> Iterator[None]:
     try:
         for number in (signal.SIGTERM, signal.SIGINT):
             present = signal.getsignal(number)
-            if number not in _former and present != signal.SIG_IGN:
+            if number not in _original_handlers and present != signal.SIG_IGN:
                 # getsignal returns None for a handler that was not installed from Python.
-                _former[number] = signal.SIG_DFL if present is None else present
+                _original_handlers[number] = signal.SIG_DFL if present is None else present
                 signal.signal(number, _handle)
         yield
     finally:
@@ -65,8 +65,8 @@ def _handle(number: int, _frame: object) -> None:
 
 def _restore() -> None:
     _queues.clear()
-    while _former:
-        number, handler = _former.popitem()
+    while _original_handlers:
+        number, handler = _original_handlers.popitem()
         # otherwise the program has installed its own handler meanwhile
         if signal.getsignal(number) is _handle:
             signal.signal(number, handler)

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
 from raftlog.client.queue.open_tasks import OpenTasks
-from raftlog.client.queue.task import Task, running_here
+from raftlog.client.queue.task import Task, current_execution_id
 from raftlog.errors import RaftlogError
 
-AHEAD_S: Final = 0.05
+PREFETCH_S: Final = 0.05
 """The worker prefetches as many tasks as a receiver is expected to start within this time."""
 CHUNK_S: Final = 0.01
 """Each chunk holds as many tasks as its receiver is expected to start within this time."""
@@ -26,10 +26,10 @@ it started, any of them may have caused the crash, so each is redelivered alone,
 
 
 Mark = Callable[[Task], bool]
-"""Notifies the leader that a task is starting. See :meth:`raftlog.client.queue.marks.Marks.begin`."""
+"""Notifies the leader that a task is starting. See :meth:`raftlog.client.queue.marks.MarkSender.begin`."""
 
 
-class Chunk:
+class TaskChunk:
     """The tasks handed to one receiver (a thread or asyncio task). ``at`` is the index of the next one.
 
     The receiver advances ``at`` when it starts a task, while the event loop may concurrently take back the
@@ -38,24 +38,24 @@ class Chunk:
     resets ``at`` and tries again.
     """
 
-    __slots__ = ("_mark", "at", "is_doubtful", "tasks")
+    __slots__ = ("_mark", "at", "needs_confirmation", "tasks")
 
     def __init__(self, tasks: list[Task], mark: Mark | None = None) -> None:
         self.tasks = tasks
         self.at = 0
-        self.is_doubtful = False
+        self.needs_confirmation = False
         """True if the leaders must confirm that this worker still holds the remaining tasks before any of
         them starts.
         """
         self._mark = mark
 
-    def may_begin(self, task: Task) -> bool:
+    def announce_start(self, task: Task) -> bool:
         """Notify the task's leader that the task is starting, unless the event loop already has. Return False
         if the task must not start.
         """
         if self._mark is None or self._mark(task):
             return True
-        self.is_doubtful = True
+        self.needs_confirmation = True
         return False
 
     def __iter__(self) -> Iterator[Task]:
@@ -78,18 +78,18 @@ class Chunk:
         return tasks[at:]
 
 
-class Giver(Protocol):
+class TaskSupplier(Protocol):
     """The part of the worker's interface that a receiver uses."""
 
     @property
     def chunk_max(self) -> int: ...
     @property
     def call_soon(self) -> Callable[..., object]: ...
-    def put_back(self, chunk: Chunk) -> None: ...
-    def stop_asking(self, taker: Taker) -> None: ...
+    def put_back(self, chunk: TaskChunk) -> None: ...
+    def cancel_wait(self, receiver: TaskReceiver) -> None: ...
 
 
-class Taker:
+class TaskReceiver:
     """Represents a thread or asyncio task that processes tasks one at a time, and estimates how many to
     prefetch for it.
 
@@ -103,24 +103,28 @@ class Taker:
     __slots__ = (
         "__weakref__",
         "_chunk_s",
-        "_pace_s",
+        "_execution_id",
         "_room_max",
-        "_runs_in",
+        "_seconds_per_task",
         "_worker",
         "allowed",
         "arrived",
         "began_at",
         "chunk",
         "error",
+        "last_position",
         "open",
         "room",
-        "seen",
     )
 
     def __init__(
-        self, worker: Giver, room: int | None = None, room_max: int = CHUNK_MAX, chunk_s: float = CHUNK_S
+        self,
+        worker: TaskSupplier,
+        room: int | None = None,
+        room_max: int = CHUNK_MAX,
+        chunk_s: float = CHUNK_S,
     ) -> None:
-        self.chunk = Chunk([])
+        self.chunk = TaskChunk([])
         self.error: RaftlogError | None = None
         """The error to raise in the receiver instead of returning more tasks."""
         self.arrived: Callable[[], object] | None = None
@@ -131,47 +135,49 @@ class Taker:
         self.open = OpenTasks()
         self.allowed = sys.maxsize
         """The maximum number of additional tasks that the backlog limit currently allows."""
-        self._runs_in = 0
+        self._execution_id = 0
         self._chunk_s = chunk_s
         self._worker = worker
         self._room_max = min(room_max, worker.chunk_max)
-        self._pace_s = AHEAD_S if room is None else -1.0
+        self._seconds_per_task = PREFETCH_S if room is None else -1.0
         """Estimated seconds per task, or -1 if the caller has fixed the number of tasks to receive."""
         self.began_at = 0.0
         """When the receiver started the first task of its chunk. Measuring from here excludes time spent
         waiting for a CPU, which is not a reason to prefetch less.
         """
-        self.seen: tuple[Chunk, int] = self.chunk, 0
+        self.last_position: tuple[TaskChunk, int] = self.chunk, 0
         """The receiver's chunk and its index in it, as of the last :meth:`is_stuck` check."""
 
     def measure(self, now: float) -> None:
         """Update the time-per-task estimate from the chunk just processed. Call this from the thread or
         asyncio task that processes the tasks, before it asks for the next chunk.
         """
-        count, self._runs_in = len(self.chunk.tasks), running_here()
-        if self._pace_s < 0 or not count:
+        count, self._execution_id = len(self.chunk.tasks), current_execution_id()
+        if self._seconds_per_task < 0 or not count:
             return
         pace = max((now - self.began_at) / count, 1e-6)
-        self._pace_s = pace if pace > self._pace_s else (self._pace_s + 3 * pace) / 4
-        self.room = max(1, min(int(AHEAD_S / self._pace_s), self._room_max))
+        self._seconds_per_task = (
+            pace if pace > self._seconds_per_task else (self._seconds_per_task + 3 * pace) / 4
+        )
+        self.room = max(1, min(int(PREFETCH_S / self._seconds_per_task), self._room_max))
 
     def is_stuck(self) -> bool:
         """Return whether the receiver has started no task since the previous call. If so, stop prefetching
         for it.
         """
-        before, self.seen = self.seen, (self.chunk, self.chunk.at)
-        if self.seen != before:
+        before, self.last_position = self.last_position, (self.chunk, self.chunk.at)
+        if self.last_position != before:
             return False
-        if self._pace_s >= 0:
+        if self._seconds_per_task >= 0:
             self.room = 1
         return True
 
     @property
     def ahead(self) -> int:
         """The number of tasks to prefetch before the receiver asks for them."""
-        if self._pace_s < 0 or self.room <= 1:
+        if self._seconds_per_task < 0 or self.room <= 1:
             return 0
-        return min(self.room, self.open.limit) if self.open.is_used else 2 * self.room - self.at_once
+        return min(self.room, self.open.limit) if self.open.is_used else 2 * self.room - self.chunk_size
 
     @property
     def wanted(self) -> int:
@@ -179,27 +185,27 @@ class Taker:
         return min(self.room, self.allowed)
 
     @property
-    def at_once(self) -> int:
+    def chunk_size(self) -> int:
         """The number of tasks to put in the receiver's next chunk."""
-        if self._pace_s < 0:
+        if self._seconds_per_task < 0:
             return self.room
-        return min(max(int(self._chunk_s / self._pace_s), 1), self.wanted)
+        return min(max(int(self._chunk_s / self._seconds_per_task), 1), self.wanted)
 
-    def come_back(self, now: float) -> None:
+    def finish_chunk(self, now: float) -> None:
         """Clear the used chunk and update the backlog limit, when the receiver asks for more tasks."""
         # Keep no references, so that a task dropped by user code is garbage-collected and retried.
         tasks, self.chunk.tasks = self.chunk.tasks, []
-        if self._pace_s >= 0:
+        if self._seconds_per_task >= 0:
             self.open.add(tasks)
             if self.open.is_used:
-                self.allowed = self.open.room(self._runs_in, now)
+                self.allowed = self.open.room(self._execution_id, now)
 
     @property
     def marks(self) -> bool:
-        """Whether the receiver announces each task with :meth:`Chunk.may_begin`, rather than starting a whole
+        """Whether the receiver announces each task with :meth:`TaskChunk.announce_start`, rather than starting a whole
         chunk at once.
         """
-        return self._pace_s >= 0 and self._chunk_s == CHUNK_S
+        return self._seconds_per_task >= 0 and self._chunk_s == CHUNK_S
 
     def give(self, tasks: list[Task], mark: Mark | None) -> None:
         """Hand these tasks to the receiver.
@@ -207,12 +213,12 @@ class Taker:
         Wake it only after the event loop has sent its pending writes, because the receiver may then hold the
         GIL for a long time.
         """
-        self.chunk = Chunk(tasks, mark)
+        self.chunk = TaskChunk(tasks, mark)
         arrived, self.arrived = self.arrived, None
         if arrived is not None:
             asyncio.get_running_loop().call_soon(arrived)
 
-    def tell(self) -> None:
+    def wake(self) -> None:
         """Wake the receiver if it is waiting."""
         arrived, self.arrived = self.arrived, None
         if arrived is not None:

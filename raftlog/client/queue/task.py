@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 
 import msgspec
 
-from raftlog.client.processing.output import ENDINGS, is_end
+from raftlog.client.processing.output import EXIT_EXCEPTIONS, is_exit_request
 from raftlog.errors import Closed, ConfigError, InvalidRecord, RecordTooLarge, SerializationError, UnknownTask
 from raftlog.net.rpc_queues import NOTE_CHARS_MAX
 from raftlog.record.task_records import ID_HEADER, priority_of
@@ -77,7 +77,7 @@ class TaskStatus(msgspec.Struct, frozen=True):
     """The note that the worker reported with its progress, or the reason why the task failed."""
 
 
-class Held(NamedTuple):
+class HeldTask(NamedTuple):
     """Identifies a task that this worker holds, without keeping the task object alive."""
 
     partition: int
@@ -87,7 +87,7 @@ class Held(NamedTuple):
     failed: int
 
 
-class TaskEnds(Protocol):
+class TaskOwnerQueue(Protocol):
     """The queue methods that a task calls to report its outcome. All of them are thread-safe."""
 
     def finish(self, task: Task, result: Any) -> None:
@@ -105,7 +105,7 @@ class TaskEnds(Protocol):
     def progressed(self, task: Task) -> None:
         """Report the task's latest progress."""
 
-    def dropped(self, task: Held) -> None:
+    def dropped(self, task: HeldTask) -> None:
         """Retry a task that was garbage-collected without being settled."""
 
 
@@ -133,12 +133,12 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
     _owner: Any = None
     _raw: bytes | None = None
     """The serialised value from the log, if ``value`` has been deserialised."""
-    _safe_until: float = math.inf
+    _start_deadline: float = math.inf
     """After this time the leader may redeliver the task, unless it has been told that the task started.
     Infinite once the start has been reported.
     """
     _entered_by: int = 0
-    """The thread or asyncio task that entered ``with task`` (see :func:`running_here`), or 0 if none has."""
+    """The thread or asyncio task that entered ``with task`` (see :func:`current_execution_id`), or 0 if none has."""
     _progress: tuple[float, str] | None = None
 
     @property
@@ -210,7 +210,7 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
         self._owner.give_back(self, delay, counts=False)
 
     def __enter__(self) -> Self:
-        self._entered_by = running_here()
+        self._entered_by = current_execution_id()
         return self
 
     def __exit__(
@@ -228,12 +228,12 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
             ) as refusal:  # the result cannot be written
                 self._owner.raised(self, refusal)
             return False
-        if is_end(error):
+        if is_exit_request(error):
             with suppress(Closed):  # if the queue is closed, the task has already been released
                 self.release()
             return False
         self._owner.raised(self, error)
-        return not isinstance(error, ENDINGS)
+        return not isinstance(error, EXIT_EXCEPTIONS)
 
     async def __aenter__(self) -> Self:
         return self.__enter__()
@@ -248,8 +248,8 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
             self._owner.dropped(self._held)
 
     @property
-    def _held(self) -> Held:
-        return Held(self.partition, self.offset, self._term, self.failed)
+    def _held(self) -> HeldTask:
+        return HeldTask(self.partition, self.offset, self._term, self.failed)
 
     def __repr__(self) -> str:
         return f"<raftlog.Task {self.id} of {self.topic!r}, attempt {self.attempt}>"
@@ -276,7 +276,7 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
         )
 
 
-def running_here() -> int:
+def current_execution_id() -> int:
     """Return an integer that identifies the current asyncio task or, outside an event loop, the current
     thread.
     """

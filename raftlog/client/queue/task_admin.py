@@ -15,9 +15,9 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import check_count
 from raftlog.client.processing.dead_letters import revived
-from raftlog.client.queue.core import PUT_SETTINGS, QueueCore, id_of_put
+from raftlog.client.queue.core import PUT_SETTINGS, QueueCore, task_id_of
 from raftlog.client.queue.dead_letter_admin import DeadLetterAdmin, LetterOutcome
-from raftlog.client.queue.looking import QueuePartition, id_of, present_topic, record_at
+from raftlog.client.queue.looking import QueuePartition, current_topic, id_of, record_at
 from raftlog.client.queue.results import unknown_task
 from raftlog.client.queue.task import TaskId
 from raftlog.config import QueueConfig
@@ -60,13 +60,13 @@ class TaskDetails(msgspec.Struct, frozen=True):
     headers: Headers = ()
 
 
-class _Onlooker(QueueCore):
+class _InspectionQueue(QueueCore):
     """A queue handle for inspection. Opening it does not create the queue or make it hold back retention."""
 
-    async def _begin_in(self, partitions: Iterable[PartitionView]) -> None:
+    async def _open_in(self, partitions: Iterable[PartitionView]) -> None:
         """Do nothing, because creating the queue is left to the workers."""
 
-    async def place_of(self, task_id: str) -> TaskId:
+    async def locate(self, task_id: str) -> TaskId:
         """Resolve a task id, generated or caller-supplied, to the task's partition and offset."""
         try:
             return await self._find(task_id)
@@ -92,16 +92,18 @@ class TaskAdmin:
         self._cluster = cluster
         self._topic = topic
         self._config = QueueConfig(group=group)
-        self._letters = DeadLetterAdmin(cluster, topic, source)
+        self._dead_letters = DeadLetterAdmin(cluster, topic, source)
 
     @asynccontextmanager
-    async def _opened(self) -> AsyncIterator[tuple[_Onlooker, list[QueuePartition]]]:
+    async def _opened(self) -> AsyncIterator[tuple[_InspectionQueue, list[QueuePartition]]]:
         cluster, group = self._cluster, self._config.group
-        view = await present_topic(cluster, self._topic)
+        view = await current_topic(cluster, self._topic)
         partitions = [QueuePartition(cluster, each, group) for each in view.partitions]
         if not await partitions[0].rows([0]):
             await QueueAdmin(cluster).describe_queue(self._topic, group)  # raises if the queue does not exist
-        queue = _Onlooker(cluster, self._topic, self._config, asyncio.get_running_loop().call_soon_threadsafe)
+        queue = _InspectionQueue(
+            cluster, self._topic, self._config, asyncio.get_running_loop().call_soon_threadsafe
+        )
         try:
             yield queue, partitions
         finally:
@@ -117,7 +119,7 @@ class TaskAdmin:
             )
         found: list[TaskDetails] = []
         async with self._opened() as (queue, partitions):
-            last = TaskId(0, -1, 0) if after is None else await queue.place_of(after)
+            last = TaskId(0, -1, 0) if after is None else await queue.locate(after)
             for index, partition in enumerate(partitions[last.partition :], last.partition):
                 async with aclosing(
                     partition.pages(last.offset + 1 if index == last.partition else 0)
@@ -150,9 +152,9 @@ class TaskAdmin:
             return await self._describe(queue, partitions, task_id)
 
     async def _describe(
-        self, queue: _Onlooker, partitions: list[QueuePartition], task_id: str
+        self, queue: _InspectionQueue, partitions: list[QueuePartition], task_id: str
     ) -> TaskDetails:
-        task = await queue.place_of(task_id)
+        task = await queue.locate(task_id)
         if task.partition >= len(partitions):
             raise unknown_task(task, self._topic)
         partition = partitions[task.partition]
@@ -169,7 +171,7 @@ class TaskAdmin:
             details = TaskDetails(task_id, status.state, result=result, reason=status.note or None)
         if details.result is None:  # a queue that keeps no results still has dead letters
             with suppress(PermissionDenied):
-                letter = await self._letters.of_task(task, self._config.group, record)
+                letter = await self._dead_letters.of_task(task, self._config.group, record)
                 if letter is not None:
                     details = TaskDetails(
                         task_id, _FAILED, letter.attempts, reason=letter.reason, letter=letter.id
@@ -185,7 +187,7 @@ class TaskAdmin:
                 hint="to restart it now, remove it first and then retry it",
             )
         if task.state == _FAILED:
-            outcome = await self._finish_letter(task, retry=True)
+            outcome = await self._finish_dead_letter(task, retry=True)
             if outcome.task is None:
                 raise UnknownTask(f"cannot retry failed task {task_id!r}: {outcome.refusal}")
             return outcome.task
@@ -193,7 +195,7 @@ class TaskAdmin:
             raise UnknownTask(f"cannot retry task {task_id!r}, because its record has been deleted")
         again = revived(Record(self._topic, 0, 0, task.timestamp_ms, task.key, task.value, task.headers))
         async with Producer(self._cluster, PUT_SETTINGS) as producer:
-            return id_of_put(await (await producer.send(self._topic, again.value, again.key, again.headers)))
+            return task_id_of(await (await producer.send(self._topic, again.value, again.key, again.headers)))
 
     async def remove(self, task_id: str) -> bool:
         """Cancel an unfinished task, or remove a failed task's dead letter. See
@@ -202,15 +204,17 @@ class TaskAdmin:
         async with self._opened() as (queue, partitions):
             task = await self._describe(queue, partitions, task_id)
             if task.state in _UNFINISHED:
-                await partitions[(await queue.place_of(task_id)).partition].open()
+                await partitions[(await queue.locate(task_id)).partition].open()
                 return await queue.cancel(task_id)
-        return (await self._finish_letter(task, retry=False)).refusal is None
+        return (await self._finish_dead_letter(task, retry=False)).refusal is None
 
-    async def _finish_letter(self, task: TaskDetails, *, retry: bool) -> LetterOutcome:
+    async def _finish_dead_letter(self, task: TaskDetails, *, retry: bool) -> LetterOutcome:
         if task.letter is None:
-            why = f"its dead letter was retried or removed, or is not visible in {self._letters.source!r}"
+            why = (
+                f"its dead letter was retried or removed, or is not visible in {self._dead_letters.source!r}"
+            )
             return LetterOutcome("", refusal=why)
-        return (await self._letters.finish([task.letter], retry=retry))[0]
+        return (await self._dead_letters.finish([task.letter], retry=retry))[0]
 
 
 def _with_record(details: TaskDetails, record: Record) -> TaskDetails:

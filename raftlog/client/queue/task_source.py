@@ -18,15 +18,15 @@ from raftlog.client.aio.producer import Producer
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.cluster.waiting import wait_until
-from raftlog.client.processing.output import Called
+from raftlog.client.processing.output import CallResult
 from raftlog.client.processing.partition_source import PartitionSource
-from raftlog.client.processing.source import POLL_S, Refused, Source, may_go_away
+from raftlog.client.processing.source import POLL_S, RejectedOutput, Source, is_unrelated_to_record
 from raftlog.client.processing.transformer import Item, Transformer
 from raftlog.client.processing.work import Work
 from raftlog.client.queue.core import QueueCore
-from raftlog.client.queue.taker import AHEAD_S, Taker
+from raftlog.client.queue.taker import PREFETCH_S, TaskReceiver
 from raftlog.client.queue.task import Task
-from raftlog.client.queue.worker import STUCK_S
+from raftlog.client.queue.worker import STUCK_CHECK_INTERVAL_S
 from raftlog.config import QueueConfig
 from raftlog.errors import Busy, ConfigError, RaftlogError, UnknownTopic
 
@@ -45,7 +45,7 @@ class TaskSource:
         self._config = work.config
         self._queue: QueueCore
         self._view: TopicView
-        self._taker: Taker
+        self._receiver: TaskReceiver
         self._ends: dict[int, int] = {}
         """The end offset of each partition when the source was opened."""
 
@@ -70,30 +70,30 @@ class TaskSource:
         stack.push_async_callback(queue.close)
         # Unlike queue.worker(), this call times out, so the caller can still stop the loop.
         self._view = await queue.open()
-        self._taker = Taker(await queue.worker(), room_max=config.batch_records, chunk_s=AHEAD_S)
+        self._receiver = TaskReceiver(await queue.worker(), room_max=config.batch_records, chunk_s=PREFETCH_S)
         if work.until_end:
             described = await QueueAdmin(self._cluster).describe_queue(work.source[0], work.group)
             self._ends = {each.partition: each.end for each in described.partitions}
 
     async def take(self) -> list[Task]:
         """Return the next batch of tasks, or an empty list if none arrive within the poll interval."""
-        queue, taker = self._queue, self._taker
+        queue, receiver = self._queue, self._receiver
         worker, clock = await queue.worker_within(POLL_S), asyncio.get_running_loop().time
         if worker is None:
             return []
-        taker.measure(clock())
+        receiver.measure(clock())
         # any unsettled tasks of the previous batch were already released
-        taker.chunk.at = len(taker.chunk.tasks)
+        receiver.chunk.at = len(receiver.chunk.tasks)
 
         def register(callback: Any) -> Any:
-            queue.ask(taker, callback)
-            return partial(worker.stop_asking, taker)
+            queue.ask(receiver, callback)
+            return partial(worker.cancel_wait, receiver)
 
         await wait_until(register, POLL_S)
-        error, taker.error = taker.error, None
+        error, receiver.error = receiver.error, None
         if error is not None:
             raise error
-        chunk, taker.began_at = taker.chunk, clock()
+        chunk, receiver.began_at = receiver.chunk, clock()
         chunk.tasks = [task for task in chunk.tasks if not task.is_lost]
         if self._config.semantics == "at-most-once":
             for task in chunk:
@@ -109,19 +109,19 @@ class TaskSource:
         If one task is unusually slow, yield the tasks before it so that their outputs are written meanwhile.
         The tasks after it go to other workers.
         """
-        chunk, items, attempts = self._taker.chunk, [Item(each) for each in records], 0
+        chunk, items, attempts = self._receiver.chunk, [Item(each) for each in records], 0
         if self._config.semantics == "at-most-once":  # take() has already finished these tasks
             await transformer.transform(items)
             yield items
             return
         while attempts or chunk.at < len(chunk.tasks):
             again = [items[0].record] if attempts else []
-            called: list[Called] = []
+            called: list[CallResult] = []
             calling = asyncio.ensure_future(transformer.call(chain(again, chunk), called))
             try:
                 while not calling.done():
                     known = len(called)
-                    await asyncio.wait([calling], timeout=STUCK_S)
+                    await asyncio.wait([calling], timeout=STUCK_CHECK_INTERVAL_S)
                     if called and len(called) == known and not calling.done():
                         done, _ = transformer.note(items, 0, list(called), attempts)
                         if done:
@@ -138,7 +138,7 @@ class TaskSource:
             if attempts:
                 await transformer.pause(attempts)
 
-    async def send_results(self, producer: Producer, done: Sequence[Item[Task]]) -> Refused | None:
+    async def send_results(self, producer: Producer, done: Sequence[Item[Task]]) -> RejectedOutput | None:
         """Send each task's result record: the result that the function set, or the reason for its failure."""
         queue = self._queue
         for item in done:
@@ -146,7 +146,7 @@ class TaskSource:
                 continue
             try:
                 if item.is_dead:
-                    results = [await queue.failure_of(item.record, item.outputs[0])]
+                    results = [await queue.failure_result_of(item.record, item.outputs[0])]
                 else:
                     results = await queue.results_of([item.record])
                 for each in results:
@@ -155,12 +155,12 @@ class TaskSource:
                 queue.forget_results()
                 raise Busy(f"the queue's result topic was deleted: {error}") from error
             except RaftlogError as error:
-                if may_go_away(error):
+                if is_unrelated_to_record(error):
                     raise
-                return Refused(item, error)
+                return RejectedOutput(item, error)
         return None
 
-    def finish_in(self, producer: Producer, done: Sequence[Item[Task]]) -> None:
+    def finish_in_transaction(self, producer: Producer, done: Sequence[Item[Task]]) -> None:
         """Finish these tasks as part of the producer's open transaction."""
         queue, tasks = self._queue, [item.record for item in done]
         producer._manager.finish(queue.owner, queue.in_transaction(tasks), partial(queue.committed, tasks))

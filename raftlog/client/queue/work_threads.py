@@ -19,9 +19,17 @@ from typing import Any, Final, Protocol
 from raftlog.client.cluster.io_thread import IoThread
 from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
 from raftlog.client.queue.core import QueueCore
-from raftlog.client.queue.running import ALONE_S, HURRY_S, TELL_S, Failed, Function, Running, telling
-from raftlog.client.queue.stop_signals import Stops, stopped_by_signals
-from raftlog.client.queue.taker import Taker
+from raftlog.client.queue.running import (
+    FLUSH_GRACE_S,
+    INTERRUPT_GRACE_S,
+    RUN_ALONE_WAIT_S,
+    FailureHandler,
+    Function,
+    RunningTasks,
+    final_flush,
+)
+from raftlog.client.queue.stop_signals import Stoppable, stopped_by_signals
+from raftlog.client.queue.taker import TaskReceiver
 from raftlog.client.queue.task import Task
 from raftlog.errors import Closed, RaftlogError
 
@@ -31,14 +39,14 @@ PAUSE_S_MAX: Final = 60.0
 """Maximum backoff after an error, for threads that retry instead of stopping the queue."""
 
 
-class Workable(Stops, Protocol):
+class WorkableQueue(Stoppable, Protocol):
     """The parts of :class:`raftlog.Queue` that this module uses."""
 
     _core: QueueCore
     _io: IoThread
     _changed: Waiters
 
-    def _iteration(self) -> tuple[Iterator[Task], Taker] | None: ...
+    def _iteration(self) -> tuple[Iterator[Task], TaskReceiver] | None: ...
 
     def flush(self, timeout: float | None = None) -> None: ...
 
@@ -50,25 +58,25 @@ class WorkThreads:
         queue: the queue to process.
         fn: the function to call; see :meth:`raftlog.Queue.work`.
         count: the number of threads.
-        failed: settles a task whose function raised; see :class:`~raftlog.client.queue.running.Running`.
-        outlasts_errors: if true, log errors from the queue and retry with backoff. Otherwise such an error
+        failed: settles a task whose function raised; see :class:`~raftlog.client.queue.running.RunningTasks`.
+        retries_on_error: if true, log errors from the queue and retry with backoff. Otherwise such an error
             stops the queue.
     """
 
     def __init__(
         self,
-        queue: Workable,
+        queue: WorkableQueue,
         fn: Function,
         count: int,
-        failed: Failed | None = None,
+        failed: FailureHandler | None = None,
         *,
-        outlasts_errors: bool = False,
+        retries_on_error: bool = False,
     ) -> None:
         self._queue = queue
         self._fn = fn
         self._count = count
-        self._outlasts_errors = outlasts_errors
-        self._running = Running(queue._core, queue._io.call_soon, queue._changed, failed)
+        self._outlasts_errors = retries_on_error
+        self._running = RunningTasks(queue._core, queue._io.call_soon, queue._changed, failed)
         self._coroutines = _Coroutines()
         self._error: Exception | None = None
         """The error that stopped the queue, if any. :meth:`run` raises it."""
@@ -84,7 +92,7 @@ class WorkThreads:
                 raise
             except BaseException:  # re-raised below
                 with suppress(RaftlogError):
-                    self.stop(0.0, tell_s=HURRY_S)
+                    self.stop(0.0, flush_grace_s=INTERRUPT_GRACE_S)
                 raise
         if self._error is not None:
             raise self._error
@@ -96,40 +104,40 @@ class WorkThreads:
             name = f"raftlog-task-{number}"
             threading.Thread(target=self._work, args=(not number,), name=name, daemon=True).start()
 
-    def stop(self, timeout: float | None, delay: float = 0.0, tell_s: float = TELL_S) -> int:
+    def stop(self, timeout: float | None, delay: float = 0.0, flush_grace_s: float = FLUSH_GRACE_S) -> int:
         """Stop the queue, and wait up to ``timeout`` seconds for the running tasks.
 
         Return the number of tasks that did not finish in time. Other workers can restart them after ``delay``
         seconds.
 
         Raises:
-            RequestTimeout: the task outcomes were not committed within ``tell_s`` seconds after the timeout.
+            RequestTimeout: the task outcomes were not committed within ``flush_grace_s`` seconds after the timeout.
             PermissionDenied: see :meth:`raftlog.Queue.flush`.
         """
         self._queue.stop()
-        self._running.announce_stop(timeout)
-        told = Deadline(None if timeout is None else timeout + tell_s)
+        self._running.log_stopping(timeout)
+        flush_deadline = Deadline(None if timeout is None else timeout + flush_grace_s)
         self._wait(self._running.is_empty, timeout)
         left = self._running.cut_off(delay)
         self._coroutines.cancel()
-        with telling(left):
-            self._queue.flush(told.left())
-        self._coroutines.join(HURRY_S)
+        with final_flush(left):
+            self._queue.flush(flush_deadline.left())
+        self._coroutines.join(INTERRUPT_GRACE_S)
         return len(left)
 
-    def _wait(self, holds: Callable[[], bool], timeout: float | None) -> None:
+    def _wait(self, condition: Callable[[], bool], timeout: float | None) -> None:
         deadline = Deadline(timeout)
-        while not holds() and not deadline.over():
-            block_until(partial(self._running.when, holds), deadline.left())
+        while not condition() and not deadline.over():
+            block_until(partial(self._running.when, condition), deadline.left())
 
     def _work(self, is_first: bool) -> None:
         running, pause = self._running, 1.0
         try:
             while not running.is_stopped():
-                self._wait(running.is_open, None)
+                self._wait(running.may_start_tasks, None)
                 began = monotonic()
                 try:
-                    self._iterate(announces=is_first and not running.has_paused)
+                    self._iterate(logs_start=is_first and not running.has_paused)
                 except Closed:
                     return
                 except RaftlogError as error:
@@ -148,15 +156,15 @@ class WorkThreads:
         finally:
             self._queue.stop()
 
-    def _iterate(self, *, announces: bool) -> None:
+    def _iterate(self, *, logs_start: bool) -> None:
         """Process tasks until the queue is stopped or closed, or a task has to run alone."""
         running, iteration = self._running, self._queue._iteration()
         if iteration is None:
             return
-        if announces:
-            running.announce(self._count)
-        tasks, taker = iteration
-        running.takers.add(taker)
+        if logs_start:
+            running.log_started(self._count)
+        tasks, receiver = iteration
+        running.receivers.add(receiver)
         try:
             for task in tasks:
                 if not running.admit(task):
@@ -166,14 +174,14 @@ class WorkThreads:
                 finally:
                     running.leave(task)
         finally:
-            running.takers.discard(taker)
+            running.receivers.discard(receiver)
 
     def _do(self, task: Task) -> None:
         running = self._running
-        if running.has_to_be_alone(task):
-            self._wait(running.is_alone, ALONE_S)
+        if running.must_run_alone(task):
+            self._wait(running.is_alone, RUN_ALONE_WAIT_S)
             with suppress(RaftlogError):  # if the flush fails, some tasks may be repeated
-                self._queue.flush(ALONE_S)
+                self._queue.flush(RUN_ALONE_WAIT_S)
             if running.is_stopped():
                 return
         work = running.call(self._fn, task)

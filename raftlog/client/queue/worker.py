@@ -1,6 +1,6 @@
 """Fetches tasks from a topic's partition leaders and hands them to the threads that process them.
 
-Each thread or asyncio task has a receiver (:class:`Taker`), which gets tasks in chunks. A chunk holds about
+Each thread or asyncio task has a receiver (:class:`TaskReceiver`), which gets tasks in chunks. A chunk holds about
 10 ms of work, estimated from the durations of recent tasks, and about 50 ms of work is fetched per request.
 If a task takes longer than expected, the tasks queued behind it are released. Short tasks therefore need few
 requests, and a long task does not hold up others while another process is idle.
@@ -22,13 +22,13 @@ from operator import attrgetter
 from typing import Any, Final, Protocol
 from weakref import ref
 
-from raftlog.client.cluster.cluster_client import LATE_ANSWER_S, ClusterClient
+from raftlog.client.cluster.cluster_client import OVERDUE_RESPONSE_S, ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.retry import BACKOFF
-from raftlog.client.queue.marks import Marks
-from raftlog.client.queue.open_tasks import LOOK_S
-from raftlog.client.queue.reports import SAFE_S, Reports
-from raftlog.client.queue.taker import CHUNK_MAX, Chunk, Taker
+from raftlog.client.queue.marks import MarkSender
+from raftlog.client.queue.open_tasks import BACKLOG_CHECK_INTERVAL_S
+from raftlog.client.queue.reports import SAFE_START_WINDOW_S, TaskReporter
+from raftlog.client.queue.taker import CHUNK_MAX, TaskChunk, TaskReceiver
 from raftlog.client.queue.task import Task
 from raftlog.config import QueueConfig
 from raftlog.errors import (
@@ -49,44 +49,44 @@ from raftlog.record.task_records import due_ms, priority_of
 
 log = logging.getLogger("raftlog.client")
 
-WAIT_MS: Final = 10_000
+LONG_POLL_MS: Final = 10_000
 """Long-poll timeout: how long a broker waits for tasks before it responds that there are none."""
-_LATE_S: Final = 10.0
+_RESPONSE_TIMEOUT_S: Final = 10.0
 """The connection is closed if a response is overdue by this many seconds."""
-_SIGN_S: Final = 0.5
+_HEARTBEAT_DELAY_S: Final = 0.5
 """A worker that holds tasks from a broker, but has no request open there, sends a heartbeat after this
 delay.
 """
-_BREATH_S: Final = 0.001
+_REFETCH_DELAY_S: Final = 0.001
 """Delay before requesting more tasks, so that a thread that just received some can take the GIL and start
 them.
 """
-_EMPTY_S: Final = 0.05
+_EMPTY_LEADER_SKIP_S: Final = 0.05
 """A leader that had no more tasks is skipped for this long, as long as other leaders have some."""
-STUCK_S: Final = 0.1
+STUCK_CHECK_INTERVAL_S: Final = 0.1
 """Interval between checks for unusually slow tasks. Tasks queued behind one wait at most twice this long."""
 _REFRESH_S: Final = 0.05
 """Interval between metadata refreshes after receiving tasks from a partition that this process does not know
 yet.
 """
-_SURPLUS_KEPT: Final = 10
+_SURPLUS_FACTOR: Final = 10
 """While the brokers have enough tasks for all workers, a worker may keep a surplus of up to this multiple of
 its prefetch target.
 """
 _UNSETTLED_WARN: Final = 10_000
-_safe_until: Final = attrgetter("_safe_until")
+_start_deadline: Final = attrgetter("_start_deadline")
 
 
-class Returns(Protocol):
+class UnstartedTaskHandler(Protocol):
     """The callbacks through which the worker disposes of tasks that it will not start."""
 
-    def not_begun(self, task: Task, delay_ms: int) -> None:
+    def release_unstarted(self, task: Task, delay_ms: int) -> None:
         """Release a task without counting an attempt."""
 
     def records_removed(self, partition: int, tasks: Runs, newest_term: int) -> None:
         """Acknowledge tasks whose records no longer exist."""
 
-    def worn_out(self, task: Task) -> None:
+    def attempts_exhausted(self, task: Task) -> None:
         """Dead-letter a task that has no attempts left, because its workers were lost before they could
         report a failure.
         """
@@ -95,10 +95,11 @@ class Returns(Protocol):
         """Handle the loss of another worker, which may have left a transaction open."""
 
 
-class _Link:
+class _BrokerLink:
     """The state of the worker's task requests to one broker."""
 
     __slots__ = (
+        "claimed_partitions",
         "connection",
         "empty_at",
         "has_more",
@@ -106,7 +107,6 @@ class _Link:
         "partitions",
         "room",
         "timer",
-        "told",
         "waits",
     )
 
@@ -124,7 +124,7 @@ class _Link:
         """Whether the latest request is a long poll or is overdue, so other brokers may be asked
         meanwhile.
         """
-        self.told: set[int] = set()
+        self.claimed_partitions: set[int] = set()
         """The partitions for which this broker already knows which tasks the worker holds."""
         self.timer: asyncio.TimerHandle | None = None
 
@@ -149,7 +149,7 @@ class Worker:
         topic: TopicView,
         config: QueueConfig,
         *,
-        returns: Returns,
+        returns: UnstartedTaskHandler,
         owner: object,
         call_soon: Callable[..., object],
     ) -> None:
@@ -159,7 +159,7 @@ class Worker:
         task). The reference to the task is weak, so a task that user code drops is garbage-collected and
         retried.
         """
-        self.given_back: dict[tuple[int, int], object] = {}
+        self.pending_returns: dict[tuple[int, int], object] = {}
         """Maps (partition, offset) to the ``held`` entry of each returned task, until its leader confirms the
         return. These tasks must not be claimed at a new leader, because nothing would ever release them
         again.
@@ -179,14 +179,14 @@ class Worker:
         self._config = config
         self._group = config.group
         self._limit_ms = 0 if config.time_limit is None else max(int(config.time_limit * 1000), 1)
-        self.reports: Final = Reports(cluster, topic, config.group, self.id, self._limit_ms)
-        self.marks: Final = Marks(cluster, topic, config.group, self.id, self._report, self._is_held)
+        self.reports: Final = TaskReporter(cluster, topic, config.group, self.id, self._limit_ms)
+        self.marks: Final = MarkSender(cluster, topic, config.group, self.id, self._report, self._is_held)
         self._clock_s = cluster.runtime.clock_s
-        self._doubtful: set[Task] = set()
+        self._unconfirmed: set[Task] = set()
         """Tasks that may already have been redelivered. They are withheld from receivers until their leader
         confirms that this worker still holds them.
         """
-        self._looks: asyncio.TimerHandle | None = None
+        self._backlog_timer: asyncio.TimerHandle | None = None
         """Timer that checks whether receivers blocked by their backlog limit may get tasks again."""
         self._expects_priorities = config.order == "priority"
         self._returns = returns
@@ -194,70 +194,70 @@ class Worker:
         self._loop = asyncio.get_running_loop()
         self._ready: deque[Task] = deque()
         """Fetched tasks that have not been handed to a receiver yet."""
-        self._takers: dict[ref[Taker], None] = {}
+        self._receivers: dict[ref[TaskReceiver], None] = {}
         """Every receiver that has asked for tasks. This is not a WeakSet, because a thread that drops its
         receiver would modify the set during iteration.
         """
-        self._waiting: dict[Taker, None] = {}
-        self._links: dict[RpcConnection, _Link] = {}
+        self._waiting: dict[TaskReceiver, None] = {}
+        self._links: dict[RpcConnection, _BrokerLink] = {}
         self._seeking: set[PartitionView] = set()
-        self._suspects = 0
+        self._failed_held_count = 0
         """The number of held tasks that have failed before."""
-        self._numbers = 0
-        self._turn = 0
+        self._last_request_number = 0
+        self._round_robin_index = 0
         self._failures = 0
         self._is_closed = False
         self._is_stopped = False
         self._is_full = False
         self._has_warned = False
-        self._pause: asyncio.TimerHandle | None = None
+        self._backoff_timer: asyncio.TimerHandle | None = None
         """Backoff timer after an error. No tasks are requested until it fires."""
-        self._watch: asyncio.TimerHandle | None = None
+        self._stuck_timer: asyncio.TimerHandle | None = None
         """Timer that checks for tasks stuck behind a slow one."""
-        self._asks_soon: asyncio.TimerHandle | None = None
+        self._update_timer: asyncio.TimerHandle | None = None
         """Timer that calls :meth:`update` shortly after all receivers have been given tasks."""
         cluster.leaders_changed[self._leaders_changed] = None
 
     # -- receivers -------------------------------------------------------------------------------------------
 
-    def ask(self, taker: Taker) -> None:
+    def ask(self, receiver: TaskReceiver) -> None:
         """Register a receiver as waiting, and hand it tasks as soon as there are any."""
-        if taker.chunk.is_doubtful:
-            self._keep(taker.chunk.take_back())
-        if taker.chunk.at < len(taker.chunk.tasks) or taker.error is not None:
-            taker.tell()  # the receiver's previous wait was interrupted before it saw the response
+        if receiver.chunk.needs_confirmation:
+            self._requeue_front(receiver.chunk.take_back())
+        if receiver.chunk.at < len(receiver.chunk.tasks) or receiver.error is not None:
+            receiver.wake()  # the receiver's previous wait was interrupted before it saw the response
             return
         if self._is_closed:
-            taker.error = Closed("the queue is closed")
-            taker.tell()
+            receiver.error = Closed("the queue is closed")
+            receiver.wake()
             return
         if self._is_stopped:
-            taker.tell()
+            receiver.wake()
             return
         # The receiver may have belonged to the worker of a deleted topic with the same name.
-        taker._worker = self
-        taker.come_back(self._loop.time())
-        if not taker.allowed and self._looks is None:
-            self._looks = self._loop.call_later(LOOK_S, self._look_at_open_tasks)
-        self._takers[ref(taker)] = None
-        self._waiting[taker] = None
+        receiver._worker = self
+        receiver.finish_chunk(self._loop.time())
+        if not receiver.allowed and self._backlog_timer is None:
+            self._backlog_timer = self._loop.call_later(BACKLOG_CHECK_INTERVAL_S, self._check_backlog_limits)
+        self._receivers[ref(receiver)] = None
+        self._waiting[receiver] = None
         self._hand_out()
         self.update()
 
-    def _look_at_open_tasks(self) -> None:
-        self._looks = None
-        held_back = [taker for taker in self._waiting if not taker.allowed]
-        for taker in held_back:
-            taker.come_back(self._loop.time())
-        if any(taker.allowed for taker in held_back):
+    def _check_backlog_limits(self) -> None:
+        self._backlog_timer = None
+        held_back = [receiver for receiver in self._waiting if not receiver.allowed]
+        for receiver in held_back:
+            receiver.finish_chunk(self._loop.time())
+        if any(receiver.allowed for receiver in held_back):
             self._hand_out()
             self.update()
-        if not all(taker.allowed for taker in held_back):
-            self._looks = self._loop.call_later(LOOK_S, self._look_at_open_tasks)
+        if not all(receiver.allowed for receiver in held_back):
+            self._backlog_timer = self._loop.call_later(BACKLOG_CHECK_INTERVAL_S, self._check_backlog_limits)
 
-    def stop_asking(self, taker: Taker) -> None:
+    def cancel_wait(self, receiver: TaskReceiver) -> None:
         """Remove a receiver from those waiting for tasks."""
-        self._waiting.pop(taker, None)
+        self._waiting.pop(receiver, None)
         self.update()
 
     @property
@@ -266,17 +266,17 @@ class Worker:
         return self._topic.partitions[0].deleted
 
     @property
-    def is_awaited(self) -> bool:
+    def has_waiters(self) -> bool:
         """Whether any receiver is waiting for tasks."""
         return bool(self._waiting)
 
-    def put_back(self, chunk: Chunk) -> None:
+    def put_back(self, chunk: TaskChunk) -> None:
         """Take back the unstarted tasks of a receiver that has gone away, and offer them to the other
         receivers.
         """
         if self._is_closed:
             return
-        self._keep(chunk.take_back())
+        self._requeue_front(chunk.take_back())
         self._hand_out()
         self._give_back_surplus()
 
@@ -284,8 +284,8 @@ class Worker:
         """Pause or resume taking tasks, depending on whether unwritten results are using too much memory."""
         if is_full != self._is_full:
             self._is_full = is_full
-            for taker in filter(None, (each() for each in list(self._takers))) if is_full else ():
-                self._keep(taker.chunk.take_back())
+            for receiver in filter(None, (each() for each in list(self._receivers))) if is_full else ():
+                self._requeue_front(receiver.chunk.take_back())
             self._hand_out()
             self._give_back_surplus()
             self.update()
@@ -295,11 +295,11 @@ class Worker:
         any.
         """
         self._is_stopped = True
-        for taker in filter(None, (each() for each in list(self._takers))):
-            self._keep(taker.chunk.take_back())
+        for receiver in filter(None, (each() for each in list(self._receivers))):
+            self._requeue_front(receiver.chunk.take_back())
         waiting, self._waiting = self._waiting, {}
-        for taker in waiting:
-            taker.tell()
+        for receiver in waiting:
+            receiver.wake()
         self._give_back_surplus()
         self.update()
 
@@ -307,53 +307,53 @@ class Worker:
         if self._is_full:
             return
         ready = self._ready
-        for taker in list(self._waiting):
+        for receiver in list(self._waiting):
             if not ready:
                 return
-            count = min(taker.at_once, -(-len(ready) // len(self._waiting)))
+            count = min(receiver.chunk_size, -(-len(ready) // len(self._waiting)))
             tasks: list[Task] = []
             while ready and len(tasks) < count:
                 task = ready.popleft()
                 if not task.is_lost:
                     tasks.append(task)
-            if tasks and min(map(_safe_until, tasks)) < self._clock_s():
-                if self._doubtful:
+            if tasks and min(map(_start_deadline, tasks)) < self._clock_s():
+                if self._unconfirmed:
                     ready.extendleft(reversed(tasks))
                     return
-                self._keep([task for task in tasks if task._safe_until == math.inf])
-                self._doubtful.update(task for task in tasks if task._safe_until < math.inf)
-                self.reports.begin(tasks, self._confirmed)
+                self._requeue_front([task for task in tasks if task._start_deadline == math.inf])
+                self._unconfirmed.update(task for task in tasks if task._start_deadline < math.inf)
+                self.reports.begin(tasks, self._on_leases_confirmed)
             elif tasks:
-                del self._waiting[taker]
-                self._give(taker, tasks)
-                if self._watch is None and (len(tasks) > 1 or ready):
-                    self._watch = self._loop.call_later(STUCK_S, self._look_for_stuck)
+                del self._waiting[receiver]
+                self._give(receiver, tasks)
+                if self._stuck_timer is None and (len(tasks) > 1 or ready):
+                    self._stuck_timer = self._loop.call_later(STUCK_CHECK_INTERVAL_S, self._check_for_stuck)
 
-    def _give(self, taker: Taker, tasks: list[Task]) -> None:
+    def _give(self, receiver: TaskReceiver, tasks: list[Task]) -> None:
         """Hand a chunk to a receiver, and report its first task as started.
 
         The receiver reports each further task itself if direct connections are available. Otherwise all are
         reported now.
         """
-        partitions = {task.partition for task in tasks if task._safe_until < math.inf}
-        able = [self.marks.can_mark(each) for each in partitions] if taker.marks and len(tasks) > 1 else []
+        partitions = {task.partition for task in tasks if task._start_deadline < math.inf}
+        able = [self.marks.can_mark(each) for each in partitions] if receiver.marks and len(tasks) > 1 else []
         if None in able:
-            self._keep(tasks[1:])
+            self._requeue_front(tasks[1:])
             del tasks[1:]
         self._report(tasks[:1] if able and all(able) else tasks)
-        taker.give(tasks, self.marks.begin if self.marks.is_used else None)
+        receiver.give(tasks, self.marks.begin if self.marks.is_used else None)
 
     def _report(self, tasks: list[Task]) -> None:
-        self.reports.begin(tasks, self._reported)
+        self.reports.begin(tasks, self._on_start_reported)
 
     def _is_held(self, task: Task) -> bool:
         held = self.held.get(task.partition, {}).get(task.offset)
         return held is not None and held[2]() is task
 
-    def _reported(self, tasks: list[Task], refused: Runs | None) -> None:
+    def _on_start_reported(self, tasks: list[Task], refused: Runs | None) -> None:
         if refused is None:  # The report failed, so claim all held tasks at the partition's current leader.
             for link in self._links.values():
-                link.told.discard(tasks[0].partition)
+                link.claimed_partitions.discard(tasks[0].partition)
             self.update()
         elif refused:
             lost = [
@@ -361,65 +361,65 @@ class Worker:
             ]
             self.lose(tasks[0].partition, Runs.of(lost))
 
-    def _confirmed(self, tasks: list[Task], refused: Runs | None) -> None:
+    def _on_leases_confirmed(self, tasks: list[Task], refused: Runs | None) -> None:
         """Handle a leader's response about which of these unconfirmed tasks this worker still holds."""
-        self._doubtful.difference_update(tasks)
+        self._unconfirmed.difference_update(tasks)
         if self._is_closed:
             return
         if refused is not None:
-            self._reported(tasks, refused)
+            self._on_start_reported(tasks, refused)
         else:
             for task in tasks:
                 if not task.is_lost:
-                    self._returns.not_begun(task, 0)
-        self._keep(tasks)
+                    self._returns.release_unstarted(task, 0)
+        self._requeue_front(tasks)
         self._hand_out()
         self._give_back_surplus()
         self.update()
 
-    def _look_for_stuck(self) -> None:
+    def _check_for_stuck(self) -> None:
         """Take back tasks that are queued behind a slow one, and pass them to other receivers or workers."""
-        self._watch = None
+        self._stuck_timer = None
         if self._is_closed:
             return
         waits = False
-        for each in list(self._takers):
-            taker = each()
-            if taker is None or taker in self._waiting:
+        for each in list(self._receivers):
+            receiver = each()
+            if receiver is None or receiver in self._waiting:
                 continue
-            if taker.is_stuck():
-                self._keep(taker.chunk.take_back())
-            waits |= taker.chunk.at < len(taker.chunk.tasks)
+            if receiver.is_stuck():
+                self._requeue_front(receiver.chunk.take_back())
+            waits |= receiver.chunk.at < len(receiver.chunk.tasks)
         self._hand_out()
         self._give_back_surplus()
         self.update()
-        if self._watch is None and (waits or self._ready):
-            self._watch = self._loop.call_later(STUCK_S, self._look_for_stuck)
+        if self._stuck_timer is None and (waits or self._ready):
+            self._stuck_timer = self._loop.call_later(STUCK_CHECK_INTERVAL_S, self._check_for_stuck)
 
-    def _keep(self, tasks: list[Task]) -> None:
+    def _requeue_front(self, tasks: list[Task]) -> None:
         """Put these tasks at the front of the ready queue, so that they are handed out next."""
         self._ready.extendleft(reversed([task for task in tasks if not task.is_lost and not task.is_over]))
 
-    def _room(self) -> int:
+    def _wanted_count(self) -> int:
         """Return how many more tasks this process wants. A negative number means that it has a surplus.
 
         Nothing is prefetched while the worker holds a task that may have crashed its previous worker.
         """
         if self._is_full or self._is_stopped:
             return -len(self._ready)
-        wanted = sum(taker.wanted for taker in self._waiting)
-        return max(wanted - len(self._doubtful), 0) + self._ahead() - len(self._ready)
+        wanted = sum(receiver.wanted for receiver in self._waiting)
+        return max(wanted - len(self._unconfirmed), 0) + self._prefetch_target() - len(self._ready)
 
-    def _ahead(self) -> int:
-        if self._suspects or self._is_full or self._is_stopped:
+    def _prefetch_target(self) -> int:
+        if self._failed_held_count or self._is_full or self._is_stopped:
             return 0
         ahead = 0
-        for each in list(self._takers):
-            taker = each()
-            if taker is None:
-                del self._takers[each]
-            elif taker not in self._waiting:
-                ahead += taker.ahead
+        for each in list(self._receivers):
+            receiver = each()
+            if receiver is None:
+                del self._receivers[each]
+            elif receiver not in self._waiting:
+                ahead += receiver.ahead
         return min(ahead, 2 * CHUNK_MAX)
 
     def _give_back_surplus(self) -> None:
@@ -429,11 +429,11 @@ class Worker:
         """
         if not self._ready:
             return
-        surplus = -self._room()
+        surplus = -self._wanted_count()
         is_wanted = not any(link.has_more for link in self._links.values())
-        if surplus > self._ahead() * (1 if is_wanted else _SURPLUS_KEPT):
+        if surplus > self._prefetch_target() * (1 if is_wanted else _SURPLUS_FACTOR):
             for _ in range(surplus):
-                self._returns.not_begun(self._ready.pop(), 0)
+                self._returns.release_unstarted(self._ready.pop(), 0)
 
     # -- leaders ---------------------------------------------------------------------------------------------
 
@@ -445,29 +445,33 @@ class Worker:
 
     def update(self) -> None:
         """Send whichever task requests, claims and heartbeats the current state calls for."""
-        if self._asks_soon is not None:
-            self._asks_soon.cancel()
-            self._asks_soon = None
-        if self._is_closed or self._pause is not None:
+        if self._update_timer is not None:
+            self._update_timer.cancel()
+            self._update_timer = None
+        if self._is_closed or self._backoff_timer is not None:
             return
         self._find_links()
-        room = self._room()
-        ahead = self._ahead()
-        wants = any(taker.allowed for taker in self._waiting) or room > ahead // 2
+        room = self._wanted_count()
+        ahead = self._prefetch_target()
+        wants = any(receiver.allowed for receiver in self._waiting) or room > ahead // 2
         now = self._loop.time()
         asked = self._choose(now) if wants and room > 0 else []
         for link in list(self._links.values()):
-            untold = [each for each in link.partitions if self.held.get(each) and each not in link.told]
+            unclaimed = [
+                each
+                for each in link.partitions
+                if self.held.get(each) and each not in link.claimed_partitions
+            ]
             if link in asked:
-                if not link.number or not link.room or untold:
+                if not link.number or not link.room or unclaimed:
                     waits = not any(each.has_more for each in self._links.values())
-                    self._send(link, min(room, 2 * CHUNK_MAX), WAIT_MS if waits else 0, untold)
-            elif untold or (link.number and link.room and not wants and not ahead):
+                    self._send(link, min(room, 2 * CHUNK_MAX), LONG_POLL_MS if waits else 0, unclaimed)
+            elif unclaimed or (link.number and link.room and not wants and not ahead):
                 # Tell the broker which tasks are held, or cancel a request for tasks that are no longer
                 # wanted.
-                self._send(link, 0, WAIT_MS if self._has_tasks_of(link) else 0, untold)
+                self._send(link, 0, LONG_POLL_MS if self._has_tasks_of(link) else 0, unclaimed)
             elif not link.number and link.timer is None and self._has_tasks_of(link):
-                link.timer = self._loop.call_later(_SIGN_S, self._give_sign, link)
+                link.timer = self._loop.call_later(_HEARTBEAT_DELAY_S, self._send_heartbeat, link)
 
     def _find_links(self) -> None:
         for link in self._links.values():
@@ -482,14 +486,14 @@ class Worker:
                     self._seek(view)
                 continue
             if connection not in self._links:
-                self._links[connection] = _Link(connection)
+                self._links[connection] = _BrokerLink(connection)
             self._links[connection].partitions.append(view.index)
         for link in list(self._links.values()):
-            link.told.intersection_update(link.partitions)
+            link.claimed_partitions.intersection_update(link.partitions)
             if not link.partitions:
                 self._drop(link)
 
-    def _choose(self, now: float) -> list[_Link]:
+    def _choose(self, now: float) -> list[_BrokerLink]:
         """Choose the brokers to ask for tasks: one that may have more, in round-robin order, or all if none
         has more.
         """
@@ -501,20 +505,21 @@ class Worker:
         able = [
             link
             for link in links
-            if not (link.number and link.room) and (link.has_more or now - link.empty_at > _EMPTY_S)
+            if not (link.number and link.room)
+            and (link.has_more or now - link.empty_at > _EMPTY_LEADER_SKIP_S)
         ]
-        self._turn += 1
-        return [able[self._turn % len(able)]] if able else []
+        self._round_robin_index += 1
+        return [able[self._round_robin_index % len(able)]] if able else []
 
-    def _has_tasks_of(self, link: _Link) -> bool:
+    def _has_tasks_of(self, link: _BrokerLink) -> bool:
         return any(self.held.get(partition) for partition in link.partitions)
 
     def _seek(self, view: PartitionView) -> None:
         if view not in self._seeking:
             self._seeking.add(view)
-            self._cluster.seek_leader(view).add_done_callback(partial(self._found, view))
+            self._cluster.seek_leader(view).add_done_callback(partial(self._on_leader_found, view))
 
-    def _found(self, view: PartitionView, future: asyncio.Future[RpcConnection]) -> None:
+    def _on_leader_found(self, view: PartitionView, future: asyncio.Future[RpcConnection]) -> None:
         self._seeking.discard(view)
         error = None if future.cancelled() else future.exception()
         if isinstance(error, RaftlogError) and not self._is_closed:
@@ -522,24 +527,24 @@ class Worker:
         else:
             self.update()
 
-    def _drop(self, link: _Link) -> None:
+    def _drop(self, link: _BrokerLink) -> None:
         self._links.pop(link.connection, None)
         if link.timer is not None:
             link.timer.cancel()
 
     # -- requests --------------------------------------------------------------------------------------------
 
-    def _give_sign(self, link: _Link) -> None:
+    def _send_heartbeat(self, link: _BrokerLink) -> None:
         link.timer = None
         if not link.number and self._links.get(link.connection) is link and self._has_tasks_of(link):
-            self._send(link, 0, WAIT_MS, [])
+            self._send(link, 0, LONG_POLL_MS, [])
 
-    def _send(self, link: _Link, room: int, wait_ms: int, untold: list[int]) -> None:
+    def _send(self, link: _BrokerLink, room: int, wait_ms: int, unclaimed: list[int]) -> None:
         if link.timer is not None:
             link.timer.cancel()
-        self._numbers += 1
-        link.number, link.room, link.waits = self._numbers, room, wait_ms > 0
-        link.told.update(untold)
+        self._last_request_number += 1
+        link.number, link.room, link.waits = self._last_request_number, room, wait_ms > 0
+        link.claimed_partitions.update(unclaimed)
         request = TakeTasksRequest(
             self._topic.topic_id,
             self._group,
@@ -548,7 +553,7 @@ class Worker:
             8 << 20,
             wait_ms,
             self._limit_ms,
-            [self._describe(each) for each in untold],
+            [self._describe(each) for each in unclaimed],
             self._config.order == "key",
             self._config.order == "priority",
             self._config.rate_limit or 0.0,
@@ -557,21 +562,26 @@ class Worker:
         )
         expected_s = wait_ms / 1000
         link.timer = self._loop.call_later(
-            expected_s + LATE_ANSWER_S, self._is_late, link, self._loop.time() + expected_s + _LATE_S
+            expected_s + OVERDUE_RESPONSE_S,
+            self._on_response_overdue,
+            link,
+            self._loop.time() + expected_s + _RESPONSE_TIMEOUT_S,
         )
-        link.connection.ask(request, (), partial(self._answered, link, self._numbers, self._clock_s()))
-        for partition in untold:
+        link.connection.ask(
+            request, (), partial(self._on_response, link, self._last_request_number, self._clock_s())
+        )
+        for partition in unclaimed:
             for task in filter(None, (find() for _, _, find in self.held[partition].values())):
                 self.reports.progress(task)
 
-    def _is_late(self, link: _Link, ends_at: float) -> None:
+    def _on_response_overdue(self, link: _BrokerLink, ends_at: float) -> None:
         """Handle an overdue response. Let other brokers be asked, refresh the metadata in case leadership has
         moved, and close the connection at ``ends_at``.
         """
         if self._loop.time() >= ends_at:
             link.connection.close()
             return
-        link.timer = self._loop.call_later(LATE_ANSWER_S, self._is_late, link, ends_at)
+        link.timer = self._loop.call_later(OVERDUE_RESPONSE_S, self._on_response_overdue, link, ends_at)
         link.waits = True
         self._cluster.refresh_soon([self._topic.name])
         self.update()
@@ -580,7 +590,7 @@ class Worker:
         tasks = self.held[partition]
         by_attempt: dict[int, Runs] = {}
         for offset, held in tasks.items():
-            if self.given_back.get((partition, offset)) is not held:
+            if self.pending_returns.get((partition, offset)) is not held:
                 by_attempt.setdefault(held[1] + 1, Runs()).add(offset, offset + 1)
         return HeldTasks(
             partition,
@@ -588,9 +598,9 @@ class Worker:
             tasks[max(tasks)][0],
         )
 
-    def _answered(
+    def _on_response(
         self,
-        link: _Link,
+        link: _BrokerLink,
         number: int,
         asked_at: float,
         response: TakeTasksResponse | None,
@@ -606,20 +616,23 @@ class Worker:
             return  # the leave request sent by close() releases any tasks in this response
         try:
             if error is not None:
-                self._failed(link, error)
+                self._on_request_error(link, error)
                 return
             assert response is not None, "expected either a response or an error"
             assert payload is not None, "expected either a response or an error"
             if any(row.partition >= len(self._topic.partitions) for row in response.partitions):
-                self._cluster.spawn(self._answered_by_new_partitions(link, asked_at, response, payload))
+                self._cluster.spawn(self._on_response_with_new_partitions(link, asked_at, response, payload))
                 return
             self._failures = 0
             for worker in response.gone:
                 self._returns.worker_lost(worker)
             self.takes_results = response.takes_results
             is_new = response.waited_ms >= 0
-            self._take_in(
-                link, response, payload, asked_at + response.waited_ms / 1000 + SAFE_S if is_new else math.inf
+            self._process_response(
+                link,
+                response,
+                payload,
+                asked_at + response.waited_ms / 1000 + SAFE_START_WINDOW_S if is_new else math.inf,
             )
             if not is_new and (self._has_rate or self._config.order == "priority"):
                 self.fail(
@@ -631,14 +644,14 @@ class Worker:
             self._give_back_surplus()
             if self._waiting:
                 self.update()
-            elif self._asks_soon is None:
-                self._asks_soon = self._loop.call_later(_BREATH_S, self.update)
+            elif self._update_timer is None:
+                self._update_timer = self._loop.call_later(_REFETCH_DELAY_S, self.update)
         except Exception as bug:  # a connection callback must not raise
             self.fail(RaftlogError(f"the queue cannot continue after an internal error: {bug!r}"))
             log.exception("internal error in queue %s of topic %s", self._group, self._topic.name)
 
-    async def _answered_by_new_partitions(
-        self, link: _Link, asked_at: float, response: TakeTasksResponse, payload: memoryview
+    async def _on_response_with_new_partitions(
+        self, link: _BrokerLink, asked_at: float, response: TakeTasksResponse, payload: memoryview
     ) -> None:
         """Process a response with tasks from newly added partitions, once the metadata includes those
         partitions.
@@ -649,16 +662,16 @@ class Worker:
                 return
             self._cluster.refresh_soon([self._topic.name])
             await asyncio.sleep(_REFRESH_S)
-        self._answered(link, -1, asked_at, response, payload, None)
+        self._on_response(link, -1, asked_at, response, payload, None)
 
-    def _take_in(
-        self, link: _Link, response: TakeTasksResponse, payload: memoryview, safe_until: float
+    def _process_response(
+        self, link: _BrokerLink, response: TakeTasksResponse, payload: memoryview, start_deadline: float
     ) -> None:
         at = 0
         came = False
         for row in response.partitions:
             if row.error is not None:
-                self._refused(
+                self._on_partition_error(
                     link, row.partition, from_wire(row.error.name, row.error.message, row.error.details)
                 )
             if row.lost:
@@ -668,15 +681,15 @@ class Worker:
                 if self._topic.partitions[row.partition].leader != link.connection.peer.broker_id:
                     # The cached leader is stale, and the acknowledgements must go to this broker.
                     self._cluster.refresh_soon([self._topic.name])
-                self._decode(row, payload[at : at + row.length], safe_until)
-                link.told.add(row.partition)
+                self._decode(row, payload[at : at + row.length], start_deadline)
+                link.claimed_partitions.add(row.partition)
             at += row.length
         if came or link.room:
             link.has_more = response.more
             if not response.more:
                 link.empty_at = self._loop.time()
 
-    def _decode(self, row: TakenTasks, frames: memoryview, safe_until: float) -> None:
+    def _decode(self, row: TakenTasks, frames: memoryview, start_deadline: float) -> None:
         """Decode the received batches, and create a task for each record that is leased to this worker."""
         mine, failed = Runs.unpack(row.tasks), dict(row.failed)
         found = self.held.setdefault(row.partition, {})
@@ -715,18 +728,18 @@ class Worker:
                     is_suspect=row.is_suspect,
                     _term=term,
                     _owner=self._owner,
-                    _safe_until=safe_until,
+                    _start_deadline=start_deadline,
                 )
                 if offset in found:  # an earlier attempt, whose outcome the leader has not confirmed yet
                     self.lose(row.partition, Runs.of((offset,)))
                 found[offset] = term, times, ref(task)
-                self._suspects += times > 0
+                self._failed_held_count += times > 0
                 wait_ms = self._read_headers(task) - now_ms if record.headers else 0
                 if wait_ms > 0:
-                    self._returns.not_begun(task, wait_ms)
+                    self._returns.release_unstarted(task, wait_ms)
                 elif times > self._config.retries:
-                    self.reports.begin([task], self._reported)
-                    self._returns.worn_out(task)
+                    self.reports.begin([task], self._on_start_reported)
+                    self._returns.attempts_exhausted(task)
                 else:
                     self._ready.append(task)
         if len(taken) < mine.size:
@@ -771,42 +784,42 @@ class Worker:
             found = [held.pop(offset) for offset in tasks.offsets() if offset in held]
         else:
             found = [held.pop(offset) for offset in [each for each in held if each in tasks]]
-        self._suspects -= sum(failed > 0 for _, failed, _ in found)
+        self._failed_held_count -= sum(failed > 0 for _, failed, _ in found)
         if self.marks.is_used and not held and not any(self.held.values()):
-            self.marks.rest()
+            self.marks.reset()
         return found
 
-    def _refused(self, link: _Link, partition: int, error: RaftlogError) -> None:
+    def _on_partition_error(self, link: _BrokerLink, partition: int, error: RaftlogError) -> None:
         """Handle an error for one partition, such as a leader change or a failed read."""
-        link.told.discard(partition)
+        link.claimed_partitions.discard(partition)
         if isinstance(error, NotLeader):
             view = self._topic.partitions[partition]
-            self._cluster.note_refusal(view, link.connection, error)
+            self._cluster.note_not_leader(view, link.connection, error)
             self._cluster.refresh_soon([self._topic.name])
         elif error.retriable:
-            self._rest()
+            self._back_off()
         else:
             self.fail(error)
 
-    def _failed(self, link: _Link, error: RaftlogError) -> None:
+    def _on_request_error(self, link: _BrokerLink, error: RaftlogError) -> None:
         if link.connection.closed:
             self._drop(link)
         else:
-            link.told.clear()
+            link.claimed_partitions.clear()
         if error.retriable:
-            self._rest()
+            self._back_off()
         else:
             self.fail(error)
 
-    def _rest(self) -> None:
+    def _back_off(self) -> None:
         """Back off before sending further requests."""
         self._failures += 1
-        if self._pause is None:
+        if self._backoff_timer is None:
             delay = BACKOFF.delay(self._failures, self._cluster.runtime.random)
-            self._pause = self._loop.call_later(delay, self._go_on)
+            self._backoff_timer = self._loop.call_later(delay, self._end_backoff)
 
-    def _go_on(self) -> None:
-        self._pause = None
+    def _end_backoff(self) -> None:
+        self._backoff_timer = None
         self.update()
 
     # -- shutdown --------------------------------------------------------------------------------------------
@@ -818,9 +831,9 @@ class Worker:
         recreated.
         """
         waiting, self._waiting = self._waiting, {}
-        for taker in waiting:
-            taker.error = None if self.is_outdated else error
-            taker.tell()
+        for receiver in waiting:
+            receiver.error = None if self.is_outdated else error
+            receiver.wake()
 
     async def close(self) -> None:
         """Tell all brokers that this worker is leaving, which releases the tasks that it still holds."""
@@ -830,18 +843,18 @@ class Worker:
         self._cluster.leaders_changed.pop(self._leaders_changed, None)
         self.reports.close()
         self.marks.close()
-        for timer in (self._pause, self._watch, self._asks_soon, self._looks):
+        for timer in (self._backoff_timer, self._stuck_timer, self._update_timer, self._backlog_timer):
             if timer is not None:
                 timer.cancel()
         self.fail(Closed("the queue is closed"))
-        goodbyes: list[asyncio.Future[Any]] = []
+        leave_requests: list[asyncio.Future[Any]] = []
         for link in list(self._links.values()):
             self._drop(link)
             if not link.connection.closed:
                 request = TakeTasksRequest(self._topic.topic_id, self._group, self.id, -1, 0, 0)
-                goodbyes.append(link.connection.request(request))
-        if goodbyes:
-            done, late = await asyncio.wait(goodbyes, timeout=2.0)
+                leave_requests.append(link.connection.request(request))
+        if leave_requests:
+            done, late = await asyncio.wait(leave_requests, timeout=2.0)
             for each in late:
                 each.cancel()
             for each in done:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Generic, ParamSpec, overload
 
 from raftlog.client.cluster.io_handle import IoHandle
-from raftlog.client.cluster.process_client import Connects, ProcessClient
+from raftlog.client.cluster.process_client import HasProcessClient, ProcessClient
 from raftlog.client.runs.core import RunCore
 from raftlog.errors import SerializationError
 from raftlog.record.value_types import PlainT, Undeclared, ValueT
@@ -29,7 +29,12 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
     """
 
     def __init__(
-        self, owner: Connects, client: ProcessClient, name: str, serde: Serde[Any], retention_ms: Span | None
+        self,
+        owner: HasProcessClient,
+        client: ProcessClient,
+        name: str,
+        serde: Serde[Any],
+        retention_ms: Span | None,
     ) -> None:
         super().__init__("run", owner, client)
         self._own(self._io.call(_open(client, name, serde, retention_ms)))

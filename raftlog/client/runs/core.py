@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.runs.records import BYTES, NONE, Kept
+from raftlog.client.runs.records import BYTES, NONE, StoredResult
 from raftlog.client.runs.store import RETENTION_MS_MIN, Changes, RunStore
 from raftlog.errors import (
     Closed,
@@ -34,13 +34,13 @@ from raftlog.units import Span, number_in
 log = logging.getLogger("raftlog.client")
 
 NAME_LENGTH_MAX: Final = 200
-KEEP_S: Final = 600.0
+STORE_TIMEOUT_S: Final = 600.0
 """How long to keep trying to store a result while the cluster is unavailable. This is generous because the
 step may have taken hours.
 """
-_TOGETHER_MAX: Final = 1_000
+_RESULTS_PER_TRANSACTION_MAX: Final = 1_000
 """Maximum number of concurrently finished steps whose results are committed in one transaction."""
-_TOGETHER_BYTES_MAX: Final = 64 * 1024
+_BATCHED_RESULT_BYTES_MAX: Final = 64 * 1024
 """A result larger than this is not added to another step's transaction."""
 _RETENTION_MS_MAX: Final = 2**62
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
@@ -80,14 +80,14 @@ class RunCore:
         """Allows one write at a time, because steps may finish on several threads but a producer has only one
         open transaction.
         """
-        self._ended: OrderedDict[str, Kept] = OrderedDict()
+        self._pending_results: OrderedDict[str, StoredResult] = OrderedDict()
         """Results of finished steps that are waiting to be committed."""
-        self._begun: set[str] = set()
+        self._started_steps: set[str] = set()
         self._renewals: asyncio.Task[None] | None = None
         self._is_closed = False
 
     @property
-    def kept(self) -> dict[str, Kept]:
+    def kept(self) -> dict[str, StoredResult]:
         """The stored result of each finished step, by step name and in order of completion."""
         return self._store.kept
 
@@ -119,7 +119,7 @@ class RunCore:
             async with self._writing:
                 try:
                     if store.renewal_in_s <= 0:
-                        await store.write({}, KEEP_S)
+                        await store.write({}, STORE_TIMEOUT_S)
                 except ProducerFenced:  # the current step raises this error when it stores its result
                     return
                 except RaftlogError as error:
@@ -127,45 +127,45 @@ class RunCore:
 
     # -- steps -----------------------------------------------------------------------------------------------
 
-    def begin(self, step: str) -> Kept | None:
+    def begin(self, step: str) -> StoredResult | None:
         """Register the start of a step, and return its stored result if it has one. Thread-safe.
 
         Raises:
             ConfigError: this program has already used the step name.
         """
         check_name(step, "a step")
-        if step in self._begun:
+        if step in self._started_steps:
             raise ConfigError(
                 f"run {self.name!r} already has a step named {step!r}, and reusing the name would return "
                 "that step's result",
                 hint='give each step a unique name, such as f"load {day}"',
             )
-        self._begun.add(step)
+        self._started_steps.add(step)
         return self.kept.get(step)
 
     def failed(self, step: str) -> None:
         """Allow a step that raised to be started again under the same name."""
-        self._begun.discard(step)
+        self._started_steps.discard(step)
 
-    def encode(self, step: str, result: Any) -> Kept:
+    def encode(self, step: str, result: Any) -> StoredResult:
         """Serialise a step's result.
 
         Raises:
             SerializationError: the result cannot be serialised.
         """
         if result is None:
-            return Kept(b"", NONE)
+            return StoredResult(b"", NONE)
         if self._serde is json and isinstance(result, bytes):
-            return Kept(result, BYTES)
+            return StoredResult(result, BYTES)
         try:
-            return Kept(as_bytes(self._serde.serialize(result), "a serialised result"))
+            return StoredResult(as_bytes(self._serde.serialize(result), "a serialised result"))
         except Exception as error:  # user code may raise anything
             raise SerializationError(
                 f"cannot serialise the result of step {step!r}, of type {type(result).__name__}: {error}",
                 hint="return plain values and store the rest in files, or pass another serde to log.run",
             ) from error
 
-    def decode(self, step: str, kept: Kept) -> Any:
+    def decode(self, step: str, kept: StoredResult) -> Any:
         """Deserialise a stored result. New results go through this too, so a step returns the same value on
         every execution.
 
@@ -182,21 +182,21 @@ class RunCore:
                 hint="use the serde that wrote it, or delete it with run.forget()",
             ) from error
 
-    async def keep(self, step: str, kept: Kept) -> None:
+    async def keep(self, step: str, kept: StoredResult) -> None:
         """Commit a step's result, together with those of other steps that have finished meanwhile.
 
         Raises:
             ProducerFenced: another program has taken over the run.
             RecordTooLarge: the result is too large.
-            RaftlogError: the cluster was unavailable for :data:`KEEP_S` seconds.
+            RaftlogError: the cluster was unavailable for :data:`STORE_TIMEOUT_S` seconds.
         """
-        self._ended[step] = kept
+        self._pending_results[step] = kept
         try:
             async with self._writing:
-                if step not in self._ended:
+                if step not in self._pending_results:
                     return
-                waiting = islice(self._ended.items(), _TOGETHER_MAX)
-                small = takewhile(lambda each: len(each[1].value) <= _TOGETHER_BYTES_MAX, waiting)
+                waiting = islice(self._pending_results.items(), _RESULTS_PER_TRANSACTION_MAX)
+                small = takewhile(lambda each: len(each[1].value) <= _BATCHED_RESULT_BYTES_MAX, waiting)
                 results = {step: kept, **dict(small)}
                 try:
                     await self._write(results, f"the result of step {step!r} was not stored")
@@ -206,14 +206,14 @@ class RunCore:
                     results = {step: kept}  # another step's result may be the one that is too large
                     await self._write(results, f"the result of step {step!r} was not stored")
                 for each in results:
-                    self._ended.pop(each, None)
+                    self._pending_results.pop(each, None)
         except RecordTooLarge as error:
             raise RecordTooLarge(
                 f"the result of step {step!r} is too large: {error.message}",
                 hint="store it in a file or a topic, and return its location",
             ) from error
         finally:
-            self._ended.pop(step, None)
+            self._pending_results.pop(step, None)
 
     async def forget(self, steps: Sequence[str]) -> None:
         """Delete the results of these steps in one transaction, or all results if ``steps`` is empty.
@@ -228,16 +228,18 @@ class RunCore:
                     log.warning("run %r has no result of step %r to forget%s", self.name, each, remark)
             changes = dict.fromkeys(names or self.kept)
             await self._write(changes, "no results were deleted", renew=not names)
-            self._begun.difference_update(changes)
+            self._started_steps.difference_update(changes)
 
-    async def _write(self, changes: Changes, lost: str, seconds: float = KEEP_S, renew: bool = False) -> None:
+    async def _write(
+        self, changes: Changes, consequence: str, seconds: float = STORE_TIMEOUT_S, renew: bool = False
+    ) -> None:
         if self._is_closed:
-            raise Closed(f"run {self.name!r} is closed: {lost}")
+            raise Closed(f"run {self.name!r} is closed: {consequence}")
         try:
             await self._store.write(changes, seconds, renew=renew)
         except ProducerFenced as error:
             raise ProducerFenced(
-                f"another program has taken over run {self.name!r}: {lost}",
+                f"another program has taken over run {self.name!r}: {consequence}",
                 hint="let the other program continue the run",
             ) from error
 

@@ -33,7 +33,7 @@ BYTES: Final = b"bytes"
 _POLL_RECORDS: Final = 10_000
 
 
-class Kept(NamedTuple):
+class StoredResult(NamedTuple):
     """The stored result of a finished step."""
 
     value: bytes
@@ -46,7 +46,7 @@ class Kept(NamedTuple):
         return ((KIND_HEADER, self.kind),) if self.kind else ()
 
 
-class Head(msgspec.Struct, frozen=True):
+class HeadRecord(msgspec.Struct, frozen=True):
     """The JSON value of a head record, which starts a checkpoint of all the run's results."""
 
     run: str
@@ -59,30 +59,30 @@ class Head(msgspec.Struct, frozen=True):
 
 
 @dataclass(slots=True)
-class Contents:
+class RunContents:
     """The state of a run, rebuilt by replaying the records of its topic."""
 
-    head: Head | None = None
+    head: HeadRecord | None = None
     head_offset: int = 0
-    kept: dict[str, Kept] = field(default_factory=dict)
+    kept: dict[str, StoredResult] = field(default_factory=dict)
 
     def note(self, record: Record) -> None:
         """Apply the next record. Ignore records that were not written by a run."""
         try:
             if record.key is None:
-                self.head = msgspec.json.decode(record.value or b"", type=Head)
+                self.head = msgspec.json.decode(record.value or b"", type=HeadRecord)
                 self.head_offset, self.kept = record.offset, {}
             elif self.head is not None:
-                note_result(self.kept, record.key.decode(), record)
+                apply_result(self.kept, record.key.decode(), record)
         except (ValueError, RecursionError, msgspec.DecodeError):
             return
 
 
-def note_result(kept: dict[str, Kept], step: str, record: Record) -> None:
+def apply_result(kept: dict[str, StoredResult], step: str, record: Record) -> None:
     """Store a step's result as the newest entry of ``kept``, or remove it if the record is a tombstone."""
     kept.pop(step, None)
     if record.value is not None:
-        kept[step] = Kept(record.value, dict(record.headers).get(KIND_HEADER) or b"")
+        kept[step] = StoredResult(record.value, dict(record.headers).get(KIND_HEADER) or b"")
 
 
 async def read(cluster: ClusterClient, place: TopicPartition, note: Callable[[Record], None]) -> None:

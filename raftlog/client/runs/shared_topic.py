@@ -12,7 +12,7 @@ from typing import Final
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.aio.producer import Transaction
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.runs.records import Kept, note_result, read
+from raftlog.client.runs.records import StoredResult, apply_result, read
 from raftlog.errors import PermissionDenied
 from raftlog.record.types import Record, TopicPartition
 from raftlog.serde import json
@@ -27,9 +27,9 @@ def _partition_of(run: str) -> int:
     return zlib.crc32(run.encode()) % PARTITIONS
 
 
-async def results_of(cluster: ClusterClient, run: str) -> dict[str, Kept]:
+async def results_of(cluster: ClusterClient, run: str) -> dict[str, StoredResult]:
     """Return the run's results from the legacy shared topic, or none if the user may not read it."""
-    found: dict[str, Kept] = {}
+    found: dict[str, StoredResult] = {}
 
     def note(record: Record) -> None:
         try:
@@ -37,7 +37,7 @@ async def results_of(cluster: ClusterClient, run: str) -> dict[str, Kept]:
         except (ValueError, TypeError, RecursionError):  # not a record written by a run
             return
         if owner == run and isinstance(step, str):
-            note_result(found, step, record)
+            apply_result(found, step, record)
 
     topic = await cluster.topic(TOPIC, timeout=CALL_TIMEOUT_S)
     if len(topic.partitions) >= PARTITIONS:  # earlier releases rejected a topic with fewer partitions

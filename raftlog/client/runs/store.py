@@ -22,7 +22,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.cluster.waiting import Deadline
 from raftlog.client.runs import shared_topic, topics
-from raftlog.client.runs.records import Contents, Head, Kept, read
+from raftlog.client.runs.records import HeadRecord, RunContents, StoredResult, read
 from raftlog.config import ProducerConfig
 from raftlog.errors import (
     CommitInDoubt,
@@ -38,13 +38,13 @@ log = logging.getLogger("raftlog.client")
 
 TRANSACTIONAL_ID_PREFIX: Final = "raftlog.runs/"
 RETENTION_MS_MIN: Final = 60_000
-_TIMEOUT_MS: Final = 300_000
+_TRANSACTION_TIMEOUT_MS: Final = 300_000
 """The transaction timeout. It is long because one transaction may rewrite all results. Opening the run aborts
 an open transaction immediately anyway.
 """
 _RETRY_S: Final = 0.05
 
-Changes: TypeAlias = Mapping[str, Kept | None]
+Changes: TypeAlias = Mapping[str, StoredResult | None]
 """Maps step names to their new results. A value of None deletes the step's result."""
 
 
@@ -58,11 +58,11 @@ class RunStore:
     """
 
     def __init__(self, cluster: ClusterClient, name: str, retention_ms: int | None) -> None:
-        self.kept: dict[str, Kept] = {}
+        self.kept: dict[str, StoredResult] = {}
         """The stored result of each finished step, by step name and in order of completion."""
         self.topic_name: Final = topics.topic_of(name)
         self._cluster = cluster
-        self._head = Head(name, f"{cluster.runtime.random.getrandbits(128):032x}", retention_ms)
+        self._head = HeadRecord(name, f"{cluster.runtime.random.getrandbits(128):032x}", retention_ms)
         self._producer: Producer | None = None
         self._topic: TopicView | None = None
         """The run's topic, or None if it must be loaded before the next write."""
@@ -72,7 +72,7 @@ class RunStore:
         """Whether this program has written a head (checkpoint) record, after which results can simply be
         appended.
         """
-        self._moved: list[str] = []
+        self._migrated_steps: list[str] = []
         """Migrated steps that have yet to be deleted from the legacy shared topic."""
         self._sweep: asyncio.Task[None] | None = None
 
@@ -81,9 +81,11 @@ class RunStore:
         """The interval, in seconds, at which :meth:`write` must be called to keep the results from
         expiring.
         """
-        shown = None if self._topic is None else self._topic.config.get("retention_ms")
+        topic_retention_ms = None if self._topic is None else self._topic.config.get("retention_ms")
         limits = [
-            max(each, RETENTION_MS_MIN) for each in (shown, self._head.retention_ms) if each is not None
+            max(each, RETENTION_MS_MIN)
+            for each in (topic_retention_ms, self._head.retention_ms)
+            if each is not None
         ]
         return topics.renewal_ms(min(limits, default=None)) / 1000
 
@@ -133,7 +135,7 @@ class RunStore:
     async def _take_over(self) -> None:
         config = ProducerConfig(
             transactional_id=TRANSACTIONAL_ID_PREFIX + self._head.run,
-            transaction_timeout_ms=_TIMEOUT_MS,
+            transaction_timeout_ms=_TRANSACTION_TIMEOUT_MS,
             linger_ms=0,
         )
         self._producer = Producer(self._cluster, config)
@@ -149,7 +151,7 @@ class RunStore:
         cluster, run = self._cluster, self._head.run
         self._topic, self._has_head = None, False
         topic = await topics.find_or_create(cluster, self.topic_name, self._head.retention_ms)
-        found = Contents()
+        found = RunContents()
         await read(cluster, TopicPartition(topic.name, 0), found.note)
         head = found.head
         if head is not None and head.run != run:
@@ -166,13 +168,13 @@ class RunStore:
                 f"topic {topic.name!r} belonged to an expired or ended run, and will be recreated"
             )
         if is_first and head is not None:
-            self.kept, self._moved = found.kept, []
+            self.kept, self._migrated_steps = found.kept, []
             self._head = msgspec.structs.replace(self._head, retention_ms=head.retention_ms)
         elif is_first:
-            await self._begin()
+            await self._initialize_new_run()
         self._topic = topic
 
-    async def _begin(self) -> None:
+    async def _initialize_new_run(self) -> None:
         """Initialise a new run: import its results from the legacy shared topic, and start deleting expired
         run topics.
         """
@@ -180,7 +182,7 @@ class RunStore:
         names = {row.name for row in (await cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics}
         is_shared = shared_topic.TOPIC in names
         self.kept = await shared_topic.results_of(cluster, self._head.run) if is_shared else {}
-        self._moved = [*self.kept]
+        self._migrated_steps = [*self.kept]
         if self._sweep is None:
             self._sweep = cluster.spawn(topics.sweep(cluster, names - {self.topic_name}))
 
@@ -193,10 +195,10 @@ class RunStore:
         async with self._producer.transaction() as transaction:
             head = await transaction.send(self.topic_name, msgspec.json.encode(self._head), partition=0)
             await self._send(transaction, kept)
-            for step in self._moved:
+            for step in self._migrated_steps:
                 await shared_topic.remove(transaction, self._head.run, step)
             await _commit(transaction, deadline)
-        self.kept, self._moved, self._renewed_at, self._has_head = kept, [], began, True
+        self.kept, self._migrated_steps, self._renewed_at, self._has_head = kept, [], began, True
         await topics.delete_before(self._cluster, self._topic, (await head).offset)
 
     async def _append(self, changes: Changes, deadline: Deadline) -> None:
@@ -215,13 +217,13 @@ class RunStore:
         """Close the run, and delete its topic if it has no results."""
         try:
             if self._has_head and not self.kept:
-                await self._end()
+                await self._end_and_delete()
             if self._sweep is not None:
                 await asyncio.wait([self._sweep])
         finally:
             await self._close_producer()
 
-    async def _end(self) -> None:
+    async def _end_and_delete(self) -> None:
         """Mark the run as ended, then delete its topic.
 
         Topic deletion is not fenced by the transactional id, so a final head record is committed first. A
@@ -233,8 +235,8 @@ class RunStore:
             return
         self._head = msgspec.structs.replace(self._head, has_ended=True)
         try:
-            async with asyncio.timeout(topics.TIDY_S):
-                await self._renew({}, Deadline(topics.TIDY_S, asyncio.get_running_loop().time))
+            async with asyncio.timeout(topics.CLEANUP_TIMEOUT_S):
+                await self._renew({}, Deadline(topics.CLEANUP_TIMEOUT_S, asyncio.get_running_loop().time))
                 await topics.delete(self._cluster, topic)
         except (RaftlogError, TimeoutError) as error:
             log.info("could not delete the topic of run %r yet: %r", self._head.run, error)
@@ -246,7 +248,7 @@ class RunStore:
             await producer.close()
 
 
-def _apply(changes: Changes, kept: dict[str, Kept]) -> None:
+def _apply(changes: Changes, kept: dict[str, StoredResult]) -> None:
     for step, result in changes.items():
         if result is None:
             kept.pop(step, None)

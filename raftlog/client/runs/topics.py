@@ -17,7 +17,7 @@ from typing import Final
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.topics import Admin
-from raftlog.client.cluster.cluster_client import ClusterClient, raise_refusal
+from raftlog.client.cluster.cluster_client import ClusterClient, raise_if_denied
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.config import DAY_MS
@@ -28,11 +28,11 @@ from raftlog.net.rpc_cluster import DeleteRecordsRequest
 log = logging.getLogger("raftlog.client")
 
 PREFIX: Final = "raftlog.runs."
-SWEPT_MAX: Final = 32
+SWEEP_TOPICS_MAX: Final = 32
 """Number of run topics checked for expiry whenever a new one is created. About one run topic in this many is
 then expired but not yet deleted, however many there are.
 """
-TIDY_S: Final = 5.0
+CLEANUP_TIMEOUT_S: Final = 5.0
 """How long a program waits for expired run topics to be deleted. A later program deletes any that are
 left.
 """
@@ -56,7 +56,7 @@ async def find_or_create(cluster: ClusterClient, name: str, retention_ms: int | 
     """Return a run's topic, creating it if needed. An existing topic keeps its settings and requires no
     create permission.
     """
-    raise_refusal(await cluster.metadata([name], timeout=CALL_TIMEOUT_S), name)
+    raise_if_denied(await cluster.metadata([name], timeout=CALL_TIMEOUT_S), name)
     if name not in cluster.cache.topics:
         config = {}
         # Add one renewal interval, since the last rewrite can be that much older than the program's exit.
@@ -100,17 +100,17 @@ async def sweep(cluster: ClusterClient, names: Iterable[str]) -> None:
     known = cluster.cache.topics
     topics = [known[name] for name in sorted(names) if name.startswith(PREFIX) and name in known]
     topics = [each for each in topics if len(each.partitions) == 1]
-    topics = cluster.runtime.random.sample(topics, min(len(topics), SWEPT_MAX))
+    topics = cluster.runtime.random.sample(topics, min(len(topics), SWEEP_TOPICS_MAX))
 
     async def delete_if_empty(topic: TopicView) -> None:
         try:
             start = await start_of(cluster, topic)
-            finder = OffsetFinder(cluster, READ_UNCOMMITTED, TIDY_S)
+            finder = OffsetFinder(cluster, READ_UNCOMMITTED, CLEANUP_TIMEOUT_S)
             if start > 0 and start == await finder.find(topic.partitions[0], OFFSET_LATEST):
                 await delete(cluster, topic)
         except RaftlogError as error:
             log.debug("could not check or delete run topic %r: %s", topic.name, error)
 
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(TIDY_S):
+        async with asyncio.timeout(CLEANUP_TIMEOUT_S):
             await asyncio.gather(*map(delete_if_empty, topics))

@@ -40,17 +40,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 P = ParamSpec("P")
 
-FOREVER_S: Final = 3600.0
+WAIT_SLICE_S: Final = 3600.0
 """A wait without a timeout is restarted after this time, so that Ctrl-C can never be blocked indefinitely."""
 
 
 def exclusive(
-    *, joins: bool = False, while_taking: bool = False
+    *, needs_assignment: bool = False, while_taking: bool = False
 ) -> Callable[[Callable[Concatenate[Consumer, P], T]], Callable[Concatenate[Consumer, P], T]]:
     """Return a decorator for consumer methods that only one thread may call at a time.
 
     Args:
-        joins: Whether the method must first wait for the group's initial partition assignment.
+        needs_assignment: Whether the method must first wait for the group's initial partition assignment.
         while_taking: Whether a signal handler may call the method after interrupting a poll that was taking
             records.
     """
@@ -60,17 +60,17 @@ def exclusive(
         def call(self: Consumer, /, *args: P.args, **kwargs: P.kwargs) -> T:
             self._check_open()
             use, me = self._use, get_ident()
-            was_inside = use.user == me
+            is_reentrant = use.user == me
             try:
                 self._enter(me)
                 restore_after_interrupt(
-                    self._core.assignment, was_inside=was_inside, while_taking=while_taking
+                    self._core.assignment, is_reentrant=is_reentrant, while_taking=while_taking
                 )
-                if joins:
+                if needs_assignment:
                     self._perform(self._core.join())
                 return method(self, *args, **kwargs)
             finally:  # no function calls here, so that Ctrl-C cannot interrupt the cleanup
-                if not was_inside and use.user == me:
+                if not is_reentrant and use.user == me:
                     use.user = None
 
         return call
@@ -122,15 +122,17 @@ class Consumer(Handle, Generic[ValueT]):
             ConcurrentUse: Another thread is using this consumer.
             Closed: The consumer is closed, or another thread closed it during this call.
         """
-        core, held, use, me = self._core, self._assignment, self._use, get_ident()
+        core, assignment_state, use, me = self._core, self._assignment, self._use, get_ident()
         records_max = core.config.max_poll_records if max_records is None else check_count(max_records)
-        was_inside = use.user == me
+        is_reentrant = use.user == me
         try:
-            taken = self._take(me, was_inside, timeout, partial(core.take, records_max))
-            held.undo = None  # hand the records over; no call may follow, or Ctrl-C could lose them
+            taken = self._take(me, is_reentrant, timeout, partial(core.take, records_max))
+            assignment_state.undo = (
+                None  # hand the records over; no call may follow, or Ctrl-C could lose them
+            )
             return taken
         finally:
-            if not was_inside and use.user == me:
+            if not is_reentrant and use.user == me:
                 use.user = None
 
     def poll_arrow(self, timeout: float = 1.0, max_records: int = ARROW_RECORDS) -> pa.Table:
@@ -152,18 +154,18 @@ class Consumer(Handle, Generic[ValueT]):
             Any error that :meth:`poll` raises.
         """
         use, me = self._use, get_ident()
-        was_inside = use.user == me
+        is_reentrant = use.user == me
         try:
             take = partial(self._core.take_columns, check_count(max_records))
-            table = self._take(me, was_inside, timeout, take).table()
+            table = self._take(me, is_reentrant, timeout, take).table()
             # hand the records over; no call may follow, or Ctrl-C could lose them
             self._assignment.undo = None
             return table
         finally:
-            if not was_inside and use.user == me:
+            if not is_reentrant and use.user == me:
                 use.user = None
 
-    def _take(self, me: int, was_inside: bool, timeout: float, take: Callable[[], T]) -> T:
+    def _take(self, me: int, is_reentrant: bool, timeout: float, take: Callable[[], T]) -> T:
         """Call ``take`` until it returns records or the timeout expires, and return its result.
 
         Afterwards the calling thread has exclusive use of the consumer. The caller must set
@@ -173,15 +175,18 @@ class Consumer(Handle, Generic[ValueT]):
         if not self._usable:
             self._check_open()
         self._enter(me)
-        core, held = self._core, self._assignment
-        if held.undo is not None:
-            restore_after_interrupt(held, was_inside=was_inside)
+        core, assignment_state = self._core, self._assignment
+        if assignment_state.undo is not None:
+            restore_after_interrupt(assignment_state, is_reentrant=is_reentrant)
         if core.config.auto_commit:
             self._perform(core.commit_processed())
         while True:
             seen = core.arrivals
-            if held.reader is not None or held.stop_offsets is not core.poll_stop_offsets:
-                held.begin_reading(None, core.poll_stop_offsets)
+            if (
+                assignment_state.reader is not None
+                or assignment_state.stop_offsets is not core.poll_stop_offsets
+            ):
+                assignment_state.begin_reading(None, core.poll_stop_offsets)
             if core.may_need_update and core.needs_update:
                 self._perform(core.update_assignment())
             taken = take()
@@ -189,7 +194,7 @@ class Consumer(Handle, Generic[ValueT]):
                 self._perform(core.in_group.commit_taken())
             if taken or deadline.over():
                 return taken
-            held.undo = None  # no records were taken, so there is nothing to put back
+            assignment_state.undo = None  # no records were taken, so there is nothing to put back
             block_until(partial(core.when_arrived, seen), deadline.left())
 
     def _enter(self, me: int) -> None:
@@ -208,7 +213,7 @@ class Consumer(Handle, Generic[ValueT]):
             action = next(actions)
             while True:
                 try:
-                    result = self._carry_out(action)
+                    result = self._perform_one(action)
                 except BaseException as error:  # noqa: BLE001  the generator decides what it means
                     action = actions.throw(error)
                 else:
@@ -219,12 +224,12 @@ class Consumer(Handle, Generic[ValueT]):
         finally:
             actions.close()
 
-    def _carry_out(self, action: Action) -> Any:
+    def _perform_one(self, action: Action) -> Any:
         match action:
             case Callback():
                 return action()
             case Wait():
-                timeout = FOREVER_S if action.timeout is None else action.timeout
+                timeout = WAIT_SLICE_S if action.timeout is None else action.timeout
                 return block_until(action.register, timeout)
             case Rebalance():
                 action.handler.in_progress = True
@@ -271,24 +276,24 @@ class Consumer(Handle, Generic[ValueT]):
             self._perform(self._core.wait_for_assignment())
         return self._core.assigned()
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     def position(self, partition: PartitionName) -> int:
         """Return the offset of the next record that this consumer will return from a partition."""
         return self._perform(self._core.position(partition))
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     def seek(self, partition: PartitionName, offset: int) -> None:
         """Continue reading at an offset. The offset is not validated until the next poll (see
         ``auto_offset_reset``).
         """
         self._core.seek(partition, offset)
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     def seek_to_beginning(self, *partitions: PartitionNames) -> None:
         """Continue reading at the first record of these partitions (default: all assigned partitions)."""
         self._core.seek_to_beginning(partitions)
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     def seek_to_end(self, *partitions: PartitionNames) -> None:
         """Skip to the end of these partitions (default: all assigned partitions), to read only new records.
 
@@ -296,7 +301,7 @@ class Consumer(Handle, Generic[ValueT]):
         """
         self._core.seek_to_end(partitions)
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     def seek_to_time(self, timestamp: int | datetime, *partitions: PartitionNames) -> None:
         """Continue reading at the first record at or after a time, or at the end if there is no such record.
 
@@ -307,7 +312,7 @@ class Consumer(Handle, Generic[ValueT]):
         """
         self._perform(self._core.seek_to_time(timestamp, partitions))
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     def seek_to_committed(self, *partitions: PartitionNames) -> None:
         """Continue reading at the group's committed offsets in these partitions (default: all assigned
         partitions).
@@ -379,19 +384,19 @@ class Consumer(Handle, Generic[ValueT]):
         """
         return self._core.in_group.positions()
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     def pause(self, *partitions: PartitionNames) -> None:
         """Stop returning records from these partitions (default: all assigned partitions) until they are
         resumed.
         """
         self._core.pause(partitions)
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     def resume(self, *partitions: PartitionNames) -> None:
         """Resume returning records from these partitions (default: all assigned partitions)."""
         self._core.resume(partitions)
 
-    @exclusive(joins=True)
+    @exclusive(needs_assignment=True)
     def lag(self) -> dict[TopicPartition, int]:
         """Return the number of records between the consumer's position and the end of each partition."""
         return self._perform(self._core.lag())
@@ -425,18 +430,20 @@ class Consumer(Handle, Generic[ValueT]):
 
     def _revoke_all(self) -> None:
         """Give up all partitions, unless the consumer is being used."""
-        rebalance, held, use, me = self._core.in_group, self._assignment, self._use, get_ident()
-        if use.user is not None and (use.user != me or held.undo is not None or rebalance.in_progress):
+        rebalance, assignment_state, use, me = self._core.in_group, self._assignment, self._use, get_ident()
+        if use.user is not None and (
+            use.user != me or assignment_state.undo is not None or rebalance.in_progress
+        ):
             return
-        was_inside = use.user == me
+        is_reentrant = use.user == me
         try:
             self._enter(me)
-            restore_after_interrupt(held, was_inside=was_inside)
-            self._carry_out(Rebalance(rebalance, rebalance.revoke_all()))
+            restore_after_interrupt(assignment_state, is_reentrant=is_reentrant)
+            self._perform_one(Rebalance(rebalance, rebalance.revoke_all()))
         except ConcurrentUse:
             return
         finally:
-            if not was_inside and use.user == me:
+            if not is_reentrant and use.user == me:
                 use.user = None
 
     def __enter__(self) -> Self:
@@ -465,15 +472,15 @@ class Records(Iteration, Iterator[Record]):
         self._consumer = consumer
 
     def __next__(self) -> Record:
-        held, me = self._assignment, self._me
+        assignment_state, me = self._assignment, self._me
         while True:
-            each = held.current
+            each = assignment_state.current
             at = each.cursor
-            if held.reader is me and at < each.ready:
+            if assignment_state.reader is me and at < each.ready:
                 record: Record = each.decoded[at]
                 if self._deserializes:
                     record = self._core.deserialized(record)
-                    if held.current is not each or each.cursor != at:
+                    if assignment_state.current is not each or each.cursor != at:
                         continue  # the deserializer, or a signal handler, has moved the position
                 each.cursor = at + 1  # hand the record over; no call may follow, or Ctrl-C could lose it
                 return record
@@ -490,17 +497,17 @@ class Records(Iteration, Iterator[Record]):
         consumer, use, me = self._consumer, self._use, get_ident()
         if not self._has_begun:
             consumer._check_open()
-        was_inside = use.user == me
+        is_reentrant = use.user == me
         found = False
         try:
             consumer._enter(me)
-            restore_after_interrupt(self._assignment, was_inside=was_inside)
+            restore_after_interrupt(self._assignment, is_reentrant=is_reentrant)
             self.user, use.iteration = me, self._me
             found = consumer._perform(self._find())
         except Closed:
             self._is_over = True
         finally:  # no function calls here, so that Ctrl-C cannot interrupt the cleanup
-            if not was_inside and use.user == me:
+            if not is_reentrant and use.user == me:
                 use.user = None
             if not found and use.iteration is self._me:
                 use.iteration = None

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Never, ParamSpec, Self, Type
 
 from raftlog.client.cluster import ending
 from raftlog.client.cluster.handle import Handle, leaving, not_picklable
-from raftlog.client.cluster.process_client import Connects, ProcessClient
+from raftlog.client.cluster.process_client import HasProcessClient, ProcessClient
 from raftlog.client.cluster.waiting import Deadline, block_until
 from raftlog.client.consumer.group_membership import positions_of
 from raftlog.client.producer.batches import ProducerBatch
@@ -47,12 +47,12 @@ log = logging.getLogger("raftlog.client")
 class Producer(Handle):
     """Sends records to topics. Thread-safe, and created by :meth:`raftlog.Log.producer`."""
 
-    def __init__(self, owner: Connects, client: ProcessClient, config: ProducerConfig) -> None:
+    def __init__(self, owner: HasProcessClient, client: ProcessClient, config: ProducerConfig) -> None:
         super().__init__("producer")
         self._owner = owner  # keep the Log alive: it closes its connections when garbage-collected
         io = self._io = client.io
         self._core = ProducerCore(client.cluster, config, io.loop, io.loop.call_soon_threadsafe)
-        self._begun: weakref.ref[Transaction] | None = None
+        self._current_transaction: weakref.ref[Transaction] | None = None
         """A weak reference to the current transaction, or None if the last one has ended."""
         if self._core.transactions is not None:  # fence the previous owner of the transactional id
             io.call(self._core.transactions.recover(self._core.max_block_s))
@@ -236,12 +236,12 @@ class Producer(Handle):
         """
 
         async def count() -> int:
-            under_way = self._core.accumulator.count_unsettled()
+            in_flight = self._core.accumulator.count_unresolved()
             try:
                 self._core.raise_failures()
             except DeliveryFailed as error:
-                return under_way + int(error.details.get("count", 0))
-            return under_way
+                return in_flight + int(error.details.get("count", 0))
+            return in_flight
 
         return self._io.call(count())
 
@@ -361,8 +361,8 @@ class Transaction:
     async def _begin(self) -> None:
         """Begin the transaction on the event loop, where all changes to a transaction are made."""
         producer, manager = self._producer, self._producer._manager
-        if producer._begun is not None:
-            before = producer._begun()
+        if producer._current_transaction is not None:
+            before = producer._current_transaction()
             # Clean up the previous transaction if the user cannot end it: either it was garbage-collected, or
             # a call was interrupted and the user may not know that it began.
             if before is None or before._interrupted:
@@ -370,7 +370,7 @@ class Transaction:
         self._interrupted = self._commit_unreported = False
         while not manager.begin():
             await manager.recover(producer._core.max_block_s)
-        producer._begun = weakref.ref(self)
+        producer._current_transaction = weakref.ref(self)
 
     def send(
         self,
@@ -391,8 +391,8 @@ class Transaction:
             Any error that :meth:`Producer.send` raises.
         """
         producer = self._producer
-        begun = producer._begun
-        if begun is None or begun() is not self:  # _is_current, inlined to save two calls per record
+        current = producer._current_transaction
+        if current is None or current() is not self:  # _is_current, inlined to save two calls per record
             self._check_current()
         return producer.send(topic, value, key, headers, partition, timestamp_ms)
 
@@ -482,7 +482,7 @@ class Transaction:
                 return
         await manager.commit(timeout)
         self._commit_unreported = True
-        self._producer._begun = None
+        self._producer._current_transaction = None
 
     def abort(self, timeout: float | None = None) -> None:
         """Abort the transaction, so that readers of committed records see none of its records.
@@ -505,11 +505,11 @@ class Transaction:
             await asyncio.wait([manager.ending])
         if self._is_current():
             await manager.abort(timeout)
-            self._producer._begun = None
+            self._producer._current_transaction = None
 
     def _is_current(self) -> bool:
-        begun = self._producer._begun
-        return begun is not None and begun() is self
+        current = self._producer._current_transaction
+        return current is not None and current() is self
 
     def _check_current(self) -> None:
         if not self._is_current():

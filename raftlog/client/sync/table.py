@@ -14,18 +14,18 @@ import weakref
 from types import TracebackType
 from typing import Any, Final, Self
 
-from raftlog.client.cluster.process_client import Connects, ProcessClient
+from raftlog.client.cluster.process_client import HasProcessClient, ProcessClient
 from raftlog.client.consumer.table_follower import TableFollower
 from raftlog.client.consumer.table_view import Format, Rows, TableView
 from raftlog.errors import Closed
 from raftlog.record.types import BatchRange, RecordMetadata, TopicPartition
 from raftlog.serde import Serde
 
-UNUSED_S: Final = 60.0
+KEEP_UNUSED_ROWS_S: Final = 60.0
 """Rows that a Ray task has loaded are kept for this time, so that the next task in the process can reuse
 them.
 """
-_LOOK_S: Final = 5.0
+_UNUSED_CHECK_INTERVAL_S: Final = 5.0
 
 _shared: weakref.WeakValueDictionary[tuple[int, str], _SharedRows] = weakref.WeakValueDictionary()
 """The loaded rows, keyed by (process id, table id). Only the I/O thread accesses this dict."""
@@ -44,7 +44,7 @@ class Table(TableView):
 
     def __init__(
         self,
-        log: Connects,
+        log: HasProcessClient,
         topic: str,
         value_deserializer: Any = None,
         key_serde: Serde[Any] | None = None,
@@ -56,7 +56,7 @@ class Table(TableView):
         self._keeps_rows = table_id is not None
         """True for an unpickled copy, whose rows are kept for a while after it is closed."""
         self._closed = False
-        self._user = _User()
+        self._user = _UsageToken()
         self._loaded: _SharedRows | None = None
 
     @property
@@ -161,7 +161,7 @@ class Table(TableView):
         return f"<raftlog.Table {self.topic!r} ({state})>"
 
 
-class _User:
+class _UsageToken:
     """A token that each Table holds. The shared rows are kept for as long as any token exists."""
 
 
@@ -174,22 +174,22 @@ class _SharedRows:
         topic: The topic's name.
     """
 
-    def __init__(self, log: Connects, client: ProcessClient, topic: str) -> None:
+    def __init__(self, log: HasProcessClient, client: ProcessClient, topic: str) -> None:
         self.pid = os.getpid()
         self.client = client
         self.follower = TableFollower(client.cluster, topic)
-        self.users: weakref.WeakSet[_User] = weakref.WeakSet()
+        self.users: weakref.WeakSet[_UsageToken] = weakref.WeakSet()
         self._log = log  # keep the Log alive: it closes its connections when garbage-collected
         self._watch = client.cluster.spawn(self._close_when_unused())
 
     async def _close_when_unused(self) -> None:
         unused_s = 0.0
-        while unused_s < UNUSED_S:
-            await asyncio.sleep(_LOOK_S)
-            unused_s = 0.0 if self.users else unused_s + _LOOK_S
+        while unused_s < KEEP_UNUSED_ROWS_S:
+            await asyncio.sleep(_UNUSED_CHECK_INTERVAL_S)
+            unused_s = 0.0 if self.users else unused_s + _UNUSED_CHECK_INTERVAL_S
         await self.follower.close()
 
-    async def leave(self, user: _User, *, keeps_rows: bool) -> None:
+    async def leave(self, user: _UsageToken, *, keeps_rows: bool) -> None:
         """Unregister a closed Table, and stop following the topic if the rows are no longer needed."""
         self.users.discard(user)
         if not self.users and not keeps_rows:
@@ -197,7 +197,9 @@ class _SharedRows:
             await self.follower.close()
 
 
-async def _share(table_id: str, log: Connects, client: ProcessClient, topic: str, user: _User) -> _SharedRows:
+async def _share(
+    table_id: str, log: HasProcessClient, client: ProcessClient, topic: str, user: _UsageToken
+) -> _SharedRows:
     """Register another user of a table's shared rows in this process, creating the rows if necessary."""
     found = _shared.get((os.getpid(), table_id))
     if found is None or found.follower.error is not None:

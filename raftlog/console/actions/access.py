@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from raftlog.client.admin.security import find_consequences, is_byte_rate
-from raftlog.console.actions.action import Action, Plan, counted
+from raftlog.console.actions.action import Action, Plan, format_count
 from raftlog.errors import ConfigError, UnknownUser, UserExists
 from raftlog.security.acls import ANY_HOST, ANY_NAME, Acl, Pattern, Permission, Resource
 from raftlog.security.quotas import changed_limits
@@ -68,7 +68,7 @@ class SetPassword(_WithPassword, frozen=True):
     """Changes a user's password, like ``raftlog users passwd``."""
 
     async def plan(self, site: Site) -> Plan:
-        found = await _with_user(site, self.user)
+        found = await _require_user(site, self.user)
         mine = ["this console logs in with the old password, so restart it afterwards"]
         command = site.shell.command("raftlog users passwd", [self.user])
         return Plan(
@@ -86,11 +86,11 @@ class RemoveUser(Action, frozen=True):
     user: str
 
     async def plan(self, site: Site) -> Plan:
-        found = await _with_user(site, self.user)
+        found = await _require_user(site, self.user)
         left = sum(acl.principal == f"User:{self.user}" for acl in found.acls)
         says = "This user will no longer be able to log in with a password."
         if left:
-            says += f" The {counted(left, 'permission')} for this user name will be kept."
+            says += f" The {format_count(left, 'permission')} for this user name will be kept."
         is_me = _is_me(found, self.user)
         warnings = ["the console itself is logged in as this user"] if is_me else []
         command = site.shell.command("raftlog users remove", [self.user])
@@ -101,7 +101,7 @@ class RemoveUser(Action, frozen=True):
         return f"User {self.user} was removed."
 
 
-async def _with_user(site: Site, user: str) -> SecurityDescription:
+async def _require_user(site: Site, user: str) -> SecurityDescription:
     found = await site.log.describe_security()
     if user not in found.users:
         raise UnknownUser(f"user {user!r} does not exist")
@@ -137,22 +137,22 @@ class AddPermission(Action, frozen=True):
 
     async def plan(self, site: Site) -> Plan:
         new, found = self._acls(), await site.log.describe_security()
-        doubts = _doubt_user(new[0].principal, found.users)
+        hints = _unknown_user_hint(new[0].principal, found.users)
         if new[0].resource is Resource.TOPIC and not self.prefix and new[0].name != ANY_NAME:
-            doubts += _doubt("topic", self.name, (await site.look()).topics)
+            hints += _unknown_name_hint("topic", self.name, (await site.latest_sample()).topics)
         command = site.shell.command(
             "raftlog acls allow" if self.permission == "allow" else "raftlog acls deny",
             [self.user, self.operations, self.resource, *([self.name] if self.name else [])],
             [("--prefix", self.prefix), ("--from", self.host or None)],
         )
         consequences = find_consequences(found, acls=[*found.acls, *new])
-        return Plan(command, " ".join(doubts), consequences, destroys=bool(consequences))
+        return Plan(command, " ".join(hints), consequences, destroys=bool(consequences))
 
     async def run(self, site: Site) -> str:
         change = site.log.allow if self.permission == "allow" else site.log.deny
         words = self.user, self.operations, self.resource, self.name or None
         await change(*words, prefix=self.prefix, host=self.host or ANY_HOST)
-        return f"Added {counted(len(self._acls()), 'permission')}."
+        return f"Added {format_count(len(self._acls()), 'permission')}."
 
 
 class RemovePermission(Action, frozen=True):
@@ -190,13 +190,13 @@ class RemovePermission(Action, frozen=True):
         return "The permission was removed."
 
 
-def _doubt_user(principal: str, users: Collection[str]) -> list[str]:
+def _unknown_user_hint(principal: str, users: Collection[str]) -> list[str]:
     # Names that contain "=" come from client certificates, so they are not in the list of password users.
-    is_of_password = principal not in (ANYONE, ANONYMOUS) and "=" not in principal
-    return _doubt("user", principal.removeprefix("User:"), users) if is_of_password else []
+    is_password_user = principal not in (ANYONE, ANONYMOUS) and "=" not in principal
+    return _unknown_name_hint("user", principal.removeprefix("User:"), users) if is_password_user else []
 
 
-def _doubt(kind: str, name: str, known: Collection[str]) -> list[str]:
+def _unknown_name_hint(kind: str, name: str, known: Collection[str]) -> list[str]:
     """Return a hint if ``name`` is not in ``known``, since it may be a typo. Otherwise return an empty
     list.
     """
@@ -209,7 +209,7 @@ def _doubt(kind: str, name: str, known: Collection[str]) -> list[str]:
 # -- quotas --------------------------------------------------------------------------------------------------
 
 
-class _OfQuota(Action, frozen=True):
+class _QuotaAction(Action, frozen=True):
     user: str | None = None
     """The user that the quota applies to.
 
@@ -223,7 +223,7 @@ class _OfQuota(Action, frozen=True):
     which applies separately to each client id without a quota of its own.
     """
 
-    def _whose(self) -> list[Option]:
+    def _entity_options(self) -> list[Option]:
         if self.user is None and self.client_id is None:
             raise ConfigError("a quota must apply to a user, a client id, or both: choose at least one")
         return [
@@ -231,12 +231,12 @@ class _OfQuota(Action, frozen=True):
             ("--client-id", self.client_id) if self.client_id else ("--each-client-id", self.client_id == ""),
         ]
 
-    def _present(self, found: SecurityDescription) -> dict[str, float]:
+    def _current_limits(self, found: SecurityDescription) -> dict[str, float]:
         mine = (each for each in found.quotas if (each.user, each.client_id) == (self.user, self.client_id))
         return next((each.limits for each in mine), {})
 
 
-class SetQuota(_OfQuota, frozen=True):
+class SetQuota(_QuotaAction, frozen=True):
     """Sets a quota's limits, like ``raftlog quotas set``.
 
     A limit with an empty value is removed, as with ``raftlog quotas remove``.
@@ -244,54 +244,58 @@ class SetQuota(_OfQuota, frozen=True):
 
     limits: dict[str, str] = msgspec.field(default_factory=dict)
 
-    def _numbers(self) -> dict[str, float | None]:
-        numbers = {name: _limit(name, text) if text.strip() else None for name, text in self.limits.items()}
+    def _parsed_limits(self) -> dict[str, float | None]:
+        numbers = {
+            name: _parse_limit(name, text) if text.strip() else None for name, text in self.limits.items()
+        }
         changed_limits({}, numbers)
         return numbers
 
     async def plan(self, site: Site) -> Plan:
-        whose, numbers = self._whose(), self._numbers()
+        entity_options, numbers = self._entity_options(), self._parsed_limits()
         found = await site.log.describe_security()
         given = [f"{name}={self.limits[name].strip()}" for name, each in numbers.items() if each is not None]
-        ended = [name for name, each in numbers.items() if each is None and name in self._present(found)]
+        removed = [
+            name for name, each in numbers.items() if each is None and name in self._current_limits(found)
+        ]
         commands = [
-            site.shell.command(fixed, words, whose)
-            for fixed, words in (("raftlog quotas set", given), ("raftlog quotas remove", ended))
+            site.shell.command(prefix, words, entity_options)
+            for prefix, words in (("raftlog quotas set", given), ("raftlog quotas remove", removed))
             if words
         ]
         if not commands:
             raise ConfigError("limits must not be empty: enter at least one limit")
-        doubts = _doubt_user(f"User:{self.user}", found.users) if self.user else []
-        if kept := [name for name in self._present(found) if name not in numbers]:
-            doubts.append(f"This quota already exists, and will keep its {' and '.join(kept)}.")
-        return Plan(" && ".join(commands), " ".join(["The limits apply to each broker separately.", *doubts]))
+        hints = _unknown_user_hint(f"User:{self.user}", found.users) if self.user else []
+        if kept := [name for name in self._current_limits(found) if name not in numbers]:
+            hints.append(f"This quota already exists, and will keep its {' and '.join(kept)}.")
+        return Plan(" && ".join(commands), " ".join(["The limits apply to each broker separately.", *hints]))
 
     async def run(self, site: Site) -> str:
-        await site.log.set_quota(self._numbers(), user=self.user, client_id=self.client_id)
+        await site.log.set_quota(self._parsed_limits(), user=self.user, client_id=self.client_id)
         return "The quota was set."
 
 
-class RemoveQuota(_OfQuota, frozen=True):
+class RemoveQuota(_QuotaAction, frozen=True):
     """Removes all limits of a quota, like ``raftlog quotas remove``."""
 
     async def _limits(self, site: Site) -> dict[str, float]:
-        present = self._present(await site.log.describe_security())
+        present = self._current_limits(await site.log.describe_security())
         if not present:
             raise ConfigError("no quota exists for this user and client_id")
         return present
 
     async def plan(self, site: Site) -> Plan:
-        command = site.shell.command("raftlog quotas remove", [], self._whose())
+        command = site.shell.command("raftlog quotas remove", [], self._entity_options())
         await self._limits(site)
         return Plan(command, "All limits of this quota will be removed.", destroys=True)
 
     async def run(self, site: Site) -> str:
-        ended = dict.fromkeys(await self._limits(site))
-        await site.log.set_quota(ended, user=self.user, client_id=self.client_id)
+        removed = dict.fromkeys(await self._limits(site))
+        await site.log.set_quota(removed, user=self.user, client_id=self.client_id)
         return "The quota was removed."
 
 
-def _limit(name: str, text: str) -> float:
+def _parse_limit(name: str, text: str) -> float:
     if is_byte_rate(name):
         return float(number_in("bytes", text, name))
     try:

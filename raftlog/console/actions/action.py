@@ -56,6 +56,6 @@ class Action(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         raise TypeError(f"{type(self).__name__} does not implement run()")
 
 
-def counted(number: int, what: str) -> str:
+def format_count(number: int, what: str) -> str:
     """Format a count with its noun, such as "1 record" or "2,000 records"."""
     return f"{number:,} {what}{'' if number == 1 else 's'}"

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, Literal
 
 from raftlog.client.admin.queues import WORKERS
-from raftlog.console.actions.action import Action, Plan, counted
+from raftlog.console.actions.action import Action, Plan, format_count
 from raftlog.errors import ConfigError, UnknownTask
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from raftlog.console.site import Site
 
 UNFINISHED: Final = ("waiting", "delayed", "running")
-_REPEATED: Final = {
+_RETRY_WARNINGS: Final = {
     "done": "this task has already succeeded, and will run a second time",
     "finished": "this task may already have succeeded or been revived, and would then run a second time",
 }
@@ -24,7 +24,7 @@ A queue that stores no results reports only "finished", without saying whether t
 """
 
 
-class _OfTask(Action, frozen=True):
+class _TaskAction(Action, frozen=True):
     topic: str
     task: str
     group: str = WORKERS
@@ -34,19 +34,19 @@ class _OfTask(Action, frozen=True):
     async def _find(self, site: Site) -> TaskDetails:
         return await site.log.describe_task(self.topic, self.task, self.group, source=self.source)
 
-    def _command(self, site: Site, fixed: str) -> str:
+    def _command(self, site: Site, prefix: str) -> str:
         options = [("--group", None if self.group == WORKERS else self.group), ("--from", self.source)]
-        return site.shell.command(fixed, [self.topic, self.task], options)
+        return site.shell.command(prefix, [self.topic, self.task], options)
 
 
-class RetryTask(_OfTask, frozen=True):
+class RetryTask(_TaskAction, frozen=True):
     """Enqueues a finished task again, like ``raftlog tasks retry``."""
 
     async def plan(self, site: Site) -> Plan:
         found = await self._find(site)
         if found.state in UNFINISHED:
             raise ConfigError(f"only a finished task can be retried, but task {self.task!r} is {found.state}")
-        warnings = [_REPEATED[found.state]] if found.state in _REPEATED else []
+        warnings = [_RETRY_WARNINGS[found.state]] if found.state in _RETRY_WARNINGS else []
         says = "The task will be enqueued as a new task, due immediately and with its attempt count reset."
         return Plan(self._command(site, "raftlog tasks retry"), says, warnings, subject=found.letter or "")
 
@@ -55,14 +55,16 @@ class RetryTask(_OfTask, frozen=True):
         return f"Task {self.task} was enqueued again as {new}."
 
 
-class RemoveTask(_OfTask, frozen=True):
+class RemoveTask(_TaskAction, frozen=True):
     """Cancels an unfinished task or removes a failed task's dead letter, like ``raftlog tasks remove``."""
 
     async def plan(self, site: Site) -> Plan:
         found = await self._find(site)
         if found.state not in UNFINISHED and found.letter is None:
-            raise self._nothing()
-        says = "This task will no longer be delivered to workers." if found.letter is None else _GIVEN_UP
+            raise self._nothing_to_remove()
+        says = (
+            "This task will no longer be delivered to workers." if found.letter is None else _REMOVAL_NOTICE
+        )
         warnings = (
             ["a worker is running this task now, and may already have done part of the work"]
             if found.state == "running"
@@ -73,76 +75,78 @@ class RemoveTask(_OfTask, frozen=True):
 
     async def run(self, site: Site) -> str:
         if not await site.log.remove_task(self.topic, self.task, self.group, source=self.source):
-            raise self._nothing()
+            raise self._nothing_to_remove()
         return f"Task {self.task} was removed."
 
-    def _nothing(self) -> ConfigError:
+    def _nothing_to_remove(self) -> ConfigError:
         return ConfigError(
             f"task {self.task!r} has finished and has no dead letter, so there is nothing to remove"
         )
 
 
-_GIVEN_UP: Final = (
+_REMOVAL_NOTICE: Final = (
     "A removed dead letter can no longer be revived. Its record stays until retention deletes it."
 )
 
 
-class _OfLetters(Action, frozen=True):
+class _DeadLetterAction(Action, frozen=True):
     topic: str
     letter: str
     """The id of one dead letter, or "all" for all dead letters of the queue."""
     source: str | None = None
 
     @property
-    def chosen(self) -> Literal["all"] | list[str]:
+    def selection(self) -> Literal["all"] | list[str]:
         return "all" if self.letter == "all" else [self.letter]
 
-    async def _command(self, site: Site, fixed: str) -> str:
+    async def _command(self, site: Site, prefix: str) -> str:
         """Build the equivalent shell command. Raise UnknownTask if no dead letter matches."""
-        if self.chosen != "all":
+        if self.selection != "all":
             await site.log.describe_dead_letter(self.topic, self.letter, source=self.source)
-            return site.shell.command(fixed, [self.topic, self.letter], [("--from", self.source)])
+            return site.shell.command(prefix, [self.topic, self.letter], [("--from", self.source)])
         if not await site.log.dead_letters(self.topic, source=self.source, limit=1):
             raise UnknownTask(f"queue {self.topic!r} has no dead letters")
-        return site.shell.command(fixed, [self.topic], [("--all", True), ("--from", self.source)])
+        return site.shell.command(prefix, [self.topic], [("--all", True), ("--from", self.source)])
 
 
-class ReviveLetters(_OfLetters, frozen=True):
+class ReviveDeadLetters(_DeadLetterAction, frozen=True):
     """Enqueues dead letters again as new tasks, like ``raftlog dead-letters retry``."""
 
     async def plan(self, site: Site) -> Plan:
-        who = "Each dead letter" if self.chosen == "all" else "The dead letter"
+        who = "Each dead letter" if self.selection == "all" else "The dead letter"
         says = (
             f"{who} will become a new task in {self.topic}, due immediately and with its attempt count reset."
         )
         return Plan(await self._command(site, "raftlog dead-letters retry"), says)
 
     async def run(self, site: Site) -> str:
-        return _said(
-            await site.log.retry_dead_letters(self.topic, self.chosen, source=self.source), "revived"
+        return _summarize(
+            await site.log.retry_dead_letters(self.topic, self.selection, source=self.source), "revived"
         )
 
 
-class RemoveLetters(_OfLetters, frozen=True):
+class RemoveDeadLetters(_DeadLetterAction, frozen=True):
     """Removes dead letters, like ``raftlog dead-letters remove``."""
 
     async def plan(self, site: Site) -> Plan:
         command = await self._command(site, "raftlog dead-letters remove")
-        return Plan(command, _GIVEN_UP, destroys=True, asks=self.topic if self.chosen == "all" else "")
+        return Plan(
+            command, _REMOVAL_NOTICE, destroys=True, asks=self.topic if self.selection == "all" else ""
+        )
 
     async def run(self, site: Site) -> str:
-        return _said(
-            await site.log.remove_dead_letters(self.topic, self.chosen, source=self.source), "removed"
+        return _summarize(
+            await site.log.remove_dead_letters(self.topic, self.selection, source=self.source), "removed"
         )
 
 
-def _said(outcomes: Sequence[LetterOutcome], done: str) -> str:
+def _summarize(outcomes: Sequence[LetterOutcome], done: str) -> str:
     """Return a sentence that counts the revived or removed dead letters. Raise UnknownTask if any failed."""
-    refused = [each for each in outcomes if each.refusal is not None]
-    count = len(outcomes) - len(refused)
-    said = f"{counted(count, 'dead letter')} {'was' if count == 1 else 'were'} {done}"
-    if refused:
+    failed = [each for each in outcomes if each.refusal is not None]
+    count = len(outcomes) - len(failed)
+    summary = f"{format_count(count, 'dead letter')} {'was' if count == 1 else 'were'} {done}"
+    if failed:
         raise UnknownTask(
-            f"{said}, but {len(refused)} failed, starting with {refused[0].letter}: {refused[0].refusal}"
+            f"{summary}, but {len(failed)} failed, starting with {failed[0].letter}: {failed[0].refusal}"
         )
-    return f"{said}."
+    return f"{summary}."

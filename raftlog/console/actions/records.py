@@ -51,15 +51,17 @@ class SendRecord(Action, frozen=True):
         return _Content(
             None if self.tombstone else encode_pattern(self.value),
             encode_pattern(self.key) if self.key else None,
-            tuple(_header(line) for line in self.headers.split("\n") if line.strip()),
+            tuple(_parse_header(line) for line in self.headers.split("\n") if line.strip()),
             parse_number(self.partition, "partition") if self.partition.strip() else None,
         )
 
     async def plan(self, site: Site) -> Plan:
         content = self._content()
         topic = await _topic(site, self.topic)
-        warnings = _check(topic, content) + _doubt_json(content.value)
-        return Plan(_command(site, self.topic, content), warnings=warnings, destroys=_deletes(topic, content))
+        warnings = _check(topic, content) + _invalid_json_warning(content.value)
+        return Plan(
+            _command(site, self.topic, content), warnings=warnings, destroys=_deletes_key(topic, content)
+        )
 
     async def run(self, site: Site) -> str:
         return await _send(site, self.topic, self._content())
@@ -83,10 +85,10 @@ class SendAgain(Action, frozen=True):
         view = partition_of(await _topic(site, self.topic), parse_number(self.partition, "partition"))
         offset = parse_number(self.offset, "offset")
         frames, aborted = await OffsetFinder(cluster_of(site.log), READ_COMMITTED).read_at(view, offset, 1)
-        is_read = find_rows(
+        is_visible = find_rows(
             frames, aborted, view.index, offset, offset + 1, Filter(None, None), rows_max=1
         ).rows
-        found = record_at(frames, offset) if is_read else None
+        found = record_at(frames, offset) if is_visible else None
         if found is None:
             raise OffsetOutOfRange(f"{view} has no record at offset {offset} that is visible to consumers")
         return found
@@ -105,7 +107,7 @@ class SendAgain(Action, frozen=True):
             "The copy will have the same key, value, headers and timestamp. Consumers receive it as a "
             "new record."
         )
-        return Plan(f"{read} | {write}", says, _check(to, content), _deletes(to, content))
+        return Plan(f"{read} | {write}", says, _check(to, content), _deletes_key(to, content))
 
     async def run(self, site: Site) -> str:
         return await _send(site, self.to, await self._content(site))
@@ -115,7 +117,7 @@ async def _topic(site: Site, name: str) -> TopicView:
     return await cluster_of(site.log).topic(validate_topic_name(name), timeout=TIMEOUT_MS / 1000)
 
 
-def _header(line: str) -> tuple[str, bytes]:
+def _parse_header(line: str) -> tuple[str, bytes]:
     name, equals, value = line.partition("=")
     if not equals or not name:
         raise ConfigError(f"headers must have one name=value per line, got {line[:40]!r}")
@@ -128,14 +130,18 @@ def _check(topic: TopicView, content: _Content) -> list[str]:
         partition_of(topic, content.partition)
     if is_compacted(topic.config) and content.key is None:
         raise ConfigError(f"topic {topic.name!r} is compacted, so each record needs a key")
-    return ["the topic is compacted, so this permanently deletes the key"] if _deletes(topic, content) else []
+    return (
+        ["the topic is compacted, so this permanently deletes the key"]
+        if _deletes_key(topic, content)
+        else []
+    )
 
 
-def _deletes(topic: TopicView, content: _Content) -> bool:
+def _deletes_key(topic: TopicView, content: _Content) -> bool:
     return content.value is None and is_compacted(topic.config)
 
 
-def _doubt_json(value: bytes | None) -> list[str]:
+def _invalid_json_warning(value: bytes | None) -> list[str]:
     """Return a warning if the value looks like JSON but does not parse.
 
     A record cannot be withdrawn once it is sent, and a missing quote may break its consumers.
@@ -153,8 +159,8 @@ def _command(site: Site, topic: str, content: _Content) -> str:
 
     The command uses a plain input line and options if all parts are printable text, and JSON input otherwise.
     """
-    key, value = _text(content.key), _text(content.value)
-    headers = [(name, _text(each)) for name, each in content.headers]
+    key, value = _to_json_value(content.key), _to_json_value(content.value)
+    headers = [(name, _to_json_value(each)) for name, each in content.headers]
     texts = [value, "" if key is None else key, *(part for header in headers for part in header)]
     to = ("--partition", content.partition)
     if all(isinstance(each, str) and each.isprintable() for each in texts):
@@ -165,7 +171,7 @@ def _command(site: Site, topic: str, content: _Content) -> str:
     return piped(msgspec.json.encode(record).decode(), command)
 
 
-def _text(data: bytes | None) -> str | dict[str, bytes] | None:
+def _to_json_value(data: bytes | None) -> str | dict[str, bytes] | None:
     """Convert bytes to the form that ``raftlog produce --json`` reads: a string, or base64 if not UTF-8."""
     try:
         return None if data is None else data.decode()

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from raftlog.config import TopicConfig
-from raftlog.console.actions.action import Action, Plan, counted
+from raftlog.console.actions.action import Action, Plan, format_count
 from raftlog.console.listing import parse_number
 from raftlog.errors import ConfigError, RaftlogError, TopicExists, UnknownTopic
 from raftlog.names import validate_topic_name
-from raftlog.units import say_setting
+from raftlog.units import format_setting
 
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import TopicDescription
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftlog.console.site import Site
 
 
-class _Shape(Action, frozen=True):
+class _TopicForm(Action, frozen=True):
     """The form fields shared by the actions that create and alter a topic.
 
     An empty field means the default for a new topic, and no change for an existing one.
@@ -35,35 +35,35 @@ class _Shape(Action, frozen=True):
     """Topic settings by name. An empty value selects the setting's default."""
 
     @property
-    def count(self) -> int | None:
+    def partition_count(self) -> int | None:
         return parse_number(self.partitions, "partitions", 1, 2**31 - 1) if self.partitions.strip() else None
 
     @property
-    def factor(self) -> int | str | None:
+    def replication_factor(self) -> int | str | None:
         if self.replicas.strip() in ("", "auto"):
             return self.replicas.strip() or None
         return parse_number(self.replicas, "replicas", 1, 2**15 - 1)
 
     @property
-    def given(self) -> dict[str, str]:
+    def explicit_settings(self) -> dict[str, str]:
         return {name: value.strip() for name, value in self.settings.items() if value.strip()}
 
     def options(self) -> list[Option]:
         """Return the fields as options for ``raftlog topics create`` and ``raftlog topics alter``."""
         return [
-            ("--partitions", self.count),
-            ("--replication-factor", self.factor),
-            *(("--config", f"{name}={value}") for name, value in self.given.items()),
+            ("--partitions", self.partition_count),
+            ("--replication-factor", self.replication_factor),
+            *(("--config", f"{name}={value}") for name, value in self.explicit_settings.items()),
         ]
 
 
-class CreateTopic(_Shape, frozen=True):
+class CreateTopic(_TopicForm, frozen=True):
     """Creates a topic, like ``raftlog topics create``."""
 
     async def plan(self, site: Site) -> Plan:
         validate_topic_name(self.topic)
-        doubt = TopicConfig.model_validate(self.given).doubt
-        if self.topic in (await site.look()).topics:
+        doubt = TopicConfig.model_validate(self.explicit_settings).doubt
+        if self.topic in (await site.latest_sample()).topics:
             with contextlib.suppress(UnknownTopic):  # the topic was deleted after the last sample
                 await site.log.describe_topic(self.topic)
                 raise TopicExists(f"topic {self.topic!r} already exists")
@@ -71,33 +71,37 @@ class CreateTopic(_Shape, frozen=True):
         return Plan(command, warnings=[doubt] if doubt else [])
 
     async def run(self, site: Site) -> str:
-        await site.log.create_topic(self.topic, self.count or 1, self.factor or "auto", self.given)
+        await site.log.create_topic(
+            self.topic, self.partition_count or 1, self.replication_factor or "auto", self.explicit_settings
+        )
         return f"Topic {self.topic} was created."
 
 
-class AlterTopic(_Shape, frozen=True):
+class AlterTopic(_TopicForm, frozen=True):
     """Changes a topic's settings, partition count or replication factor, like ``raftlog topics alter``."""
 
     async def plan(self, site: Site) -> Plan:
-        if not (self.settings or self.count or self.factor):
+        if not (self.settings or self.partition_count or self.replication_factor):
             raise ConfigError("no changes have been entered yet")
         found = await site.log.describe_topic(self.topic)
-        there = len(found.partitions)
-        if self.count is not None and self.count < there:
+        current_count = len(found.partitions)
+        if self.partition_count is not None and self.partition_count < current_count:
             raise ConfigError(
-                f"topic {self.topic!r} has {there} partitions, and that number cannot be reduced"
+                f"topic {self.topic!r} has {current_count} partitions, and that number cannot be reduced"
             )
-        grows = self.count is not None and self.count > there
+        grows = self.partition_count is not None and self.partition_count > current_count
         before, after = self._configs(found)
-        losses = list(_losses(before, after))
-        warnings = [*losses, *([_KEYS_MOVE] if grows else [])]
+        losses = list(_data_loss_warnings(before, after))
+        warnings = [*losses, *([_KEY_REORDER_WARNING] if grows else [])]
         if after.doubt and after.doubt != before.doubt:
             warnings.append(after.doubt)
-        if isinstance(self.factor, int) and any(self.factor < len(one.replicas) for one in found.partitions):
+        if isinstance(self.replication_factor, int) and any(
+            self.replication_factor < len(one.replicas) for one in found.partitions
+        ):
             warnings.append("with fewer replicas, the topic may tolerate fewer broker failures")
         options = [
             *self.options(),
-            *(("--reset", name) for name in self.settings if name not in self.given),
+            *(("--reset", name) for name in self.settings if name not in self.explicit_settings),
             ("--allow-key-reorder", grows),
         ]
         return Plan(
@@ -113,22 +117,22 @@ class AlterTopic(_Shape, frozen=True):
         own = {name: value for name, value in found.config.items() if name in TopicConfig.model_fields}
         changed = TopicConfig.names_of(self.settings)
         kept = {name: value for name, value in own.items() if name not in changed}
-        new = TopicConfig.model_validate(self.given).model_dump(exclude_unset=True)
+        new = TopicConfig.model_validate(self.explicit_settings).model_dump(exclude_unset=True)
         return TopicConfig.model_validate(own), TopicConfig.model_validate(kept | new)
 
     async def run(self, site: Site) -> str:
         log, done = site.log, []
         try:
             if self.settings:
-                await log.alter_topic(self.topic, dict.fromkeys(self.settings) | self.given)
+                await log.alter_topic(self.topic, dict.fromkeys(self.settings) | self.explicit_settings)
                 done.append("has its new settings")
-            if self.count is not None:
-                more = self.count - len((await log.describe_topic(self.topic)).partitions)
+            if self.partition_count is not None:
+                more = self.partition_count - len((await log.describe_topic(self.topic)).partitions)
                 if more:
                     await log.add_partitions(self.topic, more, allow_key_reorder=True)
-                done.append(f"has {counted(self.count, 'partition')}")
-            if self.factor is not None:
-                await log.set_replication(self.topic, self.factor)
+                done.append(f"has {format_count(self.partition_count, 'partition')}")
+            if self.replication_factor is not None:
+                await log.set_replication(self.topic, self.replication_factor)
                 done.append("is having its replicas adjusted in the background")
         except RaftlogError as error:
             if not done:
@@ -137,28 +141,28 @@ class AlterTopic(_Shape, frozen=True):
         return f"Topic {self.topic} {', and '.join(done)}."
 
 
-_KEYS_MOVE = (
+_KEY_REORDER_WARNING = (
     "most keys will map to different partitions, so their new records will not be ordered with their old "
     "ones. The number of partitions can never be reduced again"
 )
-_REMOVED = {
+_RETENTION_WARNINGS = {
     "retention_ms": "records older than {} will be permanently deleted",
     "retention_bytes": "the oldest records of any partition larger than {} will be permanently deleted",
 }
 
 
-def _losses(before: TopicConfig, after: TopicConfig) -> Iterator[str]:
+def _data_loss_warnings(before: TopicConfig, after: TopicConfig) -> Iterator[str]:
     """Yield a warning for each way in which the new config deletes records that the current config keeps."""
-    for name, text in _REMOVED.items():
-        if _limit(after, name) < _limit(before, name):
-            yield text.format(say_setting(name, getattr(after, name)))
+    for name, text in _RETENTION_WARNINGS.items():
+        if _retention_limit(after, name) < _retention_limit(before, name):
+            yield text.format(format_setting(name, getattr(after, name)))
     if after.is_compacted and not before.is_compacted:
         yield "compaction will permanently delete all but the newest record of each key"
     elif after.is_compacted and after.min_compaction_lag_ms < before.min_compaction_lag_ms:
         yield "compaction will permanently delete the older records of each key sooner than it does now"
 
 
-def _limit(config: TopicConfig, name: str) -> float:
+def _retention_limit(config: TopicConfig, name: str) -> float:
     limit: int | None = getattr(config, name)
     return limit if limit is not None and config.has_retention else math.inf
 
@@ -169,12 +173,10 @@ class DeleteTopic(Action, frozen=True):
     topic: str
 
     async def plan(self, site: Site) -> Plan:
-        found, seen = await site.log.describe_topic(self.topic), await site.look()
-        says = (
-            f"This deletes the topic and its {counted(sum(p.records for p in found.partitions), 'record')}."
-        )
-        readers = [each.group for each in seen.readers.get(self.topic, [])]
-        readers += [each.group for each in seen.queues_by_topic.get(self.topic, [])]
+        found, sample = await site.log.describe_topic(self.topic), await site.latest_sample()
+        says = f"This deletes the topic and its {format_count(sum(p.records for p in found.partitions), 'record')}."
+        readers = [each.group for each in sample.readers.get(self.topic, [])]
+        readers += [each.group for each in sample.queues_by_topic.get(self.topic, [])]
         if readers:
             more = f" and {len(readers) - 3} more" if len(readers) > 3 else ""
             says += f" It is read by {', '.join(readers[:3])}{more}."

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from raftlog.console.site import Site
 
 EPOCH_MAX: Final = 2**15 - 1
-_ONLY_EPOCH: Final = "aborting only fences its producer by ending the current epoch"
+_ONLY_FENCES_NOTICE: Final = "aborting only fences its producer by ending the current epoch"
 
 
 class AbortTransaction(Action, frozen=True):
@@ -38,7 +38,7 @@ class AbortTransaction(Action, frozen=True):
             # This case is not an error: bumping the epoch is the first step in aborting a hanging transaction
             # of this id.
             if found.state != "ongoing":
-                return Plan(command, warnings=[f"{self.id} has no open transaction: {_ONLY_EPOCH}"])
+                return Plan(command, warnings=[f"{self.id} has no open transaction: {_ONLY_FENCES_NOTICE}"])
             which = f"{found.producer_id} {found.epoch}"  # not start_ms, which can vary between responses
             return Plan(
                 command,
@@ -59,7 +59,7 @@ class AbortTransaction(Action, frozen=True):
             found = await site.log.describe_transaction(self.id)
             await site.log.abort_transaction(self.id)
             if found.state != "ongoing":
-                return f"{self.id} had no open transaction: {_ONLY_EPOCH}."
+                return f"{self.id} had no open transaction: {_ONLY_FENCES_NOTICE}."
         else:
             producer_id = parse_number(self.producer_id, "producer_id")
             await site.log.abort_hanging_transaction(self.topic, self.partition, producer_id, self.epoch)

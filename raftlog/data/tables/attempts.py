@@ -10,7 +10,7 @@ from time import monotonic, sleep
 from typing import Final, TypeVar
 
 from raftlog.errors import RaftlogError
-from raftlog.telemetry.visible import shown_error
+from raftlog.telemetry.visible import redact_error
 
 T = TypeVar("T")
 
@@ -20,9 +20,9 @@ LOAD_TIMEOUT_S: Final = 30.0
 """How long to retry loading a table before any rows have been computed."""
 COMMIT_TIMEOUT_S: Final = 300.0
 """How long to retry committing rows that have already been computed."""
-PAUSE_FIRST_S: Final = 0.1
-PAUSE_MAX_S: Final = 10.0
-TELL_AFTER_S: Final = 3.0
+BACKOFF_INITIAL_S: Final = 0.1
+BACKOFF_MAX_S: Final = 10.0
+WARN_AFTER_S: Final = 3.0
 
 
 class GaveUp(Exception):
@@ -41,7 +41,11 @@ class Attempts:
     pause: Callable[[float], None] = sleep
 
     def repeat(
-        self, attempt: Callable[[], T], what: str, seconds: float, refusals: tuple[type[Exception], ...]
+        self,
+        attempt: Callable[[], T],
+        what: str,
+        seconds: float,
+        permanent_errors: tuple[type[Exception], ...],
     ) -> T:
         """Call a function until it succeeds, and return its result.
 
@@ -49,33 +53,33 @@ class Attempts:
             attempt: The function to call.
             what: A description of the operation, for log messages.
             seconds: How long to keep retrying.
-            refusals: The exception types that are permanent, and are raised at once. raftlog's own errors are
+            permanent_errors: The exception types that are permanent, and are raised at once. raftlog's own errors are
                 retried only if they are marked as retriable.
 
         Raises:
             GaveUp: The function was still failing when the time ran out.
         """
         began = self.clock()
-        pause = PAUSE_FIRST_S
+        pause = BACKOFF_INITIAL_S
         while True:
             try:
                 return attempt()
-            except refusals:
+            except permanent_errors:
                 raise
             except Exception as error:
                 if isinstance(error, RaftlogError) and not error.retriable:
                     raise
-                past = self.clock() - began
-                said = f"{type(error).__name__}: {shown_error(error)}"
-                if past + pause > seconds:
+                elapsed = self.clock() - began
+                message = f"{type(error).__name__}: {redact_error(error)}"
+                if elapsed + pause > seconds:
                     # If the message had to be redacted, do not chain the error, because a traceback would
                     # reveal the secret.
-                    is_hidden = shown_error(error) != str(error)
-                    raise GaveUp(said) from (None if is_hidden else error)
-                level = logging.WARNING if past >= TELL_AFTER_S else logging.INFO
-                logger.log(level, "cannot %s yet, trying again: %s", what, said)
+                    is_hidden = redact_error(error) != str(error)
+                    raise GaveUp(message) from (None if is_hidden else error)
+                level = logging.WARNING if elapsed >= WARN_AFTER_S else logging.INFO
+                logger.log(level, "cannot %s yet, trying again: %s", what, message)
             self.pause(pause * uniform(0.75, 1.25))
-            pause = min(2 * pause, PAUSE_MAX_S)
+            pause = min(2 * pause, BACKOFF_MAX_S)
 
 
 ATTEMPTS: Final = Attempts()

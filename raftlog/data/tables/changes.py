@@ -67,7 +67,7 @@ def _is_last(keys: pa.Table) -> np.ndarray:
     return found
 
 
-def without(rows: pa.Table, keys: pa.Table) -> pa.Array:
+def rows_without_keys(rows: pa.Table, keys: pa.Table) -> pa.Array:
     """Return the sorted indexes of the rows whose key is not in ``keys``."""
     numbered = (
         rows.select(keys.column_names).cast(keys.schema).append_column(_ROW, pa.array(np.arange(len(rows))))
@@ -111,7 +111,7 @@ class Keyed:
             InvalidRecord: A row has no key, or is not a valid change event.
         """
         if self.is_debezium:
-            rows, deletes = _of_debezium(rows, self.key)
+            rows, deletes = _rows_from_debezium(rows, self.key)
         else:
             deletes = self._deletes(rows)
             rows = self._with_keys_of_records(rows, deletes, target)
@@ -126,7 +126,7 @@ class Keyed:
                     "name its fields instead"
                 )
             if rows.column(name).null_count:
-                _refuse_unfit(rows.filter(rows.column(name).is_null()))
+                _reject_invalid_records(rows.filter(rows.column(name).is_null()))
                 raise InvalidRecord(f"key column {name!r} must not be null, but is null in some rows")
         return self.stored(rows, added), deletes
 
@@ -184,7 +184,7 @@ class Keyed:
         else:
             parts = {self.key[0]: keys} if len(self.key) == 1 and deletes.any() else {}
             if self.delete == TOMBSTONE and len(self.key) == 1 and not parts:
-                _warn_of_other_keys(rows, self.key[0])
+                _warn_if_keys_differ(rows, self.key[0])
         for name in parts.keys() & set(self.key):
             if name not in rows.column_names:
                 if not kinds.is_struct(keys.type) and not deletes.all():
@@ -195,12 +195,14 @@ class Keyed:
             if kinds.is_null(column.type) or (kinds.is_integer(column.type) and kind in _TEXTS):
                 column = column.cast(kind)
             if column.null_count:
-                column = _completed(column, parts[name], name, deletes | kinds.is_struct(keys.type))
+                column = _fill_from_record_keys(
+                    column, parts[name], name, deletes | kinds.is_struct(keys.type)
+                )
                 rows = rows.set_column(rows.column_names.index(name), name, column)
         return rows
 
 
-def keyed_by(key: str | Sequence[str] | None, delete: str | None, changes: str) -> Keyed | None:
+def parse_key_options(key: str | Sequence[str] | None, delete: str | None, changes: str) -> Keyed | None:
     """Validate the ``key=``, ``delete=`` and ``changes=`` arguments of a write. Return None if the write only
     appends.
     """
@@ -226,11 +228,11 @@ def _as_text(keys: pa.ChunkedArray) -> pa.ChunkedArray:
     return keys.cast(pa.string()) if kinds.is_binary(keys.type) else keys
 
 
-def _like(keys: pa.ChunkedArray, column: pa.ChunkedArray) -> pa.ChunkedArray:
+def _cast_like(keys: pa.ChunkedArray, column: pa.ChunkedArray) -> pa.ChunkedArray:
     return (keys if kinds.is_binary(column.type) else _as_text(keys)).cast(column.type)
 
 
-def _warn_of_other_keys(rows: pa.Table, name: str) -> None:
+def _warn_if_keys_differ(rows: pa.Table, name: str) -> None:
     """Warn if the record keys differ from the key column, because tombstones would then delete the wrong
     rows.
 
@@ -240,7 +242,7 @@ def _warn_of_other_keys(rows: pa.Table, name: str) -> None:
     # Ignore these errors, because a tombstone would raise them later anyway.
     with suppress(KeyError, pa.ArrowInvalid, pa.ArrowNotImplementedError):
         column = rows.column(name)
-        if pc.any(pc.not_equal(column, _like(rows.column(RECORD_KEY), column))).as_py():
+        if pc.any(pc.not_equal(column, _cast_like(rows.column(RECORD_KEY), column))).as_py():
             logger.warning(
                 "the record keys differ from column %r, so tombstones would not delete the right rows. "
                 "Read keys with key_schema=, write with key=%r, or pass delete=None if there are no "
@@ -250,7 +252,7 @@ def _warn_of_other_keys(rows: pa.Table, name: str) -> None:
             )
 
 
-def _completed(
+def _fill_from_record_keys(
     column: pa.ChunkedArray, keys: pa.ChunkedArray, name: str, where: np.ndarray
 ) -> pa.ChunkedArray:
     """Return the key column with its nulls filled in from the record keys, in the rows selected by
@@ -259,7 +261,7 @@ def _completed(
     try:
         if kinds.is_null(column.type):
             column = column.cast(_as_text(keys).type)
-        keys = _like(keys, column)
+        keys = _cast_like(keys, column)
         if pc.any(pc.not_equal(column, keys)).as_py():
             raise pa.ArrowInvalid("they differ in other records")
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
@@ -270,7 +272,7 @@ def _completed(
     return pc.if_else(where, pc.coalesce(column, keys), column)
 
 
-def _refuse_unfit(rows: pa.Table) -> None:
+def _reject_invalid_records(rows: pa.Table) -> None:
     if _ERROR in rows.column_names and len(reasons := rows.column(_ERROR).drop_null()):
         raise InvalidRecord(
             f"a record does not match its schema, so its change cannot be applied: {reasons[0]}",
@@ -284,7 +286,7 @@ def _fields_of(column: pa.ChunkedArray) -> dict[str, pa.ChunkedArray]:
     return dict(zip((each.name for each in column.type), column.flatten(), strict=True))
 
 
-def _of_both(
+def _merge_wrapped_events(
     bare: dict[str, pa.ChunkedArray], wrapped: dict[str, pa.ChunkedArray]
 ) -> dict[str, pa.ChunkedArray]:
     """Merge the columns of Debezium events with and without a ``payload`` wrapper.
@@ -303,16 +305,16 @@ def _of_both(
     return dict(zip(events.column_names, events.columns, strict=True))
 
 
-def _of_debezium(events: pa.Table, key: Sequence[str]) -> tuple[pa.Table, np.ndarray]:
+def _rows_from_debezium(events: pa.Table, key: Sequence[str]) -> tuple[pa.Table, np.ndarray]:
     """Extract the rows and the delete mask from Debezium change events.
 
     The tombstone that Debezium sends after each delete is redundant, and is ignored.
     """
-    _refuse_unfit(events)
+    _reject_invalid_records(events)
     columns = dict(zip(events.column_names, events.columns, strict=True))
     if "payload" in columns:  # The JSON converter wraps the event in "payload" when it embeds the schema.
         wrapped = _fields_of(columns["payload"])
-        columns = _of_both(columns, wrapped) if "op" in columns else wrapped
+        columns = _merge_wrapped_events(columns, wrapped) if "op" in columns else wrapped
     if "op" not in columns:
         if any(not name.startswith("_") and name not in RECORD.names for name in columns):
             raise ConfigError(f"Debezium events must have a column 'op', but these have {', '.join(columns)}")

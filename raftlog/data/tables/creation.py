@@ -39,7 +39,7 @@ class Creation:
         return pa.schema(each.with_nullable(self.schema.field(each.name).nullable) for each in fields)
 
 
-def creation_of(create: bool | pa.Schema, partition_by: str | Sequence[str]) -> Creation | None:
+def parse_creation_options(create: bool | pa.Schema, partition_by: str | Sequence[str]) -> Creation | None:
     """Validate the ``create=`` and ``partition_by=`` arguments. Return None if the table must already
     exist.
     """

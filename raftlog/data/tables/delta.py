@@ -27,7 +27,7 @@ from raftlog.data.tables.creation import Creation, check_partitioning
 from raftlog.data.tables.fitting import additional_fields, with_columns
 from raftlog.data.tables.positions import Place, Positions, Step
 from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, RaftlogError, TransactionAborted
-from raftlog.telemetry.visible import has_password, shown_address, shown_error
+from raftlog.telemetry.visible import has_password, redact_address, redact_error
 
 try:
     from deltalake import CommitProperties, DeltaTable, Schema, Transaction
@@ -54,12 +54,12 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-MARK: Final = "raftlog.write"
+WRITE_ID_KEY: Final = "raftlog.write"
 """The commit-info key that holds a unique id for each write."""
 GROUP: Final = "raftlog.group"
 """The commit-info key that holds the name of the pipeline's consumer group."""
 
-_REFUSALS: Final = (
+_PERMANENT_ERRORS: Final = (
     DeltaProtocolError,
     SchemaMismatchError,
     AttributeError,
@@ -70,7 +70,7 @@ _REFUSALS: Final = (
 )
 """Permanent errors, which are not retried."""
 _DELETED: Final = "raftlog_deletes_this_key"
-_RULES: Final = {"delta.generationExpression", "delta.identity.start", "delta.invariants"}
+_WRITER_RULE_KEYS: Final = {"delta.generationExpression", "delta.identity.start", "delta.invariants"}
 """Field metadata keys for rules that writers must enforce. raftlog does not, so it rejects tables that have
 them.
 """
@@ -106,7 +106,7 @@ class DeltaLog:
     ) -> None:
         if has_password(uri):
             raise ConfigError(
-                f"table {shown_address(uri)}: credentials belong in storage_options, not in the URL"
+                f"table {redact_address(uri)}: credentials belong in storage_options, not in the URL"
             )
         self.uri = uri if "://" in uri else str(Path(uri).absolute())
         self.storage_options = dict(storage_options or {})
@@ -114,7 +114,7 @@ class DeltaLog:
         self._creation = creation
 
     def __str__(self) -> str:
-        return f"table {shown_address(self.uri)}"
+        return f"table {redact_address(self.uri)}"
 
     def load(self) -> DeltaTable:
         """Load the current version of the table.
@@ -123,15 +123,15 @@ class DeltaLog:
             ConfigError: The table does not exist, or has constraints that writers must enforce.
             ConnectionLost: The store does not respond.
         """
-        return self._ask(self._load, f"load {self}", LOAD_TIMEOUT_S)
+        return self._with_retries(self._load, f"load {self}", LOAD_TIMEOUT_S)
 
     def find(self) -> DeltaTable | None:
         """Load the table as :meth:`load` does, but return None if it has yet to be created."""
-        return self._ask(self._find, f"load {self}", LOAD_TIMEOUT_S)
+        return self._with_retries(self._find, f"load {self}", LOAD_TIMEOUT_S)
 
-    def _ask(self, attempt: Callable[[], T], what: str, seconds: float) -> T:
+    def _with_retries(self, attempt: Callable[[], T], what: str, seconds: float) -> T:
         try:
-            return self._attempts.repeat(attempt, what, seconds, _REFUSALS)
+            return self._attempts.repeat(attempt, what, seconds, _PERMANENT_ERRORS)
         except GaveUp as gave_up:
             raise ConnectionLost(f"the store of {self} does not respond ({gave_up})") from gave_up
 
@@ -154,7 +154,9 @@ class DeltaLog:
             ) from error
         rules = [name for name in table.metadata().configuration if name.startswith("delta.constraints.")]
         rules += [
-            f"{name} of {each.name}" for each in table.schema().fields for name in _RULES & {*each.metadata}
+            f"{name} of {each.name}"
+            for each in table.schema().fields
+            for name in _WRITER_RULE_KEYS & {*each.metadata}
         ]
         if rules:
             raise ConfigError(
@@ -170,7 +172,7 @@ class DeltaLog:
             table = self._find()
             return Positions() if table is None else self._positions(table, step)
 
-        return self._ask(attempt, f"load {self}", LOAD_TIMEOUT_S)
+        return self._with_retries(attempt, f"load {self}", LOAD_TIMEOUT_S)
 
     def _positions(self, table: DeltaTable, step: Step) -> Positions:
         stored = _positions_in(table, step)
@@ -179,7 +181,7 @@ class DeltaLog:
             if commit["version"] > at:
                 continue
             # Commits by older releases do not name their group.
-            if MARK in commit and commit.get(GROUP, step.pipeline) == step.pipeline:
+            if WRITE_ID_KEY in commit and commit.get(GROUP, step.pipeline) == step.pipeline:
                 break
             if commit.get("operation") == "RESTORE":
                 restored = self._restored_by(commit, step)
@@ -199,7 +201,7 @@ class DeltaLog:
         except (DeltaError, KeyError, ValueError) as error:
             raise ConfigError(
                 f"{self} was restored in version {commit['version']}, but its log does not have the "
-                f"offsets of group {step.pipeline!r} for the restored version: {shown_error(error)}",
+                f"offsets of group {step.pipeline!r} for the restored version: {redact_error(error)}",
                 hint="continue with another group and with start={(topic, partition): offset} set after "
                 "the last records in the table, or recreate the table and keep the group",
             ) from error
@@ -227,7 +229,7 @@ class DeltaLog:
         def attempt() -> None:
             nonlocal in_doubt
             table = self._load()
-            if tried and _has_mark(table, tried[0], mark):
+            if tried and _has_write_id(table, tried[0], mark):
                 return
             if str(table.metadata().id) != written.table_id:
                 raise TransactionAborted(
@@ -239,21 +241,21 @@ class DeltaLog:
                 step.check(self._positions(table, step), str(self), in_doubt)
                 transactions = [Transaction(_app_id(step, place), end) for place, end in step.ends.items()]
             properties = CommitProperties(
-                {MARK: mark, GROUP: "" if step is None else step.pipeline}, 0, transactions
+                {WRITE_ID_KEY: mark, GROUP: "" if step is None else step.pipeline}, 0, transactions
             )
             tried.append(table.version() + 1)
             try:
                 _commit(table, written, properties)
             except CommitFailedError as error:
                 if self._load().version() < tried[-1]:
-                    raise ConfigError(f"{self} rejected the commit: {shown_error(error)}") from error
+                    raise ConfigError(f"{self} rejected the commit: {redact_error(error)}") from error
                 raise  # Another writer committed first, so retry.
             except Exception as error:
-                in_doubt = in_doubt or not isinstance(error, _REFUSALS)
+                in_doubt = in_doubt or not isinstance(error, _PERMANENT_ERRORS)
                 raise
 
         try:
-            self._attempts.repeat(attempt, f"commit to {self}", COMMIT_TIMEOUT_S, _REFUSALS)
+            self._attempts.repeat(attempt, f"commit to {self}", COMMIT_TIMEOUT_S, _PERMANENT_ERRORS)
         except GaveUp as gave_up:
             if in_doubt:
                 raise CommitInDoubt(
@@ -280,12 +282,12 @@ class DeltaLog:
                 raise  # Leave these to the retry loop: the store failed, or another writer committed first.
             except Exception as error:  # noqa: BLE001 - deltalake has no class for what it refuses
                 raise ConfigError(
-                    f"{self} cannot have the columns of these rows ({_listed(schema)}): {shown_error(error)}",
+                    f"{self} cannot have the columns of these rows ({_listed(schema)}): {redact_error(error)}",
                     hint="cast or rename them: in Delta, column names are case-insensitive, there are no "
                     "time-of-day or duration types, and a column's type cannot change",
                 ) from None
 
-        self._ask(attempt, f"add columns to {self}", COMMIT_TIMEOUT_S)
+        self._with_retries(attempt, f"add columns to {self}", COMMIT_TIMEOUT_S)
 
     def _create(self, schema: pa.Schema) -> DeltaTable:
         assert self._creation is not None
@@ -368,7 +370,7 @@ def _app_id(step: Step, place: Place) -> str:
     return f"raftlog:{step.pipeline}:{place.topic_id}:{place.partition}"
 
 
-def _has_mark(table: DeltaTable, first: int, mark: str) -> bool:
+def _has_write_id(table: DeltaTable, first: int, mark: str) -> bool:
     """Return whether any commit from version ``first`` onwards carries the write id ``mark``."""
     commits = takewhile(lambda each: each["version"] >= first, _history(table))
-    return any(each.get(MARK) == mark for each in commits)
+    return any(each.get(WRITE_ID_KEY) == mark for each in commits)

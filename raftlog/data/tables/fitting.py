@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as kinds
 
-from raftlog.data.typed import integers_again
+from raftlog.data.typed import restore_null_integers
 from raftlog.errors import InvalidRecord
 from raftlog.schemas.json_rows import EXACT_MAX
 
@@ -31,18 +31,18 @@ def fit(rows: pa.Table, target: pa.Schema) -> pa.Table:
         InvalidRecord: A value cannot be cast losslessly, or a required column is null.
     """
     for number, field in reversed(list(enumerate(rows.schema))):
-        if _known(field.type) is None and field.name not in target.names:
+        if _storable_type(field.type) is None and field.name not in target.names:
             rows = rows.remove_column(number)
             continue
         wanted = target.field(field.name).type
-        if _are_alike(field.type, wanted):
+        if _needs_no_cast(field.type, wanted):
             continue
         try:
-            if _changes(field.type, wanted):
+            if _cast_changes_meaning(field.type, wanted):
                 raise pa.ArrowTypeError(
                     "a cast would change the meaning of the values; cast the column yourself"
                 )
-            column = _cast(integers_again(rows.column(number), wanted), wanted)
+            column = _cast(restore_null_integers(rows.column(number), wanted), wanted)
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError) as error:
             raise InvalidRecord(
                 f"column {field.name!r} has type {field.type}, but the table expects {wanted}: {error}"
@@ -66,12 +66,12 @@ def _cast(given: pa.ChunkedArray, wanted: Kind) -> pa.ChunkedArray:
         is_whole = pc.and_(pc.equal(pc.floor(given), given), pc.less_equal(pc.abs(given), float(EXACT_MAX)))
         integers = pc.if_else(is_whole, given, 0.0).cast(pa.int64())
         return pc.if_else(pc.not_equal(integers, 0), integers.cast(wanted), given.cast(wanted))
-    column = given.cast(_on_the_way(given.type, wanted)).cast(wanted)
+    column = given.cast(_intermediate_type(given.type, wanted)).cast(wanted)
     _check_rounding(given, column)
     return column
 
 
-def _on_the_way(given: Kind, wanted: Kind) -> Kind:
+def _intermediate_type(given: Kind, wanted: Kind) -> Kind:
     """Return an intermediate type for the cast, in which decimals that become floats are strings.
 
     pyarrow's direct cast from decimal to float does not always yield the nearest float.
@@ -79,13 +79,13 @@ def _on_the_way(given: Kind, wanted: Kind) -> Kind:
     if kinds.is_struct(given) and kinds.is_struct(wanted):
         parts = {part.name: part.type for part in wanted}
         return pa.struct(
-            part.with_type(_on_the_way(part.type, parts.get(part.name, part.type))) for part in given
+            part.with_type(_intermediate_type(part.type, parts.get(part.name, part.type))) for part in given
         )
     if _is_list(given) and _is_list(wanted):
-        element = _on_the_way(given.value_type, wanted.value_type)
+        element = _intermediate_type(given.value_type, wanted.value_type)
         return given if element == given.value_type else pa.large_list(element)
     if kinds.is_map(given) and kinds.is_map(wanted):
-        item = _on_the_way(given.item_type, wanted.item_type)
+        item = _intermediate_type(given.item_type, wanted.item_type)
         return given if item == given.item_type else pa.map_(given.key_type, item)
     return pa.string() if kinds.is_decimal(given) and kinds.is_floating(wanted) else given
 
@@ -153,7 +153,7 @@ def additional_fields(schema: pa.Schema, target: pa.Schema, integers: bool = Fal
     """
     fields = []
     for field in schema:
-        kind = _known(field.type)
+        kind = _storable_type(field.type)
         if kind is None:
             continue  # The column has only nulls, so its type is unknown.
         if field.name not in target.names:
@@ -170,7 +170,7 @@ def _wider(present: Kind, kind: Kind, integers: bool) -> Kind:
     instead.
     """
     if _covers(present, kind, integers):
-        return _known(present)
+        return _storable_type(present)
     if kinds.is_struct(kind):
         parts = {part.name: part.type for part in present}
         return pa.struct(
@@ -191,10 +191,10 @@ def extended(target: pa.Schema, schema: pa.Schema) -> pa.Schema:
 
 def _extended(present: Kind, kind: Kind) -> Kind:
     if kinds.is_null(present):
-        return present if _known(kind) is None else _with_values(kind)
+        return present if _storable_type(kind) is None else _drop_null_parts(kind)
     if kinds.is_struct(present) and kinds.is_struct(kind):
         parts = {part.name: part.type for part in present}
-        new = [part for part in kind if part.name in parts or _known(part.type) is not None]
+        new = [part for part in kind if part.name in parts or _storable_type(part.type) is not None]
         return pa.struct(
             parts | {part.name: _extended(parts.get(part.name, pa.null()), part.type) for part in new}
         )
@@ -207,26 +207,26 @@ def _extended(present: Kind, kind: Kind) -> Kind:
     return present
 
 
-def _with_values(kind: Kind) -> Kind:
+def _drop_null_parts(kind: Kind) -> Kind:
     """Return the type without the nested parts that are always null or ``{}``, which Parquet cannot write."""
     if kinds.is_struct(kind):
-        parts = [part for part in kind if _known(part.type) is not None]
-        return pa.struct(part.with_type(_with_values(part.type)) for part in parts)
-    if _is_list(kind) and (element := _with_values(kind.value_type)) != kind.value_type:
+        parts = [part for part in kind if _storable_type(part.type) is not None]
+        return pa.struct(part.with_type(_drop_null_parts(part.type)) for part in parts)
+    if _is_list(kind) and (element := _drop_null_parts(kind.value_type)) != kind.value_type:
         return pa.list_(element)
-    if kinds.is_map(kind) and (item := _with_values(kind.item_type)) != kind.item_type:
+    if kinds.is_map(kind) and (item := _drop_null_parts(kind.item_type)) != kind.item_type:
         return pa.map_(kind.key_type, item)
     return kind
 
 
-def _known(kind: Kind) -> Kind | None:
+def _storable_type(kind: Kind) -> Kind | None:
     """Convert an Arrow type to one that table formats support, dropping all-null parts. Return None if
     nothing is left.
     """
     if kinds.is_null(kind):
         return None
     if kinds.is_dictionary(kind):
-        return _known(kind.value_type)
+        return _storable_type(kind.value_type)
     if kinds.is_timestamp(kind):
         return pa.timestamp("us", kind.tz and "UTC")
     if kinds.is_time(kind):
@@ -236,14 +236,14 @@ def _known(kind: Kind) -> Kind | None:
     if kinds.is_unsigned_integer(kind):
         return pa.int32() if kind.bit_width < 32 else pa.int64()
     if kinds.is_map(kind):
-        key, item = _known(kind.key_type), _known(kind.item_type)
+        key, item = _storable_type(kind.key_type), _storable_type(kind.item_type)
         return None if item is None else pa.map_(key, item)
     if kinds.is_struct(kind):
-        parts = [(part.name, _known(part.type)) for part in kind]
+        parts = [(part.name, _storable_type(part.type)) for part in kind]
         found = [(name, part) for name, part in parts if part is not None]
         return pa.struct(found) if found else None
     if _is_list(kind):
-        element = _known(kind.value_type)
+        element = _storable_type(kind.value_type)
         return None if element is None else pa.list_(element)
     return kind
 
@@ -267,18 +267,20 @@ def _covers(present: Kind, kind: Kind, integers: bool) -> bool:
     return True
 
 
-def _changes(given: Kind, wanted: Kind) -> bool:
+def _cast_changes_meaning(given: Kind, wanted: Kind) -> bool:
     """Return whether pyarrow would allow this cast although it changes the meaning of the values.
 
     Examples are a number to a time (whose unit is unknown), "007" to 7, and 5 to true.
     """
     if kinds.is_struct(given) and kinds.is_struct(wanted):
         parts = {part.name: part.type for part in wanted}
-        return any(part.name in parts and _changes(part.type, parts[part.name]) for part in given)
+        return any(
+            part.name in parts and _cast_changes_meaning(part.type, parts[part.name]) for part in given
+        )
     if _is_list(given) and _is_list(wanted):
-        return _changes(given.value_type, wanted.value_type)
+        return _cast_changes_meaning(given.value_type, wanted.value_type)
     if kinds.is_map(given) and kinds.is_map(wanted):
-        return _changes(given.item_type, wanted.item_type)
+        return _cast_changes_meaning(given.item_type, wanted.item_type)
     if kinds.is_dictionary(given):
         given = given.value_type
     if kinds.is_null(given):
@@ -307,7 +309,7 @@ def _is_list(kind: Kind) -> bool:
     return any(check(kind) for check in (kinds.is_list, kinds.is_large_list, kinds.is_fixed_size_list))
 
 
-def _are_alike(given: Kind, wanted: Kind) -> bool:
+def _needs_no_cast(given: Kind, wanted: Kind) -> bool:
     """Return whether a column of type ``given`` can be written as ``wanted`` without a cast."""
     texts = (kinds.is_string, kinds.is_large_string)
     chunks = (kinds.is_binary, kinds.is_large_binary)

@@ -32,7 +32,7 @@ try:
     from pyiceberg.io.pyarrow import UnsupportedPyArrowTypeException
     from pyiceberg.schema import sanitize_column_names
 
-    from raftlog.data.tables.iceberg_positions import MAIN, Keeper, head_of
+    from raftlog.data.tables.iceberg_positions import MAIN, OffsetStore, head_of
 except ImportError as error:
     raise ConfigError(
         f"Iceberg tables need pyiceberg ({error}): pip install 'raftlog[data,tables]'"
@@ -50,13 +50,13 @@ T = TypeVar("T")
 AnyCatalog: TypeAlias = Catalog | Mapping[str, Any] | str | None
 """A catalog, its properties, or its name in pyiceberg's configuration."""
 
-TIDY: Final = {"write.metadata.delete-after-commit.enabled": "true"}
+METADATA_CLEANUP_PROPERTIES: Final = {"write.metadata.delete-after-commit.enabled": "true"}
 """Table properties that are set unless the table already has a value for them.
 
 They delete old metadata files, because every commit writes a new one that lists all snapshots so far.
 """
-MERGES: Final = "commit.manifest-merge.enabled"
-REFUSALS: Final = (
+MANIFEST_MERGE_PROPERTY: Final = "commit.manifest-merge.enabled"
+PERMANENT_ERRORS: Final = (
     exceptions.BadRequestError,
     exceptions.ForbiddenError,
     exceptions.NoSuchTableError,
@@ -76,7 +76,7 @@ REFUSALS: Final = (
 """Permanent errors, which are not retried."""
 
 
-class _Unanswered(Exception):
+class _CatalogError(Exception):
     """Wraps an error from the catalog, so that pyiceberg does not recognize it and retry the commit."""
 
     def __init__(self, error: Exception) -> None:
@@ -84,7 +84,7 @@ class _Unanswered(Exception):
         self.error = error
 
 
-class _OneAttempt:
+class _NoRetryCatalog:
     """A catalog proxy that wraps commit errors, so that pyiceberg makes only one attempt per commit."""
 
     def __init__(self, catalog: Catalog) -> None:
@@ -97,7 +97,7 @@ class _OneAttempt:
         try:
             return self._catalog.commit_table(*arguments)
         except Exception as error:
-            raise _Unanswered(error) from error
+            raise _CatalogError(error) from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,15 +148,15 @@ class IcebergTable:
             ConfigError: The table does not exist, or cannot be written.
             ConnectionLost: The catalog does not respond.
         """
-        return self._ask(self._load, f"load {self}", LOAD_TIMEOUT_S)
+        return self._with_retries(self._load, f"load {self}", LOAD_TIMEOUT_S)
 
     def find(self) -> Table | None:
         """Load the table as :meth:`load` does, but return None if it has yet to be created."""
-        return self._ask(self._find, f"load {self}", LOAD_TIMEOUT_S)
+        return self._with_retries(self._find, f"load {self}", LOAD_TIMEOUT_S)
 
-    def _ask(self, attempt: Callable[[], T], what: str, seconds: float) -> T:
+    def _with_retries(self, attempt: Callable[[], T], what: str, seconds: float) -> T:
         try:
-            return self._attempts.repeat(attempt, what, seconds, REFUSALS)
+            return self._attempts.repeat(attempt, what, seconds, PERMANENT_ERRORS)
         except GaveUp as gave_up:
             raise ConnectionLost(f"the catalog of {self} does not respond ({gave_up})") from gave_up
 
@@ -187,13 +187,13 @@ class IcebergTable:
         return table
 
     def positions(self, step: Step) -> Positions:
-        """Return the table's stored offsets for the pipeline of ``step``. See :meth:`Keeper.positions`."""
+        """Return the table's stored offsets for the pipeline of ``step``. See :meth:`OffsetStore.positions`."""
 
         def attempt() -> Positions:
             table = self._find()
-            return Positions() if table is None else self._keeper(step).positions(table)
+            return Positions() if table is None else self._offset_store(step).positions(table)
 
-        return self._ask(attempt, f"load {self}", LOAD_TIMEOUT_S)
+        return self._with_retries(attempt, f"load {self}", LOAD_TIMEOUT_S)
 
     def append(self, written: Written, step: Step | None) -> None:
         """Add files to the table in one snapshot.
@@ -222,21 +222,21 @@ class IcebergTable:
             self._check_same(table.metadata, written)
             positions = None
             if step is not None:
-                stored = self._keeper(step).positions(table)
+                stored = self._offset_store(step).positions(table)
                 step.check(stored, str(self), in_doubt)
-                positions = (self._keeper(step), step.after(stored))
+                positions = (self._offset_store(step), step.after(stored))
             try:
                 return self._commit(table, written, positions, tried)
-            except _Unanswered as unanswered:
+            except _CatalogError as unanswered:
                 error = unanswered.error
-            refused = isinstance(error, REFUSALS)
+            refused = isinstance(error, PERMANENT_ERRORS)
             if refused and self._has_any(self._load().metadata, tried, step):
                 return None  # The commit succeeded although the catalog reported an error.
             in_doubt = in_doubt or not (refused or isinstance(error, exceptions.CommitFailedException))
             raise error
 
         try:
-            self._attempts.repeat(attempt, f"commit to {self}", COMMIT_TIMEOUT_S, REFUSALS)
+            self._attempts.repeat(attempt, f"commit to {self}", COMMIT_TIMEOUT_S, PERMANENT_ERRORS)
         except GaveUp as gave_up:
             if in_doubt:
                 raise CommitInDoubt(
@@ -245,21 +245,25 @@ class IcebergTable:
                 ) from gave_up
             raise Busy(f"{self}: nothing could be committed ({gave_up})") from gave_up
 
-    def _keeper(self, step: Step) -> Keeper:
-        return Keeper(step.pipeline, self.branch, str(self))
+    def _offset_store(self, step: Step) -> OffsetStore:
+        return OffsetStore(step.pipeline, self.branch, str(self))
 
     def _has_any(self, metadata: TableMetadata, tried: Sequence[int], step: Step | None) -> bool:
         """Return whether any of the ``tried`` snapshots was committed, even if it has expired since."""
         if any(metadata.snapshot_by_id(each) is not None for each in tried):
             return True
-        return step is not None and self._keeper(step).newest(metadata) in tried
+        return step is not None and self._offset_store(step).newest(metadata) in tried
 
     def _commit(
-        self, table: Table, written: Written, positions: tuple[Keeper, Positions] | None, tried: list[int]
+        self,
+        table: Table,
+        written: Written,
+        positions: tuple[OffsetStore, Positions] | None,
+        tried: list[int],
     ) -> None:
         """Commit a snapshot, provided that no other was committed since ``table`` was loaded.
 
-        Errors from the catalog are raised as ``_Unanswered``.
+        Errors from the catalog are raised as ``_CatalogError``.
         """
         # pyiceberg supports branches only once the table has a snapshot, so commit an empty one first.
         if self.branch != MAIN and not table.metadata.snapshots:
@@ -271,11 +275,11 @@ class IcebergTable:
         if head is not None and self.branch not in table.metadata.refs:
             table.manage_snapshots().create_branch(head.snapshot_id, self.branch).commit()
         removed, added = ([], []) if written.removal is None else written.removal.files(table, head)
-        table.catalog = _OneAttempt(table.catalog)  # type: ignore[assignment]
+        table.catalog = _NoRetryCatalog(table.catalog)  # type: ignore[assignment]
         txn = table.transaction()
         summary = {} if positions is None else positions[0].summary(positions[1])
         update = txn.update_snapshot(snapshot_properties=summary, branch=self.branch)
-        merges = table.properties.get(MERGES, "false").lower() == "true"
+        merges = table.properties.get(MANIFEST_MERGE_PROPERTY, "false").lower() == "true"
         make = update.overwrite if removed else update.merge_append if merges else update.fast_append
         with make() as snapshot:
             if removed:
@@ -288,7 +292,9 @@ class IcebergTable:
         tried.append(snapshot.snapshot_id)
         if positions is not None:
             positions[0].keep(txn, table.io, snapshot.snapshot_id, positions[1])
-        if unset := {name: value for name, value in TIDY.items() if name not in table.properties}:
+        if unset := {
+            name: value for name, value in METADATA_CLEANUP_PROPERTIES.items() if name not in table.properties
+        }:
             txn.set_properties(unset)
         txn.commit_transaction()
 
@@ -329,7 +335,7 @@ class IcebergTable:
                     except Exception as error:
                         raise ConfigError(f"{self} cannot have the columns of these rows: {error}") from error
 
-        self._ask(attempt, f"add columns to {self}", COMMIT_TIMEOUT_S)
+        self._with_retries(attempt, f"add columns to {self}", COMMIT_TIMEOUT_S)
 
 
 def _catalog_of(given: AnyCatalog) -> Catalog:
@@ -355,7 +361,9 @@ def _create(catalog: Catalog, name: str, schema: pa.Schema, partition_by: Sequen
     check_partitioning([column for column, _ in fields], schema)
     catalog.create_namespace_if_not_exists(Catalog.namespace_from(name))
     try:
-        txn = catalog.create_table_transaction(name, schema, properties={**TIDY, MERGES: "true"})
+        txn = catalog.create_table_transaction(
+            name, schema, properties={**METADATA_CLEANUP_PROPERTIES, MANIFEST_MERGE_PROPERTY: "true"}
+        )
         with txn.update_spec() as spec:
             for column, transform in fields:
                 spec.add_field(column, transform)

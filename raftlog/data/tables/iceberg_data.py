@@ -51,7 +51,7 @@ def _projected(batch: pa.RecordBatch, given: Schema, wanted: Schema, **options: 
     return pa.Table.from_batches([pa.RecordBatch.from_struct_array(rows)])
 
 
-def files_with(rows: pa.Table, metadata: TableMetadata, io: FileIO) -> list[DataFile]:
+def write_data_files(rows: pa.Table, metadata: TableMetadata, io: FileIO) -> list[DataFile]:
     """Write rows that match the table's schema to new data files, split by partition and by target file
     size.
     """
@@ -100,7 +100,7 @@ def _portions(
             yield key, batches
 
 
-def rows_in(table: Table, task: FileScanTask, schema: Schema) -> pa.Table:
+def read_data_file(table: Table, task: FileScanTask, schema: Schema) -> pa.Table:
     """Read the columns in ``schema`` from a data file, skipping the rows that its delete files remove."""
     with table.io.new_input(task.file.file_path).open() as file:
         fragment = arrow._get_file_format(task.file.file_format).make_fragment(file)

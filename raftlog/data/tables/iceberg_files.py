@@ -9,8 +9,8 @@ import pyarrow as pa
 
 from raftlog.data.tables.attempts import ATTEMPTS, LOAD_TIMEOUT_S, GaveUp
 from raftlog.data.tables.fitting import with_columns
-from raftlog.data.tables.iceberg import REFUSALS, AnyCatalog, IcebergTable, Written
-from raftlog.data.tables.iceberg_data import files_with
+from raftlog.data.tables.iceberg import PERMANENT_ERRORS, AnyCatalog, IcebergTable, Written
+from raftlog.data.tables.iceberg_data import write_data_files
 from raftlog.data.tables.iceberg_removal import Removal
 from raftlog.data.tables.running import TasksTarget
 from raftlog.data.tables.writing import write_table
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftlog.data.tables.changes import Changes, Keyed
     from raftlog.data.tables.creation import Creation
 
-_REFUSALS: Final = (*REFUSALS, PermissionError)
+_PERMANENT_ERRORS: Final = (*PERMANENT_ERRORS, PermissionError)
 
 
 class IcebergFiles:
@@ -51,9 +51,11 @@ class IcebergFiles:
         """Write rows to data files and return the files. Raise ConnectionLost if the store does not
         respond.
         """
-        write = partial(files_with, rows, self._table_metadata, self._io)
+        write = partial(write_data_files, rows, self._table_metadata, self._io)
         try:
-            return ATTEMPTS.repeat(write, f"write files of table {self._name}", LOAD_TIMEOUT_S, _REFUSALS)
+            return ATTEMPTS.repeat(
+                write, f"write files of table {self._name}", LOAD_TIMEOUT_S, _PERMANENT_ERRORS
+            )
         except GaveUp as gave_up:
             raise ConnectionLost(
                 f"cannot write files to the store of table {self._name} ({gave_up})"

@@ -39,7 +39,7 @@ logger = logging.getLogger("raftlog.data")
 MAIN: Final = "main"
 PROPERTY: Final = "raftlog.offsets."
 """The prefix of the properties that hold a pipeline's offsets. The group's name follows it."""
-VOUCHED: Final = "raftlog.not-rolled-back."
+NOT_ROLLED_BACK_PREFIX: Final = "raftlog.not-rolled-back."
 """The prefix of the table property by which a user asserts that a snapshot was not rolled back.
 
 The group's name follows the prefix, and the value is the snapshot's id.
@@ -49,13 +49,13 @@ IN_MANIFEST_LIST: Final = "manifest-list"
 """The placeholder in a snapshot summary for offsets that were too long for it, and are in the manifest
 list.
 """
-_ANOTHER_GROUP: Final = (
+_NEW_GROUP_HINT: Final = (
     "continue with another group and with start={(topic, partition): offset} set after the last records "
     "in the table, or recreate the table and keep the group"
 )
 
 
-class _Kept(msgspec.Struct):
+class _OffsetsProperty(msgspec.Struct):
     """The content of the table property that records a pipeline's newest snapshot and its offsets."""
 
     snapshot: int
@@ -70,7 +70,7 @@ class _Kept(msgspec.Struct):
 
 
 @dataclass(frozen=True, slots=True)
-class Keeper:
+class OffsetStore:
     """Stores and retrieves the offsets of one pipeline in one branch of a table.
 
     Args:
@@ -104,16 +104,16 @@ class Keeper:
         """
         snapshot, text = txn.table_metadata.snapshot_by_id(snapshot_id), positions.encode().encode()
         assert snapshot is not None
-        if _said(snapshot, self._key) == IN_MANIFEST_LIST:
+        if _summary_value(snapshot, self._key) == IN_MANIFEST_LIST:
             packed = positions.pack()
             _add_to_header(io, snapshot.manifest_list, self._key, packed.encode())
             text = msgspec.json.encode(packed)
-        kept = _Kept(snapshot_id, msgspec.Raw(text), _rows_of(snapshot))
+        kept = _OffsetsProperty(snapshot_id, msgspec.Raw(text), _rows_of(snapshot))
         txn.set_properties({self._property: msgspec.json.encode(kept).decode()})
 
     def newest(self, metadata: TableMetadata) -> int | None:
         """Return the id of the pipeline's last snapshot, even if that snapshot has expired."""
-        kept = self._kept(metadata)
+        kept = self._read_property(metadata)
         return None if kept is None else kept.snapshot
 
     def positions(self, table: Table) -> Positions:
@@ -123,52 +123,52 @@ class Keeper:
             ConfigError: The table was, or may have been, rolled back, and the matching offsets cannot be
                 determined.
         """
-        kept, head = self._kept(table.metadata), head_of(table.metadata, self.branch)
-        history = _History(table, looks_back=kept is not None)
-        for snapshot in history.from_on(head):
+        kept, head = self._read_property(table.metadata), head_of(table.metadata, self.branch)
+        history = _History(table, includes_expired=kept is not None)
+        for snapshot in history.walk_from(head):
             if kept is not None and snapshot.snapshot_id == kept.snapshot:
                 return kept.decoded()
-            if _said(snapshot, self._key):
-                return self._of_earlier(table, snapshot)
+            if _summary_value(snapshot, self._key):
+                return self._positions_of_snapshot(table, snapshot)
         if kept is None:
             return Positions()
-        if history.is_whole or head is None:
+        if history.reached_root or head is None:
             raise ConfigError(
                 f"{self.name} was rolled back to before the first rows of group {self.pipeline!r}, so the "
                 "offsets at which to resume are unknown",
-                hint=_ANOTHER_GROUP,
+                hint=_NEW_GROUP_HINT,
             )
-        self._check_unproven(table.metadata, kept, head)
+        self._check_for_rollback(table.metadata, kept, head)
         return kept.decoded()
 
-    def _kept(self, metadata: TableMetadata) -> _Kept | None:
+    def _read_property(self, metadata: TableMetadata) -> _OffsetsProperty | None:
         text = metadata.properties.get(self._property)
-        return None if text is None else msgspec.json.decode(text, type=_Kept)
+        return None if text is None else msgspec.json.decode(text, type=_OffsetsProperty)
 
-    def _of_earlier(self, table: Table, snapshot: Snapshot) -> Positions:
+    def _positions_of_snapshot(self, table: Table, snapshot: Snapshot) -> Positions:
         """Return the offsets of an earlier snapshot to which the table was rolled back."""
-        text = _said(snapshot, self._key)
+        text = _summary_value(snapshot, self._key)
         if text != IN_MANIFEST_LIST:
             return Positions.decode(text)
         if packed := _from_header(table.io, snapshot.manifest_list, self._key):
             return Positions.unpack(packed)
         for metadata in _metadata_files(table):
-            if (kept := self._kept(metadata)) is not None and kept.snapshot == snapshot.snapshot_id:
+            if (kept := self._read_property(metadata)) is not None and kept.snapshot == snapshot.snapshot_id:
                 return kept.decoded()
         raise ConfigError(
             f"{self.name} was rolled back to snapshot {snapshot.snapshot_id}, whose manifest list is gone, "
             f"and with it the offsets of group {self.pipeline!r}",
-            hint=_ANOTHER_GROUP,
+            hint=_NEW_GROUP_HINT,
         )
 
-    def _check_unproven(self, metadata: TableMetadata, kept: _Kept, head: Snapshot) -> None:
+    def _check_for_rollback(self, metadata: TableMetadata, kept: _OffsetsProperty, head: Snapshot) -> None:
         """Check for signs of a rollback when the history no longer reaches the snapshot named in the table
         property.
 
         Raise ConfigError if the table now has fewer rows than it had then, and otherwise only log a warning.
         The user can override the check with a table property.
         """
-        vouched = VOUCHED + self.pipeline
+        vouched = NOT_ROLLED_BACK_PREFIX + self.pipeline
         if metadata.properties.get(vouched) == str(kept.snapshot):
             return
         unknown = f"the history of {self.name} no longer reaches back to the last rows of {self.pipeline!r}"
@@ -178,7 +178,7 @@ class Keeper:
             raise ConfigError(
                 f"{unknown}, and it has {_rows_of(head)} rows instead of {rows}: perhaps it was rolled back",
                 hint=f"if rows were only deleted, set the table's property {vouched!r} to "
-                f"'{kept.snapshot}'. If it was rolled back, {_ANOTHER_GROUP}",
+                f"'{kept.snapshot}'. If it was rolled back, {_NEW_GROUP_HINT}",
             )
         logger.warning(
             "%s. Resuming after those rows, which is correct unless they were rolled back", unknown
@@ -195,16 +195,16 @@ class _History:
 
     Args:
         table: The table that contains the snapshot.
-        looks_back: Whether to include expired ancestors, which only earlier metadata files list.
+        includes_expired: Whether to include expired ancestors, which only earlier metadata files list.
     """
 
-    def __init__(self, table: Table, looks_back: bool) -> None:
+    def __init__(self, table: Table, includes_expired: bool) -> None:
         self._known = {each.snapshot_id: each for each in table.metadata.snapshots}
-        self._earlier = _metadata_files(table) if looks_back else iter(())
-        self.is_whole = False
+        self._earlier = _metadata_files(table) if includes_expired else iter(())
+        self.reached_root = False
         """True if the walk reached the table's very first snapshot, and was not cut short by expiry."""
 
-    def from_on(self, snapshot: Snapshot | None) -> Iterator[Snapshot]:
+    def walk_from(self, snapshot: Snapshot | None) -> Iterator[Snapshot]:
         """Yield the snapshot and then its ancestors, newest first."""
         while snapshot is not None:
             yield snapshot
@@ -218,7 +218,7 @@ class _History:
             if metadata is None:
                 return None
             if metadata.snapshot_by_id(child) is None and parent is None:
-                self.is_whole = True
+                self.reached_root = True
                 return None
             self._known |= {each.snapshot_id: each for each in metadata.snapshots}
         assert parent is not None
@@ -238,13 +238,15 @@ def _metadata_files(table: Table) -> Iterator[TableMetadata]:
             return
 
 
-def _said(snapshot: Snapshot, key: str) -> str:
+def _summary_value(snapshot: Snapshot, key: str) -> str:
     return "" if snapshot.summary is None else snapshot.summary.get(key) or ""
 
 
 def _rows_of(snapshot: Snapshot) -> int:
-    deleted = sum(int(_said(snapshot, f"total-{kind}-deletes") or 0) for kind in ("position", "equality"))
-    return max(int(_said(snapshot, "total-records") or 0) - deleted, 0)
+    deleted = sum(
+        int(_summary_value(snapshot, f"total-{kind}-deletes") or 0) for kind in ("position", "equality")
+    )
+    return max(int(_summary_value(snapshot, "total-records") or 0) - deleted, 0)
 
 
 def _add_to_header(io: FileIO, location: str, key: str, value: bytes) -> None:

@@ -10,8 +10,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyiceberg.expressions import AlwaysTrue, And, GreaterThanOrEqual, LessThanOrEqual
 
-from raftlog.data.tables.changes import without
-from raftlog.data.tables.iceberg_data import files_with, rows_in
+from raftlog.data.tables.changes import rows_without_keys
+from raftlog.data.tables.iceberg_data import read_data_file, write_data_files
 
 if TYPE_CHECKING:
     from pyiceberg.manifest import DataFile
@@ -30,7 +30,7 @@ class Removal:
 
     def __init__(self, keys: pa.Table) -> None:
         self._keys = keys
-        self._rest: dict[tuple[str, ...], list[DataFile] | None] = {}
+        self._rewritten_files: dict[tuple[str, ...], list[DataFile] | None] = {}
         """A cache of rewrites, keyed by the paths of a data file and its delete files.
 
         The value lists the new files with the remaining rows, or is None if the file contains none of the
@@ -47,9 +47,9 @@ class Removal:
             return removed, added
         for task in table.scan(self._bounds(), snapshot_id=head.snapshot_id).plan_files():
             name = (task.file.file_path, *sorted(each.file_path for each in task.delete_files))
-            if name not in self._rest:
-                self._rest[name] = self._rewrite(table, task)
-            if (rest := self._rest[name]) is not None:
+            if name not in self._rewritten_files:
+                self._rewritten_files[name] = self._rewrite(table, task)
+            if (rest := self._rewritten_files[name]) is not None:
                 removed.append(task.file)
                 added += rest
         return removed, added
@@ -66,13 +66,15 @@ class Removal:
         return And(AlwaysTrue(), *bounds) if bounds else AlwaysTrue()
 
     def _rewrite(self, table: Table, task: FileScanTask) -> list[DataFile] | None:
-        keys = rows_in(table, task, table.schema().select(*self._keys.column_names))
-        kept = without(keys, self._keys)
+        keys = read_data_file(table, task, table.schema().select(*self._keys.column_names))
+        kept = rows_without_keys(keys, self._keys)
         if len(kept) == len(keys):
             return None
         if not len(kept):
             return []
-        return files_with(rows_in(table, task, table.schema()).take(kept), table.metadata, table.io)
+        return write_data_files(
+            read_data_file(table, task, table.schema()).take(kept), table.metadata, table.io
+        )
 
 
 def _has_literals(kind: pa.DataType) -> bool:

@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 MANIFESTS: Final = "_raftlog"
 """The name of the manifest folder. Most Parquet readers skip names that begin with an underscore."""
-NOBODY: Final = "-"
+NO_PIPELINE_FOLDER: Final = "-"
 """The folder name for rows that belong to no pipeline."""
 SUMMARY_EVERY: Final = 100
 """Once per this many manifests, a manifest also lists all earlier files, so that readers can skip older
@@ -90,7 +90,7 @@ class ParquetFolder:
         Raises:
             ConnectionLost: The store does not respond.
         """
-        return self._ask(lambda: self._newest(_folder_of(step)))[1]
+        return self._with_retries(lambda: self._newest(_folder_of(step)))[1]
 
     def columns(self, pipeline: str | None) -> pa.Schema | None:
         """Return the schema of the pipeline's files so far, or that of another pipeline's files if it has
@@ -114,7 +114,7 @@ class ParquetFolder:
                 return pyarrow.parquet.read_schema(pa.BufferReader(io_thread().call(self._bucket.read(name))))
             return None
 
-        return self._ask(find)
+        return self._with_retries(find)
 
     def append(self, written: Written, step: Step | None) -> None:
         """Commit files to the folder in one manifest.
@@ -177,15 +177,17 @@ class ParquetFolder:
         Raises:
             ConnectionLost: The store does not respond.
         """
-        names = self._ask(lambda: self._list(MANIFESTS))
+        names = self._with_retries(lambda: self._list(MANIFESTS))
         newest = {folder: int(Path(name).stem) for folder, name in (_split(each) for each in names)}
-        found = self._ask(lambda: [self._files_of(folder, number) for folder, number in newest.items()])
+        found = self._with_retries(
+            lambda: [self._files_of(folder, number) for folder, number in newest.items()]
+        )
         root = unquote(urlsplit(self.url).path) if self.url.startswith("file:") else self.url
         return [f"{root}/{name}" for files in found for name in files]
 
     # -- manifests -------------------------------------------------------------------------------------------
 
-    def _ask(self, question: Callable[[], T]) -> T:
+    def _with_retries(self, question: Callable[[], T]) -> T:
         try:
             return self._attempts.repeat(question, f"read {self}", LOAD_TIMEOUT_S, (ValueError,))
         except GaveUp as gave_up:
@@ -232,7 +234,7 @@ def _folder_name(pipeline: str | None) -> str:
     hash.
     """
     if pipeline is None:
-        return NOBODY
+        return NO_PIPELINE_FOLDER
     is_plain = re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", pipeline)
     return pipeline if is_plain else f"x-{hashlib.sha256(pipeline.encode()).hexdigest()}"
 

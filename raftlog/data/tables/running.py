@@ -120,7 +120,7 @@ class _Sink(Datasink[_Result]):
     def get_name(self) -> str:
         return "Table"
 
-    def foreseen(self) -> list[pa.Field]:
+    def predicted_missing_columns(self) -> list[pa.Field]:
         """Return the columns that the table lacks, as far as they are known before the Dataset runs."""
         origin, keyed = self._origin, self._keyed
         if not origin.is_direct or origin.schema is None or (keyed is not None and keyed.is_debezium):
@@ -164,7 +164,7 @@ class _Sink(Datasink[_Result]):
             if self._keyed is not None:
                 result.changes.append(self._keyed.changes(rows, deletes, columns))
             else:
-                needed = _needed(rows, columns, files.partition_columns)
+                needed = _required_file_columns(rows, columns, files.partition_columns)
                 result.files += files.write_rows(fit(with_columns(rows, columns, needed), columns), ctx)
         return result
 
@@ -226,8 +226,8 @@ class TasksTarget(Generic[W]):
                 self._add(pa.schema([]), added)
                 continue
             sink = _Sink(files, self._keyed, self._prepare(ds, files))
-            if foreseen := sink.foreseen():
-                self._add(pa.schema(foreseen), added)
+            if predicted_missing_columns := sink.predicted_missing_columns():
+                self._add(pa.schema(predicted_missing_columns), added)
                 continue
             with all_or_nothing(ds.context), _in_order(ds, self._keyed is not None):
                 ds.write_datasink(sink, **self._options)
@@ -251,7 +251,9 @@ class TasksTarget(Generic[W]):
         if files is None:
             return prepare_for_table(ds, None, never, needed, exact)
         columns = files.columns if keyed is None else keyed.as_read(files.columns)
-        return prepare_for_table(ds, columns, _is_longer if files.widens else never, needed, exact)
+        return prepare_for_table(
+            ds, columns, _is_supported_widening if files.widens else never, needed, exact
+        )
 
     def _add(self, schema: pa.Schema, added: list[pa.Schema]) -> None:
         if schema in added:
@@ -265,7 +267,7 @@ class TasksTarget(Generic[W]):
             self._table.append(written, step)
 
 
-def _needed(rows: pa.Table, table: pa.Schema, partition_columns: Sequence[str]) -> list[str]:
+def _required_file_columns(rows: pa.Table, table: pa.Schema, partition_columns: Sequence[str]) -> list[str]:
     """Return the columns that every data file must be given, even if they are all null.
 
     These are the partition columns, plus one stored column if the rows have none, because a file without
@@ -276,7 +278,7 @@ def _needed(rows: pa.Table, table: pa.Schema, partition_columns: Sequence[str]) 
     return [*partition_columns, *(stored[:1] if set(stored).isdisjoint(rows.column_names) else ())]
 
 
-def _is_longer(old: pa.DataType, new: pa.DataType) -> bool:
+def _is_supported_widening(old: pa.DataType, new: pa.DataType) -> bool:
     return (old, new) in ((pa.int32(), pa.int64()), (pa.float32(), pa.float64()))
 
 

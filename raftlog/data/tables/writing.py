@@ -20,14 +20,21 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from raftlog.client.extension import LOOKUP_TIMEOUT_S, client_of, connect
-from raftlog.data.followed import Extent, Followed, digest_of, followed_by, open_batches, tables_of_read
+from raftlog.data.followed import (
+    GroupProgress,
+    TableRange,
+    digest_of,
+    open_batches,
+    read_group_tables,
+    tables_written_from_read,
+)
 from raftlog.data.planning import find_spans
 from raftlog.data.read_note import ReadNote, note_of
 from raftlog.data.sink import check_commit
 from raftlog.data.source import TopicDatasource, sources_of
 from raftlog.data.spans import Offsets, offsets_of_spans
 from raftlog.data.tables.positions import Place, Positions, Step
-from raftlog.data.unfit import write_earlier_dead_letters
+from raftlog.data.unfit import dead_letter_rewound_records
 from raftlog.errors import OffsetOutOfRange, RaftlogError, StaleOffsets
 from raftlog.record.types import TopicPartition
 from raftlog.telemetry.visible import shell_command
@@ -82,7 +89,7 @@ def write_table(ds: ray.data.Dataset, target: Target[Any], commit: Commit | None
         Also the errors of :meth:`Target.append` and of the Dataset.
     """
     sources = sources_of(ds)
-    with _as_they_were(sources):
+    with _restoring_sources(sources):
         if commit is None:
             target.append(target.write(ds), None)
         else:
@@ -90,7 +97,7 @@ def write_table(ds: ray.data.Dataset, target: Target[Any], commit: Commit | None
 
 
 @contextlib.contextmanager
-def _as_they_were(sources: Sequence[TopicDatasource]) -> Iterator[None]:
+def _restoring_sources(sources: Sequence[TopicDatasource]) -> Iterator[None]:
     """Restore the sources' start offsets and decoded types on exit, because a write adapts them to its
     table.
     """
@@ -130,23 +137,27 @@ class _Write:
             if name.topic not in offsets.topic_ids:
                 offsets.topic_ids[name.topic] = _topic_id(log, name.topic)
         self._batches = open_batches(group, offsets)
-        self._is_of_group = bool(self._movable or self._batches or note.group == group)
+        self._starts_at_group_offsets = bool(self._movable or self._batches or note.group == group)
         """True if the Dataset starts at the group's committed offsets, rather than at an explicit
         ``start``.
         """
-        self._siblings = tables_of_read(group, note.id) if self._is_of_group and not self._batches else {}
-        self._followed = followed_by(log, group, list(offsets))
+        self._siblings = (
+            tables_written_from_read(group, note.id)
+            if self._starts_at_group_offsets and not self._batches
+            else {}
+        )
+        self._followed = read_group_tables(log, group, list(offsets))
         stored = target.positions(self._step_of(offsets)).offsets
         self._stored = {name: stored[place] for name in offsets if (place := self._place(name)) in stored}
-        self._begins = self._origins() | self._stored or self._beside_siblings()
+        self._required_starts = self._origins() | self._stored or self._starts_from_siblings()
         """The offsets at which the rows must start for this table, for the partitions where that is known."""
-        self._passed = self._pass_what_is_gone()
+        self._skipped_from = self._skip_removed_records()
 
     def run(self, ds: ray.data.Dataset) -> None:
         """Perform the write. See :func:`write_table`."""
-        given, begins = self._given, self._begins
+        given, begins = self._given, self._required_starts
         if self._batches and self._has_nothing_for_table():
-            self._tell_streams(begins)
+            self._report_to_streams(begins)
             return
         offsets = self._move()
         step = self._step_of(offsets)
@@ -156,9 +167,9 @@ class _Write:
         # way.
         except StaleOffsets as stale:
             behind = {name: min(at, given.starts.get(name, at)) for name, at in begins.items()}
-            self._tell_streams(begins)
-            self._follow(behind if self._batches else begins, begins)
-            if self._movable or self._batches or not (self._is_of_group and self._others()):
+            self._report_to_streams(begins)
+            self._commit_group(behind if self._batches else begins, begins)
+            if self._movable or self._batches or not (self._starts_at_group_offsets and self._others()):
                 raise
             raise StaleOffsets(
                 stale.message,
@@ -167,20 +178,20 @@ class _Write:
                 "resumes from its own offsets",
             ) from None
         self._warn_of_late_start()
-        step = replace(step, starts={**step.starts, **self._passed})
+        step = replace(step, starts={**step.starts, **self._skipped_from})
         if step.starts != step.ends:
             written = self._target.write(ds)
             if self._batches and given.starts.keys() - self._followed.keys():
                 # Commit the start offsets first. Otherwise, after a crash, the next run might resolve
                 # "latest" to a later offset.
-                self._follow(given.starts, offsets.starts)
+                self._commit_group(given.starts, offsets.starts)
             self._target.append(written, step)
             # There were no rows, so the future table misses nothing if it starts after these offsets.
             if written == Unmade(has_rows=False):
-                self._begins = dict(offsets)
-        self._tell_streams(offsets)
+                self._required_starts = dict(offsets)
+        self._report_to_streams(offsets)
         self._siblings[self._table] = given.starts | self._origins()
-        self._follow(given.starts if self._batches and not self._is_alone() else offsets, offsets)
+        self._commit_group(given.starts if self._batches and not self._is_only_table() else offsets, offsets)
 
     # -- where to begin --------------------------------------------------------------------------------------
 
@@ -194,10 +205,10 @@ class _Write:
             name: each.tables[self._table].origin
             for name, each in self._followed.items()
             if self._table in each.tables
-            and (self._is_of_group or self._given.starts.get(name) == each.offset)
+            and (self._starts_at_group_offsets or self._given.starts.get(name) == each.offset)
         }
 
-    def _beside_siblings(self) -> dict[TopicPartition, int]:
+    def _starts_from_siblings(self) -> dict[TopicPartition, int]:
         """Return the start offsets for a new table when other tables have just received the same Dataset.
 
         The new table starts where those tables started, because the program may have died between their
@@ -206,13 +217,13 @@ class _Write:
         """
         begins = {}
         for name, start in self._given.starts.items() if self._siblings else ():
-            tables = self._followed.get(name, Followed(start)).tables
+            tables = self._followed.get(name, GroupProgress(start)).tables
             others = [each.position for table, each in tables.items() if table not in self._siblings]
             origins = [each.get(name, start) for each in self._siblings.values()]
             begins[name] = min(start, max(origins + others))
         return {} if begins == self._given.starts else begins
 
-    def _pass_what_is_gone(self) -> dict[Place, int]:
+    def _skip_removed_records(self) -> dict[Place, int]:
         """Skip records that the table needs but the topic no longer has, provided that the user has reset the
         group.
 
@@ -223,7 +234,7 @@ class _Write:
                 offset.
         """
         starts = self._given.starts
-        behind = {name: at for name, at in self._begins.items() if at < starts.get(name, at)}
+        behind = {name: at for name, at in self._required_starts.items() if at < starts.get(name, at)}
         if not behind:
             return {}
         topics = sorted({name.topic for name in behind})
@@ -246,14 +257,14 @@ class _Write:
             logger.warning(
                 "%s, which are gone. Resuming from the offsets to which group %r was reset", gone, self._group
             )
-            self._begins[name], passed[self._place(name)] = first, at
+            self._required_starts[name], passed[self._place(name)] = first, at
         return passed
 
     def _has_nothing_for_table(self) -> bool:
         """Return whether the batch can be skipped: the table is at other offsets, and the batch has no
         records that it lacks.
         """
-        given, begins = self._given, self._begins
+        given, begins = self._given, self._required_starts
         if all(given.starts.get(name) == at for name, at in begins.items()):
             return False
         return all(
@@ -269,7 +280,7 @@ class _Write:
         offsets = self._given
         for source in self._movable:
             read = source.offsets.starts
-            if starts := {name: at for name, at in self._begins.items() if read.get(name, at) != at}:
+            if starts := {name: at for name, at in self._required_starts.items() if read.get(name, at) != at}:
                 logger.info(
                     "group %r resumes from the offsets of %s instead of its own: %s",
                     self._group,
@@ -277,7 +288,7 @@ class _Write:
                     starts,
                 )
                 source.begin_at(self._log, starts)
-                write_earlier_dead_letters(self._log, source, read)
+                dead_letter_rewound_records(self._log, source, read)
                 offsets = offsets | source.offsets
             for name, lost in source.lost.items():
                 logger.warning(
@@ -294,7 +305,7 @@ class _Write:
     def _warn_of_late_start(self) -> None:
         """Warn if a new table starts after records that the group has already written to other tables."""
         starts = self._given.starts
-        if not self._begins and any(
+        if not self._required_starts and any(
             extent.origin < each.offset == starts.get(name)
             for name, each in self._followed.items()
             for extent in each.tables.values()
@@ -312,28 +323,32 @@ class _Write:
         """Return the digests of the other tables that the group has written to."""
         return {table for each in self._followed.values() for table in each.tables} - {self._table}
 
-    def _is_alone(self) -> bool:
+    def _is_only_table(self) -> bool:
         """Return whether the previous batch was written to this table and to no other."""
         known = [self._followed.get(name) for name in self._given]
-        return self._begins == self._given.starts and all(
+        return self._required_starts == self._given.starts and all(
             each is not None and each.tables.keys() == {self._table} for each in known
         )
 
-    def _tell_streams(self, positions: Mapping[TopicPartition, int]) -> None:
+    def _report_to_streams(self, positions: Mapping[TopicPartition, int]) -> None:
         for batch in self._batches:
             batch.reached[self._table] = {**self._given.starts, **positions}
 
-    def _follow(self, offsets: Mapping[TopicPartition, int], positions: Mapping[TopicPartition, int]) -> None:
+    def _commit_group(
+        self, offsets: Mapping[TopicPartition, int], positions: Mapping[TopicPartition, int]
+    ) -> None:
         """Commit ``offsets`` for the group, and record the table's ``positions`` in the offset metadata."""
         rows = {}
         for name, offset in offsets.items():
-            followed = self._followed.get(name, Followed(offset))
+            followed = self._followed.get(name, GroupProgress(offset))
             if name not in self._stored:
-                origin = self._begins.get(name, self._given.starts.get(name, 0))
+                origin = self._required_starts.get(name, self._given.starts.get(name, 0))
             else:
-                origin = followed.tables.get(self._table, Extent(0, 0)).origin
-            rows[name] = followed.with_table(offset, self._table, Extent(origin, positions[name])).to_commit()
-        _let_follow(self._log, self._group, rows)
+                origin = followed.tables.get(self._table, TableRange(0, 0)).origin
+            rows[name] = followed.with_table(
+                offset, self._table, TableRange(origin, positions[name])
+            ).to_commit()
+        _try_commit_offsets(self._log, self._group, rows)
 
     def _step_of(self, offsets: Offsets) -> Step:
         """Return the :class:`Step` that describes a write of these offsets."""
@@ -353,7 +368,7 @@ def _topic_id(log: Log, topic: str) -> bytes:
     return runtime.io.call(runtime.cluster.topic(topic, timeout=LOOKUP_TIMEOUT_S)).topic_id
 
 
-def _let_follow(log: Log, group: str, offsets: Mapping[Any, tuple[int, str]]) -> None:
+def _try_commit_offsets(log: Log, group: str, offsets: Mapping[Any, tuple[int, str]]) -> None:
     """Commit the group's offsets, so that its lag is visible. A failure is only logged."""
     try:
         log.commit_offsets(group, offsets)

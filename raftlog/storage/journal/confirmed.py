@@ -32,14 +32,14 @@ class Confirmed(NamedTuple):
     """
     synced: int
     """All data below this position was synced."""
-    is_dropped: bool = False
+    is_end_dropped: bool = False
     """True if an interrupted start may already have truncated the end of the synced data."""
 
     def encode(self) -> bytes:
         return _NOTE.pack(self.written, self.synced)
 
 
-UNSOUND: Final = (1 << 64) - 1
+WRITES_UNTRUSTED: Final = (1 << 64) - 1
 
 
 async def recall_confirmed(disk: Disk, manifest: Manifest) -> Confirmed | None:
@@ -53,4 +53,4 @@ async def recall_confirmed(disk: Disk, manifest: Manifest) -> Confirmed | None:
         written, synced = _NOTE.unpack(note)
     else:
         return None
-    return Confirmed(written, synced, is_dropped=manifest.dropped_end == synced > 0)
+    return Confirmed(written, synced, is_end_dropped=manifest.dropped_end == synced > 0)

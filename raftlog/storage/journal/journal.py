@@ -32,7 +32,7 @@ from raftlog.errors import RaftlogError, StorageFailed, StorageFull
 from raftlog.raft.types import Append
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.disk import Disk, Write
-from raftlog.storage.journal.confirmed import UNSOUND, Confirmed
+from raftlog.storage.journal.confirmed import WRITES_UNTRUSTED, Confirmed
 from raftlog.storage.journal.files import JournalFile, JournalFiles
 from raftlog.storage.journal.format import (
     CHECKPOINT_BYTES,
@@ -135,7 +135,7 @@ class Journal:
         """True if a call of :meth:`_advance` is already scheduled on the event loop."""
         self._mark_timer: asyncio.TimerHandle | None = None
         self._sync_mark_due = False
-        self._is_marked = True
+        self._last_sync_is_marked = True
         self._last_write = 0.0
         self._closing = False
         self._stopped: asyncio.Future[None] = self._loop.create_future()
@@ -418,7 +418,7 @@ class Journal:
                 write.add_checkpoint(log)
         self._sync_mark_due = False
         is_empty = write.position == self._position + SYNC_MARK_BYTES
-        self._is_marked = self._synced == self._position and is_empty
+        self._last_sync_is_marked = self._synced == self._position and is_empty
         if write.sync and not is_empty:
             write.finish(self._synced)
         return write
@@ -475,7 +475,7 @@ class Journal:
             return
         error = self.failed = cause if isinstance(cause, RaftlogError) else StorageFailed(repr(cause))
         self._cancel_timers()
-        self._disk.remember(Confirmed(UNSOUND, self._synced).encode())
+        self._disk.remember(Confirmed(WRITES_UNTRUSTED, self._synced).encode())
         self._on_fault(error)
         items = self._running + self._queue
         self._running, self._queue = [], []
@@ -599,7 +599,7 @@ class Journal:
         """
         loop = self._loop
         due = self._last_write + self._config.idle_sync_mark_seconds
-        if not self._is_marked and not self._queue and not self._running and loop.time() >= due:
+        if not self._last_sync_is_marked and not self._queue and not self._running and loop.time() >= due:
             self._sync_mark_due = True
             self._schedule_advance()
         at = due if due > loop.time() else loop.time() + self._config.idle_sync_mark_seconds

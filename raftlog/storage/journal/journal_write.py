@@ -33,7 +33,7 @@ class JournalWrite:
         buffers: The bytes to write.
         direct: (segment, position, frame) of each large entry that goes to its segment instead.
         resets: The logs that were replaced by a snapshot and are now empty.
-        promises: The logs whose term or vote changes, by replica id.
+        term_or_vote_changes: The logs whose term or vote changes, by replica id.
         entries: (replica id, first index, last index) of each run of entries in the write.
         checkpoints: (log, flushed index) of each checkpoint in the write.
         sync: True if the write must be synced before its callbacks are called.
@@ -47,9 +47,9 @@ class JournalWrite:
         "entries",
         "interval_ms",
         "position",
-        "promises",
         "resets",
         "sync",
+        "term_or_vote_changes",
     )
 
     def __init__(self, position: int) -> None:
@@ -57,7 +57,7 @@ class JournalWrite:
         self.buffers: list[Buffer] = []
         self.direct: list[tuple[Segment, int, Buffer]] = []
         self.resets: list[ReplicaLog] = []
-        self.promises: dict[int, ReplicaLog] = {}
+        self.term_or_vote_changes: dict[int, ReplicaLog] = {}
         self.entries: list[tuple[int, int, int]] = []
         self.checkpoints: list[tuple[ReplicaLog, int]] = []
         self.sync = False
@@ -84,7 +84,7 @@ class JournalWrite:
         state = append.hard_state
         if state is not None:
             if (state.term, state.vote) != (log.hard_state.term, log.hard_state.vote):
-                self.promises[replica_id] = log
+                self.term_or_vote_changes[replica_id] = log
             log.hard_state = state
             if entries and state.commit >= entries[0].index:
                 # Lower the commit index. If only this record survives a crash, it must not commit the old
@@ -157,7 +157,7 @@ class JournalWrite:
         """Finish a write that will be synced: repeat the new terms and votes, which no peer could restore,
         and add the end mark.
         """
-        for replica_id, log in self.promises.items():
+        for replica_id, log in self.term_or_vote_changes.items():
             if not log.removed:
                 self.add(encode_hard_state(self.position, replica_id, log.hard_state))
         self.add(encode_sync_mark(self.position, synced, WRITE_END))

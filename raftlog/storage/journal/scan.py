@@ -101,7 +101,7 @@ class JournalScan:
     """
     confirmed: Confirmed | None = None
     """The positions that the previous process had confirmed, or None if they are unknown."""
-    kept_promises: dict[int, HardState] = field(default_factory=dict)
+    salvaged_hard_states: dict[int, HardState] = field(default_factory=dict)
     """The terms and votes that were found only after the journal's valid ``end``, by replica id."""
     damage: list[DamagedData] = field(default_factory=list)
 
@@ -129,7 +129,7 @@ class JournalScan:
         """
         return self.confirmed.synced if self.is_doubtful and self.confirmed is not None else 0
 
-    def promises(self) -> Iterator[tuple[int, HardState]]:
+    def hard_states_after_end(self) -> Iterator[tuple[int, HardState]]:
         """Yield (replica id, hard state) for each valid HARD_STATE record after the journal's valid ``end``.
         Keeping these terms and votes is safe, whether or not they were ever sent to a peer.
         """
@@ -242,7 +242,7 @@ def _check_files(scan: JournalScan, sequence_min: int) -> None:
     elif (
         files
         and confirmed is not None
-        and not confirmed.is_dropped
+        and not confirmed.is_end_dropped
         # Losing only the final SYNC_MARK is harmless.
         and max(scan.end, scan.write_end) < confirmed.synced - SYNC_MARK_BYTES
     ):

@@ -31,7 +31,7 @@ from raftlog.storage.segments.segment import parse_segment_name, replica_folder
 
 
 @dataclass(frozen=True, slots=True)
-class Losses:
+class SuspectReplicas:
     """The ids of the replicas that may have lost entries which they had acknowledged."""
 
     amnesiac: frozenset[int] = frozenset()
@@ -41,32 +41,32 @@ class Losses:
     after its sync.
     """
 
-    def without(self, replica_id: int) -> Losses:
+    def without(self, replica_id: int) -> SuspectReplicas:
         """Return a copy without this replica."""
-        return Losses(self.amnesiac - {replica_id}, self.doubtful - {replica_id})
+        return SuspectReplicas(self.amnesiac - {replica_id}, self.doubtful - {replica_id})
 
 
-def known_losses(manifest: Manifest, directory: RecoveredDirectory, boot_id: str) -> Losses:
+def known_losses(manifest: Manifest, directory: RecoveredDirectory, boot_id: str) -> SuspectReplicas:
     """Return the possible losses that the manifest and journal reveal, without asking the kernel about failed
     write-backs.
     """
     is_whole = manifest.clean or (directory.is_whole and not manifest.rebooted(boot_id))
-    lost = set() if is_whole else manifest.loose
+    lost = set() if is_whole else manifest.deferred_sync_replicas
     amnesiac, doubtful = {*manifest.amnesiac, *lost}, set(manifest.doubtful) - lost
     if directory.scan.is_doubtful:
         doubtful |= {spec.replica_id for spec in manifest.replicas} - amnesiac
-    return Losses(frozenset(amnesiac | doubtful), frozenset(doubtful))
+    return SuspectReplicas(frozenset(amnesiac | doubtful), frozenset(doubtful))
 
 
-async def find_losses(disk: Disk, manifest: Manifest, directory: RecoveredDirectory) -> Losses:
+async def find_losses(disk: Disk, manifest: Manifest, directory: RecoveredDirectory) -> SuspectReplicas:
     """Determine which replicas may have lost entries, and record them in the manifest."""
     found = known_losses(manifest, directory, disk.boot_id)
     suspects: set[int] = set()
     if not (manifest.clean or manifest.rebooted(disk.boot_id)):
-        suspects = manifest.loose - (found.amnesiac - found.doubtful)
-    worst = Losses(found.amnesiac | suspects, found.doubtful - suspects)
+        suspects = manifest.deferred_sync_replicas - (found.amnesiac - found.doubtful)
+    worst = SuspectReplicas(found.amnesiac | suspects, found.doubtful - suspects)
     dropped_end = directory.scan.dropped_end or manifest.dropped_end
-    is_listed = worst == Losses(frozenset(manifest.amnesiac), frozenset(manifest.doubtful))
+    is_listed = worst == SuspectReplicas(frozenset(manifest.amnesiac), frozenset(manifest.doubtful))
     if not is_listed or dropped_end != manifest.dropped_end:
         lists = {"amnesiac": tuple(sorted(worst.amnesiac)), "doubtful": tuple(sorted(worst.doubtful))}
         await store_manifest(disk, msgspec.structs.replace(manifest, dropped_end=dropped_end, **lists))
@@ -77,7 +77,7 @@ async def find_losses(disk: Disk, manifest: Manifest, directory: RecoveredDirect
         return worst
     # Damaged replicas could not be checked, so assume that they lost writes.
     damaged = suspects & {spec.replica_id for spec, _, _ in directory.damaged}
-    return Losses(found.amnesiac | damaged, found.doubtful - damaged)
+    return SuspectReplicas(found.amnesiac | damaged, found.doubtful - damaged)
 
 
 async def _has_lost_writes(disk: Disk, scan: JournalScan, replicas: Iterable[RecoveredReplica]) -> bool:

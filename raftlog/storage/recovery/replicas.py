@@ -127,11 +127,11 @@ async def recover_directory(
     source = ReferencedFrames(disk)
     replayed = await replay_consistent(scan, source)
     if scan.is_doubtful:
-        _keep_promises(scan, replayed)
-    if manifest.is_noted:
+        _salvage_hard_states(scan, replayed)
+    if manifest.records_confirmed_position:
         is_whole = confirmed is not None and confirmed.written <= scan.end
     else:
-        is_whole = not manifest.has_sound or await disk.exists(SOUND_PATH)
+        is_whole = not manifest.has_sound_marker or await disk.exists(SOUND_PATH)
     found = RecoveredDirectory(scan, source, [], [], [], is_whole)
     for number, spec in enumerate(manifest.replicas):
         if progress is not None:
@@ -147,18 +147,18 @@ async def recover_directory(
     return found
 
 
-def _keep_promises(scan: JournalScan, replayed: dict[int, ReplayedReplica]) -> None:
+def _salvage_hard_states(scan: JournalScan, replayed: dict[int, ReplayedReplica]) -> None:
     """Keep the terms and votes found in the in-doubt end of the journal, because they may have been sent to
     peers.
     """
-    for replica_id, promise in scan.promises():
+    for replica_id, salvaged in scan.hard_states_after_end():
         replica = replayed.get(replica_id)
         if replica is None:
             continue
         known = replica.hard_state
-        if promise.term > known.term or (promise.term == known.term and promise.vote):
-            replica.hard_state = HardState(promise.term, promise.vote, known.commit)
-            scan.kept_promises[replica_id] = replica.hard_state
+        if salvaged.term > known.term or (salvaged.term == known.term and salvaged.vote):
+            replica.hard_state = HardState(salvaged.term, salvaged.vote, known.commit)
+            scan.salvaged_hard_states[replica_id] = replica.hard_state
 
 
 async def recover_replica(
@@ -167,12 +167,12 @@ async def recover_replica(
     spec: ReplicaSpec,
     replayed: ReplayedReplica,
     source: ReferencedFrames,
-    whole: list[Segment] | None = None,
+    verified_segments: list[Segment] | None = None,
 ) -> RecoveredReplica:
     """Recover one replica from its segments, snapshots and replayed journal records.
 
     Args:
-        whole: The segments already verified. See :func:`~raftlog.storage.recovery.segments.load_segments`.
+        verified_segments: The segments already verified. See :func:`~raftlog.storage.recovery.segments.load_segments`.
 
     Raises:
         BrokenLog, BrokenSnapshot: Segments or snapshots are damaged, and peers may be able to repair them.
@@ -181,7 +181,7 @@ async def recover_replica(
     checkpoint = replayed.checkpoint
     if checkpoint is None:
         raise _damage(spec, "the journal has no checkpoint for this replica")
-    loaded = await load_segments(disk, config, spec, checkpoint, whole)
+    loaded = await load_segments(disk, config, spec, checkpoint, verified_segments)
     segments, flushed = loaded.segments, loaded.flushed
     tail: list[Entry] = []
     places: dict[int, FrameLocation] = {}

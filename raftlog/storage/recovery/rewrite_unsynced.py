@@ -54,8 +54,8 @@ async def rewrite_unsynced(
     write = JournalWrite(scan.end)
     write.add(encode_sync_mark(scan.end, scan.end))
     empty = write.position
-    for replica_id, promise in scan.kept_promises.items():
-        write.add(encode_hard_state(write.position, replica_id, promise))
+    for replica_id, salvaged in scan.salvaged_hard_states.items():
+        write.add(encode_hard_state(write.position, replica_id, salvaged))
     for replica in replicas:
         _copy_frames(replica, last.sequence, write)
     for damaged in unrecovered:

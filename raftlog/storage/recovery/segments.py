@@ -41,7 +41,7 @@ async def load_segments(
     config: StorageConfig,
     spec: ReplicaSpec,
     checkpoint: Checkpoint,
-    whole: list[Segment] | None = None,
+    verified_segments: list[Segment] | None = None,
 ) -> LoadedSegments:
     """Load the chain of segments, starting at the checkpoint's first index.
 
@@ -49,7 +49,7 @@ async def load_segments(
     from truncated entries or from a removed prefix.
 
     Args:
-        whole: The log's first segments, which an earlier call found to be full and undamaged. They are not
+        verified_segments: The log's first segments, which an earlier call found to be full and undamaged. They are not
             read again, and this call appends any further such segments to the list.
 
     Raises:
@@ -58,7 +58,7 @@ async def load_segments(
         DamagedData: The segments contradict the checkpoint.
     """
     folder = replica_folder(spec.replica_id)
-    whole = [] if whole is None else whole
+    verified_segments = [] if verified_segments is None else verified_segments
     files = await disk.list(folder)
     names = {name for name in map(parse_segment_name, files) if name is not None}
     segments: list[Segment] = []
@@ -69,7 +69,7 @@ async def load_segments(
     problem: DamagedData | None = None
     for candidate in candidates:
         try:
-            segments = await _load_chain(disk, config, spec, checkpoint, names, candidate, whole)
+            segments = await _load_chain(disk, config, spec, checkpoint, names, candidate, verified_segments)
         except DamagedData as error:
             problem = error
         else:
@@ -137,11 +137,11 @@ async def _load_chain(
     checkpoint: Checkpoint,
     names: set[tuple[int, int]],
     first: tuple[int, int],
-    whole: list[Segment],
+    verified_segments: list[Segment],
 ) -> list[Segment]:
-    if whole and (whole[0].base_index, whole[0].base_offset) != first:
-        whole.clear()
-    segments = list(whole)
+    if verified_segments and (verified_segments[0].base_index, verified_segments[0].base_offset) != first:
+        verified_segments.clear()
+    segments = list(verified_segments)
     name = (segments[-1].last_index + 1, segments[-1].end_offset) if segments else first
     while name in names:
         segment = await _load(disk, config, spec, name, checkpoint, segments[-1] if segments else None)
@@ -150,7 +150,7 @@ async def _load_chain(
         segments.append(segment)
         if not segment.is_full:
             break
-        whole.append(segment)
+        verified_segments.append(segment)
         name = (segment.last_index + 1, segment.end_offset)
     reached = segments[-1] if segments else None
     if (reached.last_index if reached else first[0] - 1) < checkpoint.index:

@@ -8,7 +8,7 @@ kept for them.
 A running replica may also have damaged segments and snapshots. Reads of those parts fail, but everything else
 keeps working.
 
-Entries that no replica has any more are *skipped* (``leave_out``). The log continues after them, and readers
+Entries that no replica has any more are *skipped* (``skip_lost_entries``). The log continues after them, and readers
 are told what is missing.
 """
 
@@ -33,11 +33,11 @@ from raftlog.storage.repair.intact_frames import (
     run_from_entries,
 )
 from raftlog.storage.repair.log_repair import LogRepair
-from raftlog.storage.repair.missing_entries import leave_out_of_journal
+from raftlog.storage.repair.missing_entries import skip_lost_in_journal
 from raftlog.storage.repair.missing_records import (
-    leave_out,
-    leave_out_of_running,
     load_missing,
+    skip_lost_entries,
+    skip_lost_in_running_segment,
     store_missing,
 )
 from raftlog.storage.replica_log import ReplicaLog
@@ -55,30 +55,30 @@ class DamageRegistry:
 
     Args:
         logs: The logs of the running replicas.
-        wake: Called with a replica that has been repaired and recovered, to add it to the running ones.
+        reopen: Called with a replica that has been repaired and recovered, to add it to the running ones.
 
     Attributes:
         unrecovered: The replicas that are too damaged to run, by id.
-        begun_anew: The ids of the replicas whose logs were restarted after a peer's snapshot. They may lack
+        restarted_from_snapshot: The ids of the replicas whose logs were restarted after a peer's snapshot. They may lack
             volume files.
         missing: The permanently lost ranges that each log skips, by replica id.
         on_damage_found: Called with a running replica's id when damage is found in one of its files.
     """
 
     def __init__(
-        self, disk: Disk, config: StorageConfig, logs: Mapping[int, ReplicaLog], wake: ReopenReplica
+        self, disk: Disk, config: StorageConfig, logs: Mapping[int, ReplicaLog], reopen: ReopenReplica
     ) -> None:
         self.unrecovered: dict[int, UnrecoveredReplica] = {}
-        self.begun_anew: set[int] = set()
+        self.restarted_from_snapshot: set[int] = set()
         self.missing: dict[int, tuple[MissingRecords, ...]] = {}
         self.on_damage_found: Callable[[int], None] = _ignore
         self._disk = disk
         self._config = config
         self._logs = logs
-        self._reopen = wake
+        self._reopen = reopen
         self._segments: dict[int, dict[int, Segment]] = {}
         self._snapshots: dict[int, set[int]] = {}
-        self._whole: dict[int, list[Segment]] = {}
+        self._verified_segments: dict[int, list[Segment]] = {}
         """For each unrecovered replica, the intact segments before the damage. The next recovery attempt
         resumes after them.
         """
@@ -95,7 +95,7 @@ class DamageRegistry:
         if replica_id in self._segments or replica_id in self._snapshots:
             return True
         log = self._logs.get(replica_id)
-        return log is not None and log.volumes.is_impaired
+        return log is not None and log.volumes.needs_volumes
 
     def spec_of(self, replica_id: int) -> ReplicaSpec | None:
         """Return the replica's spec, or None if the replica was removed."""
@@ -151,7 +151,7 @@ class DamageRegistry:
     def forget(self, replica_id: int) -> None:
         """Drop everything that is recorded about a removed replica."""
         self.unrecovered.pop(replica_id, None)
-        self._whole.pop(replica_id, None)
+        self._verified_segments.pop(replica_id, None)
         self._segments.pop(replica_id, None)
         self._snapshots.pop(replica_id, None)
         self.missing.pop(replica_id, None)
@@ -183,12 +183,12 @@ class DamageRegistry:
                 spec,
                 damaged.replayed,
                 ReferencedFrames(self._disk),
-                self._whole.setdefault(spec.replica_id, []),
+                self._verified_segments.setdefault(spec.replica_id, []),
             )
         except DamagedData as error:
             damaged.error = error
             return error
-        self._whole.pop(spec.replica_id, None)
+        self._verified_segments.pop(spec.replica_id, None)
         if spec.replica_id in self.unrecovered:  # Otherwise the replica was removed in the meantime.
             await self._reopen(found)
         return None
@@ -228,7 +228,7 @@ class DamageRegistry:
         for segment in log.segments if parts else ():
             segment.missing = tuple(part for part in parts if part.base_index == segment.base_index)
 
-    async def leave_out(self, damage: DamagedData, replica_id: int) -> bool:
+    async def skip_lost_entries(self, damage: DamagedData, replica_id: int) -> bool:
         """Skip entries that no replica has any more, so that the log can continue after them.
 
         Args:
@@ -243,11 +243,11 @@ class DamageRegistry:
         damaged, log = self.unrecovered.get(replica_id), self._logs.get(replica_id)
         known = set(self.missing.get(replica_id, ()))
         if damaged is not None:
-            found = await self._leave_out_of_stopped(damaged)
+            found = await self._skip_lost_in_unrecovered(damaged)
         elif log is not None and isinstance(damage, BrokenLog):
             base_index = damage.segment.base_index
             running = [each for each in log.segments if each.base_index == base_index]
-            found = await leave_out_of_running(self._disk, running[0]) if running else ()
+            found = await skip_lost_in_running_segment(self._disk, running[0]) if running else ()
             self._segments.get(replica_id, {}).pop(base_index, None)
             # Forget the ranges of segments that were dropped, and the old ranges of this segment.
             known = {part for part in known if log.first_index <= part.base_index != base_index}
@@ -259,15 +259,17 @@ class DamageRegistry:
         await store_missing(self._disk, self.missing)
         return True
 
-    async def _leave_out_of_stopped(self, damaged: UnrecoveredReplica) -> tuple[MissingRecords, ...]:
+    async def _skip_lost_in_unrecovered(self, damaged: UnrecoveredReplica) -> tuple[MissingRecords, ...]:
         try:
-            whole = self._whole.get(damaged.spec.replica_id)
-            loaded = await load_segments(self._disk, self._config, damaged.spec, damaged.checkpoint, whole)
+            verified_segments = self._verified_segments.get(damaged.spec.replica_id)
+            loaded = await load_segments(
+                self._disk, self._config, damaged.spec, damaged.checkpoint, verified_segments
+            )
         except BrokenLog as broken:
-            return await leave_out(self._disk, broken, damaged.checkpoint)
+            return await skip_lost_entries(self._disk, broken, damaged.checkpoint)
         except DamagedData:
             return ()
-        return await leave_out_of_journal(self._disk, damaged, loaded.segments[-1])
+        return await skip_lost_in_journal(self._disk, damaged, loaded.segments[-1])
 
     async def start_log_repair(self, broken: BrokenLog) -> LogRepair:
         """Start repairing a broken log."""
@@ -319,7 +321,7 @@ class DamageRegistry:
         # This change is not persisted yet. If the process ends before the journal's next checkpoint, the next
         # start finds the same damage and repairs it in the same way.
         damaged.checkpoint = msgspec.structs.replace(damaged.checkpoint, first_index=index + 1)
-        self.begun_anew.add(replica_id)
+        self.restarted_from_snapshot.add(replica_id)
         return True
 
     async def drop_snapshot(self, replica_id: int, index: int) -> bool:

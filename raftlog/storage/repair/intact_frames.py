@@ -54,7 +54,7 @@ async def find_first_damage(disk: Disk, segment: Segment) -> BrokenLog | None:
         The first damage, or None if all entries are valid.
     """
     anchors = {(segment.last_index, segment.last_crc)}
-    fresh = segment.unread()
+    fresh = segment.empty_copy()
     upto_index = segment.last_index
     try:
         file = await disk.open(segment.path)

@@ -16,7 +16,7 @@ from raftlog.storage.segments.missing import MissingRecords
 from raftlog.storage.segments.segment import Segment, batch_base_offset
 
 
-async def leave_out_of_journal(
+async def skip_lost_in_journal(
     disk: Disk, damaged: UnrecoveredReplica, last: Segment
 ) -> tuple[MissingRecords, ...]:
     """Write a damaged replica's journal entries to its segments, skipping the entries that are missing.

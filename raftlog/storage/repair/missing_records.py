@@ -75,7 +75,7 @@ async def store_missing(disk: Disk, replicas: Mapping[int, tuple[MissingRecords,
 
 
 @dataclass(frozen=True, slots=True)
-class _End:
+class _SegmentEnd:
     """Describes the last entry of a segment."""
 
     index: int
@@ -87,17 +87,17 @@ class _End:
     """The file position at which the last entry ends, or 0 if unknown."""
 
 
-async def leave_out_of_running(disk: Disk, segment: Segment) -> tuple[MissingRecords, ...]:
+async def skip_lost_in_running_segment(disk: Disk, segment: Segment) -> tuple[MissingRecords, ...]:
     """Skip the damaged ranges in a running log's segment, so that the valid entries after them become
     readable.
 
     Returns:
         The damaged ranges.
     """
-    end = _End(
+    end = _SegmentEnd(
         segment.last_index, segment.last_term, segment.last_crc, segment.end_offset, segment.end_position
     )
-    found = await _survey(disk, segment, end)
+    found = await _scan_for_lost_ranges(disk, segment, end)
     assert found.index is not None
     if segment.index is not None:
         _extend(found.index, segment.index, end.position)  # The segment may have grown during the scan.
@@ -110,13 +110,20 @@ async def leave_out_of_running(disk: Disk, segment: Segment) -> tuple[MissingRec
 def _extend(index: SparseIndex, other: SparseIndex, position: int) -> None:
     """Append the items of the index ``other`` from ``position`` on to ``index``."""
     for at, *granule in zip(
-        other.positions, other.indexes, other.offsets, other.max_before, other.prev_crcs, strict=True
+        other.positions,
+        other.indexes,
+        other.offsets,
+        other.max_timestamp_before,
+        other.prev_crcs,
+        strict=True,
     ):
         if at >= position:
             index.add(at, *granule)
 
 
-async def leave_out(disk: Disk, broken: BrokenLog, checkpoint: Checkpoint) -> tuple[MissingRecords, ...]:
+async def skip_lost_entries(
+    disk: Disk, broken: BrokenLog, checkpoint: Checkpoint
+) -> tuple[MissingRecords, ...]:
     """Skip the damaged ranges in a segment of a log that could not be recovered, so that the next recovery
     gets past this segment. Return those ranges.
 
@@ -125,13 +132,13 @@ async def leave_out(disk: Disk, broken: BrokenLog, checkpoint: Checkpoint) -> tu
         checkpoint: The replica's checkpoint from the journal.
     """
     end = await _find_end(disk, broken.segment, checkpoint)
-    found = await _survey(disk, broken.segment, end)
+    found = await _scan_for_lost_ranges(disk, broken.segment, end)
     assert found.index is not None
     await write_index(disk, found.index_path, found.summary(), found.index)
     return found.missing
 
 
-async def _find_end(disk: Disk, segment: Segment, checkpoint: Checkpoint) -> _End:
+async def _find_end(disk: Disk, segment: Segment, checkpoint: Checkpoint) -> _SegmentEnd:
     """Find the segment's last entry. It is the one before the next flushed segment, or else the checkpoint's
     entry.
     """
@@ -146,13 +153,13 @@ async def _find_end(disk: Disk, segment: Segment, checkpoint: Checkpoint) -> _En
                 continue
             finally:
                 file.close()
-            return _End(base_index - 1, header.prev_term, header.prev_crc, base_offset)
-    return _End(checkpoint.index, checkpoint.term, checkpoint.crc, checkpoint.offset)
+            return _SegmentEnd(base_index - 1, header.prev_term, header.prev_crc, base_offset)
+    return _SegmentEnd(checkpoint.index, checkpoint.term, checkpoint.crc, checkpoint.offset)
 
 
-async def _survey(disk: Disk, segment: Segment, end: _End) -> Segment:
+async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) -> Segment:
     """Scan a whole segment file, and return a new Segment object that lists its missing ranges."""
-    found = segment.unread()
+    found = segment.empty_copy()
     file = await disk.open(segment.path, create=True)
     try:
         head = found.header.encode()
@@ -201,7 +208,7 @@ async def _is_proven(file: DiskFile, position: int, header: FrameHeader, known: 
 
 
 async def _skip_part(
-    disk: Disk, file: DiskFile, segment: Segment, end: _End, known: Mapping[int, int]
+    disk: Disk, file: DiskFile, segment: Segment, end: _SegmentEnd, known: Mapping[int, int]
 ) -> None:
     """Mark the range up to the next valid entry, or up to the segment's end, as missing."""
     start = segment.end_position

@@ -20,7 +20,12 @@ import msgspec
 from raftlog.errors import DamagedData
 from raftlog.raft.types import ConfState
 from raftlog.record.frame import Buffer
-from raftlog.storage.checked_file import checked_bytes, decode_checked, decode_checked_as, encode_checked
+from raftlog.storage.checked_file import (
+    checked_section_length,
+    decode_checked,
+    decode_checked_as,
+    encode_checked,
+)
 from raftlog.storage.disk import Disk
 
 _SUMMARY_MAGIC: Final = b"RLOGIDXS"
@@ -66,26 +71,26 @@ class SparseIndex:
     entries).
     """
 
-    __slots__ = ("indexes", "max_before", "offsets", "positions", "prev_crcs")
+    __slots__ = ("indexes", "max_timestamp_before", "offsets", "positions", "prev_crcs")
 
     def __init__(self) -> None:
         self.positions = array("Q")
         self.indexes = array("Q")
         self.offsets = array("Q")
         """For each indexed block, the record offset of the first batch at or after the block's start."""
-        self.max_before = array("q")
+        self.max_timestamp_before = array("q")
         """For each indexed block, the greatest timestamp in the segment before that block."""
         self.prev_crcs = array("Q")
         """For each indexed block, the CRC of the entry before it, which proves that the block's first entry
         belongs there.
         """
 
-    def add(self, position: int, index: int, offset: int, max_before: int, prev_crc: int) -> None:
+    def add(self, position: int, index: int, offset: int, max_timestamp_before: int, prev_crc: int) -> None:
         """Add an index item for a new granule (block of entries)."""
         self.positions.append(position)
         self.indexes.append(index)
         self.offsets.append(offset)
-        self.max_before.append(max_before)
+        self.max_timestamp_before.append(max_timestamp_before)
         self.prev_crcs.append(prev_crc)
 
     @property
@@ -107,7 +112,7 @@ class SparseIndex:
         """Return the number of the granule (indexed block) in which timestamps first reach
         ``timestamp_ms``.
         """
-        return max(0, bisect_left(self.max_before, timestamp_ms) - 1)
+        return max(0, bisect_left(self.max_timestamp_before, timestamp_ms) - 1)
 
     def slot_after(self, slot: int, position: int) -> int:
         """Return the number of the first granule (indexed block) after ``slot`` that starts at or above
@@ -129,7 +134,7 @@ class SparseIndex:
         return index
 
     def _arrays(self) -> tuple[array[int], ...]:
-        return self.positions, self.indexes, self.offsets, self.max_before, self.prev_crcs
+        return self.positions, self.indexes, self.offsets, self.max_timestamp_before, self.prev_crcs
 
 
 def to_big_endian(values: array[int]) -> bytes:
@@ -163,7 +168,7 @@ async def read_summary(disk: Disk, path: str) -> SegmentSummary:
     file = await disk.open(path)
     try:
         data = await file.read(0, _HEAD_READ_BYTES)
-        size = checked_bytes(_SUMMARY_MAGIC, data, path)
+        size = checked_section_length(_SUMMARY_MAGIC, data, path)
         if size > len(data):
             data += await file.read(len(data), size - len(data))
         return decode_checked_as(SegmentSummary, _SUMMARY_MAGIC, _VERSION, data, path, exact=False)
@@ -176,7 +181,7 @@ async def read_index(disk: Disk, path: str) -> tuple[SegmentSummary, SparseIndex
     :func:`read_summary`.
     """
     data = await disk.read_file(path)
-    size = checked_bytes(_SUMMARY_MAGIC, data, path)
+    size = checked_section_length(_SUMMARY_MAGIC, data, path)
     summary = decode_checked_as(SegmentSummary, _SUMMARY_MAGIC, _VERSION, data[:size], path)
     arrays = bytes(decode_checked(_ARRAYS_MAGIC, _VERSION, data[size:], path))
     if len(arrays) % 40:

@@ -175,7 +175,7 @@ class SegmentReader:
 
     async def _index_from_frames(self, segment: Segment) -> SparseIndex:
         """Rebuild a missing or damaged index by scanning the segment, which holds the same information."""
-        fresh = segment.unread()
+        fresh = segment.empty_copy()
         try:
             await scan_frames(await self.open(segment), fresh, segment.last_index)
         except DamagedData:

@@ -219,7 +219,7 @@ class Segment:
         self.missing: tuple[MissingRecords, ...] = ()
         """The segment's permanently lost ranges, in order. The sparse index has an item for each of them."""
 
-    def unread(self) -> Segment:
+    def empty_copy(self) -> Segment:
         """Return a fresh Segment object for the same file, in the state before any entry has been read."""
         return Segment(
             self.spec, self.base_index, self.base_offset, self.prev_term, self.prev_crc, self.index_interval

@@ -15,7 +15,7 @@ loses no records is reused. The last batch of each volume is always kept, withou
 that a reader at any offset can advance. Permanently lost records get an empty placeholder volume, so that
 readers are still notified of the loss.
 
-:func:`compact` runs in the broker, and delegates the work to another process (``Disk.run_apart``).
+:func:`compact` runs in the broker, and delegates the work to another process (``Disk.run_in_subprocess``).
 """
 
 from __future__ import annotations
@@ -39,23 +39,23 @@ from raftlog.storage.disk import PART_BYTES, Disk
 from raftlog.storage.segments.segment import Segment, replica_folder
 from raftlog.storage.volumes.inputs import READ_BYTES, SealedSegment, read_segment, read_volume
 from raftlog.storage.volumes.memory_disk import MemoryDisk
-from raftlog.storage.volumes.newest_keys import BUCKETS, GONE, BitSet, NewestKeys
+from raftlog.storage.volumes.newest_keys import BUCKETS, EXPIRED_TOMBSTONE, BitSet, NewestKeys
 from raftlog.storage.volumes.volume_file import UNFINISHED_SUFFIX, volume_path
 from raftlog.storage.volumes.writer import VolumeWriter
 
 _UNFINISHED: Final = "compaction-"
 """The name prefix of output files that are not finished yet."""
-COPIED_HERE_MAX: Final = 8192
+IN_PROCESS_BATCHES_MAX: Final = 8192
 """Up to this many batches are copied inside the broker, because that costs no more than starting a
 process.
 """
-_COPIED_HERE_BYTES_MAX: Final = 160 << 20
+_IN_PROCESS_BYTES_MAX: Final = 160 << 20
 """The size limit for copying inside the broker process. It is above the default segment size."""
-_READ_AT_ONCE: Final = 64
+_BATCHES_PER_READ: Final = 64
 """The approximate number of batches to read at a time inside the broker. Processing them blocks the event
 loop for a few milliseconds.
 """
-_HELD_BYTES_MAX: Final = 4 << 20
+_PINNED_BYTES_MAX: Final = 4 << 20
 """A batch that is waiting to be written pins the whole read buffer that it came from. After this many bytes
 have been read, pending batches are copied to release those buffers.
 """
@@ -71,13 +71,13 @@ class _Request(msgspec.Struct, frozen=True, array_like=True):
     aborted: list[tuple[int, int, int]]
     tombstones_below: int
     log_start: int
-    keeps_keys: bool = False
+    keep_all_versions: bool = False
     read_bytes: int = READ_BYTES
     """The number of bytes to read from a segment at a time."""
     finished: PackedRuns = ()
 
 
-_Answer: TypeAlias = list[tuple[Volume, str]]
+_Result: TypeAlias = list[tuple[Volume, str]]
 """The result of a compaction: each volume with the temporary path of its file. The path is "" for an existing
 volume that is reused.
 """
@@ -93,14 +93,14 @@ async def compact(
     aborted: Sequence[tuple[int, int, int]] = (),
     tombstones_below: int = 0,
     log_start: int = 0,
-    keeps_keys: bool = False,
+    keep_all_versions: bool = False,
     finished: Runs | None = None,
 ) -> list[Volume]:
     """Compact a partition in a separate, throttled process with the lowest priority.
 
     Args:
-        volumes: The partition's current volume files or, with ``keeps_keys``, a consecutive range of them.
-            Those for which :func:`is_read` returns True must be on this disk.
+        volumes: The partition's current volume files or, with ``keep_all_versions``, a consecutive range of them.
+            Those for which :func:`must_be_read` returns True must be on this disk.
         segments: The sealed segments that follow the volumes, which must not extend past the last stable
             offset. Entries that ``volumes`` already cover are skipped.
         aborted: The aborted transactions that overlap the segments, as returned by
@@ -108,7 +108,7 @@ async def compact(
         tombstones_below: The end offset of a volume, or 0. Tombstones below it are removed, because they have
             been in volumes for ``delete_retention_ms``.
         log_start: Batches that end at or below this record offset are removed.
-        keeps_keys: If True, keep all records of each key, and not only the newest.
+        keep_all_versions: If True, keep all records of each key, and not only the newest.
         finished: The offsets of finished tasks to remove. They still supersede older records with the same
             key.
 
@@ -133,14 +133,14 @@ async def compact(
         list(aborted),
         tombstones_below,
         log_start,
-        keeps_keys,
+        keep_all_versions,
         finished=() if finished is None else finished.packed(),
     )
     present = {volume_path(spec.replica_id, volume) for volume in volumes}
     renamed: set[str] = set()
     try:
-        answer = await disk.run_apart(run_compaction, msgspec.msgpack.encode(request))
-        made = msgspec.msgpack.decode(answer, type=_Answer)
+        answer = await disk.run_in_subprocess(run_compaction, msgspec.msgpack.encode(request))
+        made = msgspec.msgpack.decode(answer, type=_Result)
         for volume, unfinished in made:
             if unfinished:
                 path = volume_path(spec.replica_id, volume)
@@ -171,9 +171,9 @@ async def copy_to_memory(
     """
     count = sum(segment.last_index - segment.base_index + 1 for segment in segments)
     size = sum(segment.append_position for segment in segments)
-    if count > COPIED_HERE_MAX or size > _COPIED_HERE_BYTES_MAX:
+    if count > IN_PROCESS_BATCHES_MAX or size > _IN_PROCESS_BYTES_MAX:
         return None
-    read_bytes = min(max(size // count * _READ_AT_ONCE, PART_BYTES // 4), READ_BYTES)
+    read_bytes = min(max(size // count * _BATCHES_PER_READ, PART_BYTES // 4), READ_BYTES)
     sealed = await _describe(disk, segments)
     request = _Request(config, spec, [], sealed, list(aborted), 0, log_start, True, read_bytes)
     memory = MemoryDisk(disk)
@@ -181,8 +181,8 @@ async def copy_to_memory(
     return [(volume, memory.files.pop(path).content) for volume, path in answer]
 
 
-def is_read(part: Volume | SealedSegment, finished: Runs) -> bool:
-    """Return whether :func:`compact` with ``keeps_keys`` has to read this input. It skips inputs that are
+def must_be_read(part: Volume | SealedSegment, finished: Runs) -> bool:
+    """Return whether :func:`compact` with ``keep_all_versions`` has to read this input. It skips inputs that are
     lost or hold only finished tasks.
     """
     if isinstance(part, Volume) and part.is_lost:
@@ -213,7 +213,7 @@ class _Throttle:
 
     def __init__(self, bytes_per_s: int) -> None:
         self._bytes_per_s = bytes_per_s
-        self._free_at = 0.0
+        self._next_allowed_at = 0.0
 
     async def read(self, size: int) -> None:
         """Account for ``size`` bytes that were read, at half the cost of a :meth:`write`."""
@@ -222,9 +222,9 @@ class _Throttle:
     async def write(self, size: float) -> None:
         """Wait until the rate limit has caught up with earlier I/O, and then account for ``size`` bytes."""
         now = asyncio.get_running_loop().time()
-        if self._free_at > now:
-            await asyncio.sleep(self._free_at - now)
-        self._free_at = max(self._free_at, now) + size / self._bytes_per_s
+        if self._next_allowed_at > now:
+            await asyncio.sleep(self._next_allowed_at - now)
+        self._next_allowed_at = max(self._next_allowed_at, now) + size / self._bytes_per_s
 
 
 class _Batch(NamedTuple):
@@ -252,7 +252,7 @@ class _Compaction:
         for producer_id, first, marker in request.aborted:
             self._aborted[producer_id].append((first, marker))
         self._finished = Runs.unpack(request.finished)
-        self._thinned: set[Volume | SealedSegment] = set()
+        self._has_finished_tasks: set[Volume | SealedSegment] = set()
         """The inputs that contain finished tasks to remove."""
         self._last_ms = 0
         """The leader time of the last batch read in the copy pass. It is tracked only when finished tasks are
@@ -260,7 +260,7 @@ class _Compaction:
         """
         self._kept = BitSet()
         self._tombstones = BitSet()
-        self._answer: _Answer = []
+        self._result: _Result = []
         self._end_offset = self._inputs[0].base_offset if self._inputs else 0
         """The record offset at which the next output volume starts."""
         self._writer: VolumeWriter | None = None
@@ -268,14 +268,14 @@ class _Compaction:
         """The path of the output file that is being written."""
         self._removed: _Batch | None = None
         """The most recently read batch if it was removed entirely, and None otherwise."""
-        self._held_bytes = 0
+        self._pinned_bytes = 0
         """The number of bytes read since pending output was last written or copied. That much input may still
         be pinned in memory.
         """
 
-    async def run(self) -> _Answer:
+    async def run(self) -> _Result:
         """Run the compaction, and return the resulting volumes."""
-        first = BUCKETS if self._request.keeps_keys else 0
+        first = BUCKETS if self._request.keep_all_versions else 0
         while first < BUCKETS:
             newest = NewestKeys(first, self._config.compaction_keys_bytes)
             number = 0
@@ -284,17 +284,17 @@ class _Compaction:
                     for batch in batches:
                         newest.add(self._keys(batch, number))
                         number += batch.header.record_count
-                        if source not in self._thinned and self._find_finished(batch):
-                            self._thinned.add(source)
+                        if source not in self._has_finished_tasks and self._find_finished(batch):
+                            self._has_finished_tasks.add(source)
             newest.finish(self._kept)
             first = newest.end
         await self._copy()
-        return self._answer
+        return self._result
 
     async def _read(self, source: Volume | SealedSegment) -> AsyncIterator[list[_Batch]]:
         """Yield all batches of one input, a few at a time."""
-        if self._finished and self._request.keeps_keys and not is_read(source, self._finished):
-            yield [_end_of(source)]
+        if self._finished and self._request.keep_all_versions and not must_be_read(source, self._finished):
+            yield [_empty_last_batch(source)]
             return
         if isinstance(source, Volume):
             chunks = read_volume(self._disk, self._request.spec.replica_id, source)
@@ -346,7 +346,7 @@ class _Compaction:
                 continue
             if is_tombstone:
                 self._tombstones.add(each)
-            found.append((key, GONE if is_tombstone and is_due else each))
+            found.append((key, EXPIRED_TOMBSTONE if is_tombstone and is_due else each))
         return found
 
     def _find_finished(self, batch: _Batch) -> int:
@@ -369,34 +369,34 @@ class _Compaction:
         number = 0
         end = (0, 0, 0)
         for source in self._inputs:
-            if isinstance(source, Volume) and self._stays(source, number):
+            if isinstance(source, Volume) and self._can_reuse(source, number):
                 await self._finish_volume(end, is_last=False)
-                self._answer.append((source, ""))
+                self._result.append((source, ""))
                 self._end_offset = source.end_offset
                 number += source.record_count
             elif isinstance(source, SealedSegment) and source.lost_ms is not None:
                 if source.lost_end > self._end_offset:
                     await self._finish_volume(end, is_last=False)
-                    await self._stand_for(source, source.lost_ms)
+                    await self._write_lost_placeholder(source, source.lost_ms)
             else:
                 self._begin_volume()
                 async for batches in self._read(source):
                     for batch in batches:
                         self._copy_batch(batch, number)
                         number += batch.header.record_count
-                        self._held_bytes += len(batch.frame)
+                        self._pinned_bytes += len(batch.frame)
                     if self._writer is not None and self._writer.unwritten_bytes >= PART_BYTES:
                         await self._write(self._writer, PART_BYTES)
-                        self._held_bytes = 0
-                    elif self._writer is not None and self._held_bytes >= _HELD_BYTES_MAX:
+                        self._pinned_bytes = 0
+                    elif self._writer is not None and self._pinned_bytes >= _PINNED_BYTES_MAX:
                         self._writer.copy_unwritten()
-                        self._held_bytes = 0
+                        self._pinned_bytes = 0
             end = source.last_index, source.last_term, source.last_crc
             if self._writer is not None and self._writer.size >= self._config.volume_bytes:
                 await self._finish_volume(end, is_last=False)
         await self._finish_volume(end, is_last=True)
 
-    def _stays(self, volume: Volume, number: int) -> bool:
+    def _can_reuse(self, volume: Volume, number: int) -> bool:
         """Return whether an input volume can be reused unchanged, because it loses no records and is too
         large to merge.
         """
@@ -404,7 +404,7 @@ class _Compaction:
             return volume.end_offset > self._request.log_start
         count = volume.record_count
         is_large = volume.length >= self._config.volume_bytes
-        if not is_large or self._request.keeps_keys or volume in self._thinned:
+        if not is_large or self._request.keep_all_versions or volume in self._has_finished_tasks:
             return False
         return self._kept.mask(number, count).bit_count() == count
 
@@ -413,7 +413,7 @@ class _Compaction:
         header, frame = batch.header, batch.frame
         count = header.record_count
         kept = self._kept.mask(number, count)
-        if self._request.keeps_keys:
+        if self._request.keep_all_versions:
             kept = 0 if batch.is_obsolete else (1 << count) - 1
         if self._finished:
             kept &= ~self._find_finished(batch) if kept else 0
@@ -429,7 +429,7 @@ class _Compaction:
         self._writer.add(copied, kept.bit_count(), tombstones.bit_count())
         self._removed = None
 
-    async def _stand_for(self, lost: SealedSegment, time_ms: int) -> None:
+    async def _write_lost_placeholder(self, lost: SealedSegment, time_ms: int) -> None:
         """Write an empty placeholder volume for permanently lost records."""
         self._begin_volume()
         writer, self._writer = self._writer, None
@@ -438,13 +438,13 @@ class _Compaction:
         writer.add(encode_frame(lost.prev_crc, BATCH, lost.last_term, lost.last_index, time_ms, batch), 0, 0)
         await self._write(writer)
         made = await writer.finish(lost.last_index, lost.last_term, lost.last_crc)
-        self._answer.append((msgspec.structs.replace(made, last_batch_ms=time_ms, is_lost=True), self._path))
+        self._result.append((msgspec.structs.replace(made, last_batch_ms=time_ms, is_lost=True), self._path))
         self._end_offset = lost.lost_end
 
     def _begin_volume(self) -> None:
         if self._writer is None:
             spec = self._request.spec
-            name = f"{_UNFINISHED}{len(self._answer)}{UNFINISHED_SUFFIX}"
+            name = f"{_UNFINISHED}{len(self._result)}{UNFINISHED_SUFFIX}"
             self._path = f"{replica_folder(spec.replica_id)}/{name}"
             self._writer = VolumeWriter(
                 self._disk,
@@ -455,14 +455,14 @@ class _Compaction:
                 self._part_bytes,
             )
 
-    async def _write(self, writer: VolumeWriter, least: int = 1) -> None:
-        """Write the buffered output until fewer than ``least`` bytes remain."""
+    async def _write(self, writer: VolumeWriter, min_bytes: int = 1) -> None:
+        """Write the buffered output until fewer than ``min_bytes`` bytes remain."""
         free, reserve = await self._disk.free_bytes(), self._config.reserve_bytes
         if free < reserve + writer.unwritten_bytes:
             spec = self._request.spec
             what = f"no room to compact {spec.topic}-{spec.partition}: {free >> 20} MiB are free"
             raise StorageFull(f"{what}, and {reserve >> 20} MiB are reserved", free=free)
-        while writer.unwritten_bytes >= least:
+        while writer.unwritten_bytes >= min_bytes:
             await self._throttle.write(writer.next_write_bytes)
             await writer.write()
 
@@ -485,11 +485,11 @@ class _Compaction:
             return
         await self._write(writer)
         made = msgspec.structs.replace(await writer.finish(*end), last_batch_ms=self._last_ms)
-        self._answer.append((made, self._path))
+        self._result.append((made, self._path))
         self._end_offset = writer.end_offset
 
 
-def _end_of(source: Volume | SealedSegment) -> _Batch:
+def _empty_last_batch(source: Volume | SealedSegment) -> _Batch:
     """Return an empty batch that stands in for the last batch of an input that is not read."""
     batch = batch_without_records(source.end_offset - 1, source.end_offset, source.last_term)
     frame = encode_frame(0, BATCH, source.last_term, source.last_index, source.last_batch_ms, batch)

@@ -160,13 +160,13 @@ async def read_segment(
                     raise _damaged(segment, position, "the frame is truncated or has an invalid length")
                 wanted = longer
                 continue
-            position, wanted = position + at, _fitting_bytes(data, at, read_bytes)
+            position, wanted = position + at, _next_read_size(data, at, read_bytes)
             yield frames
     finally:
         file.close()
 
 
-def _fitting_bytes(data: bytes, at: int, read_bytes: int) -> int:
+def _next_read_size(data: bytes, at: int, read_bytes: int) -> int:
     """Return the size of the next read: a whole number of entries, assuming that all are as long as the one
     at ``at``, plus the header of the following one. This avoids partly read entries, which would have to be
     read again.

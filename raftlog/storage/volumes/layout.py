@@ -42,7 +42,7 @@ class VolumeLayout:
         if not index.positions or position - index.positions[-1] >= self._granule_bytes:
             index.positions.append(position)
             index.offsets.append(self.end_offset)
-            index.max_before.append(self._max_timestamp)
+            index.max_timestamp_before.append(self._max_timestamp)
             index.crcs.append(0)
         index.crcs[-1] = crc32c(frame, index.crcs[-1])
         self.size += len(frame)

@@ -11,7 +11,7 @@ from raftlog.ensure import ensure
 from raftlog.record.frame import Buffer
 from raftlog.storage.disk import Disk, DiskFile, Write
 
-_ENOUGH_BYTES: Final = 1 << 62
+_UNLIMITED_BYTES: Final = 1 << 62
 
 
 class MemoryFile:
@@ -65,4 +65,4 @@ class MemoryDisk:
 
     async def free_bytes(self) -> int:
         """Report unlimited space, because writing to memory works even if the real disk is full."""
-        return _ENOUGH_BYTES
+        return _UNLIMITED_BYTES

@@ -16,7 +16,7 @@ import struct
 from typing import Final
 
 BUCKETS: Final = 256
-GONE: Final = -1
+EXPIRED_TOMBSTONE: Final = -1
 """Used in place of a record number when the key's newest record is to be removed as well."""
 
 _ENTRY: Final = struct.Struct("=qqq")
@@ -105,6 +105,6 @@ class NewestKeys:
         """Add the newest record of each key to ``kept``."""
         for bucket in range(self._first, self.end):
             for number in self._newest(bucket).values():
-                if number != GONE:
+                if number != EXPIRED_TOMBSTONE:
                     kept.add(number)
             self._buckets[bucket] = bytearray()

@@ -82,7 +82,7 @@ class ReplicaVolumes:
         return self.listed[-1].end_offset if self.listed else 0
 
     @property
-    def is_impaired(self) -> bool:
+    def needs_volumes(self) -> bool:
         """True if the replica has to fetch volume files before it can read all of its records."""
         return self.is_incomplete or bool(self.damaged)
 
@@ -92,11 +92,11 @@ class ReplicaVolumes:
         return sum(volume.length for volume in self.listed if not volume.is_archived)
 
     @property
-    def full_bytes(self) -> int:
+    def volume_target_bytes(self) -> int:
         """The size at which a volume file counts as full."""
         return self._config.volume_bytes
 
-    def gaps_below(self, end: int) -> int:
+    def count_empty_offsets(self, end: int) -> int:
         """Return how many offsets have no record in the volume files that end at or below ``end``."""
         return sum(
             volume.end_offset - volume.base_offset - volume.record_count
@@ -131,7 +131,7 @@ class ReplicaVolumes:
             finally:
                 self._close_if_removed(volume)
 
-    def check_kept(self, offset: int) -> None:
+    def check_not_lost(self, offset: int) -> None:
         """Check that the records at this offset have not been permanently lost.
 
         Raises:
@@ -251,7 +251,7 @@ class ReplicaVolumes:
         Such files were fetched for a list that was superseded before all of its volumes had arrived. No
         volume may be being built or fetched during this call.
         """
-        if self.is_impaired:
+        if self.needs_volumes:
             return  # Keep the files: the list may have been lost while the volumes are intact.
         replica_id = self._spec.replica_id
         kept = {volume_path(replica_id, volume) for volume in (*self.listed, *wanted)}
@@ -284,7 +284,7 @@ class ReplicaVolumes:
             finished=finished,
         )
 
-    async def thin(
+    async def compact_queue(
         self,
         volumes: Sequence[Volume],
         segments: Sequence[Segment],
@@ -304,7 +304,7 @@ class ReplicaVolumes:
             segments,
             aborted=aborted,
             log_start=log_start,
-            keeps_keys=True,
+            keep_all_versions=True,
             finished=finished,
         )
 
@@ -318,7 +318,7 @@ class ReplicaVolumes:
             self._disk, self._config, self._spec, segments, aborted=aborted, log_start=log_start
         )
         if copied is None:
-            return await self._copy_apart(self._config, segments, aborted, log_start)
+            return await self._copy_in_subprocess(self._config, segments, aborted, log_start)
         for volume, data in copied:
             incoming = IncomingVolume(self._disk, self._spec.replica_id, volume)
             try:
@@ -327,7 +327,7 @@ class ReplicaVolumes:
                 await incoming.abort()
         return [volume for volume, _ in copied]
 
-    async def _copy_apart(
+    async def _copy_in_subprocess(
         self,
         config: StorageConfig,
         segments: Sequence[Segment],
@@ -342,7 +342,7 @@ class ReplicaVolumes:
             segments,
             aborted=aborted,
             log_start=log_start,
-            keeps_keys=True,
+            keep_all_versions=True,
         )
 
     async def copy_for_archive(
@@ -351,21 +351,23 @@ class ReplicaVolumes:
         *,
         aborted: Sequence[tuple[int, int, int]],
         log_start: int,
-        haste: int = 1,
+        rate_factor: int = 1,
     ) -> list[tuple[Volume, list[Buffer]]]:
         """Copy all records of the segments into new volume files for upload, and return each volume with the
         buffers that make up its content. None of the files is kept on this disk.
 
         Args:
-            haste: The factor by which the write rate may exceed that of a normal compaction.
+            rate_factor: The factor by which the write rate may exceed that of a normal compaction.
         """
-        config = replace(self._config, compaction_bytes_per_s=haste * self._config.compaction_bytes_per_s)
+        config = replace(
+            self._config, compaction_bytes_per_s=rate_factor * self._config.compaction_bytes_per_s
+        )
         made = await compaction.copy_to_memory(
             self._disk, config, self._spec, segments, aborted=aborted, log_start=log_start
         )
         if made is not None:
             return made
-        volumes = await self._copy_apart(config, segments, aborted, log_start)
+        volumes = await self._copy_in_subprocess(config, segments, aborted, log_start)
         try:
             return [(volume, [await self.read_file(volume)]) for volume in volumes]
         finally:

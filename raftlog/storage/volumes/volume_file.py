@@ -82,7 +82,7 @@ class VolumeIndex:
         end: The file position at which the entries end, or 0 while the index is being built.
     """
 
-    __slots__ = ("crcs", "end", "max_before", "offsets", "positions")
+    __slots__ = ("crcs", "end", "max_timestamp_before", "offsets", "positions")
 
     def __init__(self, end: int = 0) -> None:
         self.end = end
@@ -91,7 +91,7 @@ class VolumeIndex:
         """For each indexed block, the record offset after the last batch before it. For the first block, this
         is the volume's base offset.
         """
-        self.max_before = array("q")
+        self.max_timestamp_before = array("q")
         """For each indexed block, the greatest timestamp in the volume before that block, or -1 if there is
         none.
         """
@@ -108,7 +108,7 @@ class VolumeIndex:
         """Return the number of the granule (indexed block) in which timestamps first reach ``timestamp_ms``,
         or of the last one if they never do.
         """
-        return max(0, bisect_left(self.max_before, timestamp_ms) - 1)
+        return max(0, bisect_left(self.max_timestamp_before, timestamp_ms) - 1)
 
     def slot_after(self, slot: int, position: int) -> int:
         """Return the number of the first granule (indexed block) after ``slot`` that starts at or above
@@ -153,7 +153,7 @@ class VolumeIndex:
         return index
 
     def _arrays(self) -> tuple[array[int], ...]:
-        return self.positions, self.offsets, self.max_before, self.crcs
+        return self.positions, self.offsets, self.max_timestamp_before, self.crcs
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from raftlog.broker.archiving import chunks
-from raftlog.broker.archiving.chunks import AHEAD, ArchivedFile, ChunkCache
+from raftlog.broker.archiving.chunks import PREFETCH_CHUNKS, ArchivedFile, ChunkCache
 
 CHUNK = 64
 
@@ -63,7 +63,7 @@ def test_who_goes_on_finds_the_next_chunks_on_their_way() -> None:
         assert bucket.asked == [0, 1]
         assert file.try_read(CHUNK, 10) is not None
         await settled()
-        assert bucket.asked == [0, 1, *range(2, 2 + AHEAD)]
+        assert bucket.asked == [0, 1, *range(2, 2 + PREFETCH_CHUNKS)]
 
     asyncio.run(main())
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftlog import aio
-from raftlog.archive.cuts import Cut, Pieces, newest_cut
+from raftlog.archive.cuts import Cut, CutIndex, newest_cut
 from raftlog.archive.ownership import find_cut, save
 from raftlog.broker.bootstrap.archive_restore import finish_restore, restore_broker
 from raftlog.broker.bootstrap.takeover import Takeover
@@ -105,7 +105,7 @@ class Site:
         """Wait for a cut that has everything."""
         loop, brokers = self.cluster.loop, self.cluster.brokers.values()
         now_s = loop.time()
-        loop.run_until(lambda: any((each.cut_part.saved_s or 0) > now_s for each in brokers), 120.0)
+        loop.run_until(lambda: any((each.cut_participant.saved_s or 0) > now_s for each in brokers), 120.0)
         loop.run_for(0.5)
         return self.newest()
 
@@ -118,7 +118,7 @@ class Site:
 
     def chain(self, topic_id: bytes) -> Any:
         """(tail, piece) of a group in the newest cut."""
-        return self.run(Pieces.read(self.bucket, self.newest())).chain((topic_id, 0))
+        return self.run(CutIndex.read(self.bucket, self.newest())).chain((topic_id, 0))
 
     def path(self, name: str) -> str:
         return f"{self.url.removeprefix('sim://')}/sim/{name}"
@@ -140,7 +140,7 @@ class Site:
         cluster = self.cluster
         self.save()
         for broker in cluster.brokers.values():
-            broker.is_being_saved = True
+            broker.is_saving_for_shutdown = True
         tails = [
             cluster.run(broker.save_groups(), node=broker_name(broker_id), seconds=300.0)
             for broker_id, broker in cluster.brokers.items()

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftlog.archive.cuts import cut_name, newest_cut
-from raftlog.archive.ownership import find_cut, leave, take
+from raftlog.archive.ownership import find_cut, record_archive_move, take
 from raftlog.broker.bootstrap.archive_claim import ArchiveClaim, Claim
 from raftlog.broker.bootstrap.metadata_logs import newest, read_metadata_log
 from raftlog.client.admin.health import archive_problems
@@ -57,7 +57,7 @@ def start(site: Site, found: Claim, url: str) -> None:
     if found.move is not None:
         cluster.run(cluster.brokers[0].metadata.call(found.move), node=broker_name(0))
     if found.left is not None:
-        site.run(leave(found.left, cluster.plan.cluster_id, url or "none", 0))
+        site.run(record_archive_move(found.left, cluster.plan.cluster_id, url or "none", 0))
     site.url, site.bucket = url, site.folder(url)
 
 

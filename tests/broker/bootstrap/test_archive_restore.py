@@ -13,7 +13,7 @@ from raftlog import aio
 from raftlog.archive.cuts import Cut, newest_cut
 from raftlog.archive.ownership import find_cut, save, take
 from raftlog.broker.bootstrap.archive_restore import finish_restore, restore_broker
-from raftlog.broker.bootstrap.founding import half_restored
+from raftlog.broker.bootstrap.founding import interrupted_restore_plan
 from raftlog.config import BrokerConfig
 from raftlog.storage.identity import find_identity
 from raftlog.storage.store import BrokerStore
@@ -179,10 +179,10 @@ def test_an_interrupted_restore_can_be_completed() -> None:
 
     restore(1)
     identities = {each: cluster.run(find_identity(disk)) for each, disk in cluster.disks.items()}
-    assert half_restored(identities) is not None
+    assert interrupted_restore_plan(identities) is not None
     restore(3)
     identities = {each: cluster.run(find_identity(disk)) for each, disk in cluster.disks.items()}
-    assert half_restored(identities) is None
+    assert interrupted_restore_plan(identities) is None
     cluster.close()
 
 

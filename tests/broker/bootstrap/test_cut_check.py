@@ -14,9 +14,9 @@ from raftlog import aio
 from raftlog.archive.cuts import cut_name, encode_cut
 from raftlog.archive.ownership import find_cut
 from raftlog.archive.remains import SPARE
-from raftlog.archive.succession import read_beginning
+from raftlog.archive.succession import read_successor_offsets
 from raftlog.broker.bootstrap.takeover import Takeover
-from raftlog.broker.hosting.cut_maker import LOOK_S
+from raftlog.broker.hosting.cut_maker import SCAN_INTERVAL_S
 from raftlog.errors import CorruptBatch, DamagedData, DataDirError, DataNotFound, IncompatibleVersion
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.state.metadata import FEATURE_LEVEL_MAX, METADATA_TOPIC_ID
@@ -254,7 +254,7 @@ def test_a_cluster_that_lives_is_taken_over_with_its_newest_cut_and_can_see_with
     first.write("orders", range(30, 35))
     first.save()
     first.run(takeover.take(0, take_over=True))
-    assert first.run(read_beginning(first.bucket, cluster_id))[topic_id, 0] == 35
+    assert first.run(read_successor_offsets(first.bucket, cluster_id))[topic_id, 0] == 35
 
 
 async def find_for(site: Site, cluster_id: str) -> Takeover:
@@ -326,7 +326,7 @@ def test_a_running_cluster_finds_a_bit_that_has_flipped_and_writes_it_again() ->
     first.flip(tail.name, piece.position + piece.length + piece.entries_length - 1)
     (volume,) = [name for name in first.store.objects if name.endswith(".vol")]
     first.flip(volume.removeprefix(first.path("")), 1000)
-    first.cluster.loop.run_for(LOOK_S + 100)
+    first.cluster.loop.run_for(SCAN_INTERVAL_S + 100)
     second = first.next()
     assert second.restore() == ()
     assert second.read("orders") == (list(range(25)), [])

@@ -7,7 +7,7 @@ import pytest
 
 from raftlog.broker.bootstrap.forced_recovery import examine, force_recovery
 from raftlog.broker.bootstrap.loss_assessment import DataLoss, LossAssessment
-from raftlog.broker.replication.history_terms import HISTORY_TERMS
+from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
 from raftlog.raft.types import Role
 from simulator.disk import CrashMode
 from tests.broker.host_kit import Host
@@ -75,7 +75,7 @@ def test_the_others_elect_nobody_without_the_one_that_has_the_beginning(dark: Ho
     host.wait(host.is_equal)
     assert [int(record.value.split(b":")[0]) for record in host.consume()] == list(range(8))
     host.wait(lambda: len(host.leader.node.conf.voters) == 3)
-    assert host.leader.node.term > HISTORY_TERMS
+    assert host.leader.node.term > TERMS_PER_TIMELINE
     for broker in host.cluster.brokers.values():
         assert not any(each.node.amnesiac or each.fault for each in broker.replicas)
     host.close()
@@ -90,6 +90,6 @@ def test_a_copy_without_the_beginning_counts_for_nothing_certain(dark: Host) -> 
     again = recover(host)
     (group,) = again.groups
     assert group.data_loss is DataLoss.CUT
-    assert group.term == 2 * HISTORY_TERMS
+    assert group.term == 2 * TERMS_PER_TIMELINE
     assert group.conf.voters == (group.copies[0].replica_id,)
     host.close()

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftlog.broker.bootstrap.founding import FoundingPlan, decide, found, may_run
+from raftlog.broker.bootstrap.founding import FoundingPlan, choose_plan, found, startable_brokers
 from raftlog.broker.bootstrap.joining import JoiningPlan
 from raftlog.errors import ForeignDataDir
 from raftlog.storage.identity import IDENTITY_PATH, Identity, find_identity
@@ -65,7 +65,7 @@ def test_metadata_replicas_are_numbered_from_one_in_the_order_of_the_brokers() -
 
 
 def test_a_cluster_is_founded_where_nothing_is_found() -> None:
-    plan = decide("shop", {2: None, 0: None, 1: None})
+    plan = choose_plan("shop", {2: None, 0: None, 1: None})
     assert (plan.cluster_name, plan.brokers) == ("shop", (0, 1, 2))
 
 
@@ -73,29 +73,29 @@ def test_a_cluster_is_founded_where_nothing_is_found() -> None:
 def test_one_identity_is_enough_to_recover(present: tuple[int, ...]) -> None:
     """Whatever the others lost: nothing is founded again."""
     directories = {broker: identity(broker) if broker in present else None for broker in range(3)}
-    assert decide("shop", directories) == PLAN
+    assert choose_plan("shop", directories) == PLAN
 
 
 def test_directories_of_different_clusters_are_refused() -> None:
     other = FoundingPlan.new("shop", range(3), random.Random(2))
     with pytest.raises(ForeignDataDir, match="move away") as caught:
-        decide("shop", {0: identity(0), 1: identity(1, other), 2: None})
+        choose_plan("shop", {0: identity(0), 1: identity(1, other), 2: None})
     for named in ("brokers 0 and 1", PLAN.cluster_id, other.cluster_id):
         assert named in str(caught.value)
-    assert decide("shop", {0: identity(0), 1: identity(1), 2: None}) == PLAN
+    assert choose_plan("shop", {0: identity(0), 1: identity(1), 2: None}) == PLAN
 
 
 def test_a_directory_under_another_brokers_name_is_refused() -> None:
     with pytest.raises(ForeignDataDir, match=r"directory of broker 0 holds data of broker 1.*move") as caught:
-        decide("shop", {0: identity(1), 1: None})
+        choose_plan("shop", {0: identity(1), 1: None})
     assert caught.value.fatal
-    assert decide("shop", {0: None, 1: identity(1)}) == PLAN
+    assert choose_plan("shop", {0: None, 1: identity(1)}) == PLAN
 
 
 def test_data_of_a_cluster_of_another_name_is_refused() -> None:
     with pytest.raises(ForeignDataDir, match=r"'shop', not 'test'.*under its own name"):
-        decide("test", {0: identity(0)})
-    assert decide("shop", {0: identity(0)}) == PLAN
+        choose_plan("test", {0: identity(0)})
+    assert choose_plan("shop", {0: identity(0)}) == PLAN
 
 
 # -- may_run -------------------------------------------------------------------------------------------------
@@ -104,12 +104,12 @@ def test_data_of_a_cluster_of_another_name_is_refused() -> None:
 @pytest.mark.parametrize("present", [(), (1, 2), (0, 1, 2)])
 def test_an_interrupted_founding_is_completed(present: tuple[int, ...]) -> None:
     directories = {broker: identity(broker) if broker in present else None for broker in range(3)}
-    assert may_run(PLAN, directories) == [0, 1, 2]
+    assert startable_brokers(PLAN, directories) == [0, 1, 2]
 
 
 def test_a_minority_that_never_ran_founds_nobody_anew() -> None:
     """The others may have run and be out of sight: made anew, they would be an empty majority."""
-    assert may_run(PLAN, {0: identity(0), 1: None, 2: None}) == [0]
+    assert startable_brokers(PLAN, {0: identity(0), 1: None, 2: None}) == [0]
 
 
 @pytest.mark.parametrize("ran", [0, 1, 2])
@@ -118,17 +118,17 @@ def test_once_one_has_run_an_empty_directory_may_not(ran: int) -> None:
     directories = {0: identity(0), 1: None, 2: identity(2)}
     directories[ran] = identity(ran, incarnation=4)
     lost = {1} - {ran}
-    assert may_run(PLAN, directories) == [broker for broker in range(3) if broker not in lost]
+    assert startable_brokers(PLAN, directories) == [broker for broker in range(3) if broker not in lost]
 
 
 def test_a_directory_that_cannot_be_seen_does_not_run_here() -> None:
-    assert may_run(PLAN, {1: identity(1, incarnation=1)}) == [1]
+    assert startable_brokers(PLAN, {1: identity(1, incarnation=1)}) == [1]
 
 
 def test_a_broker_that_joined_later_runs_like_the_founders() -> None:
     joined = identity(7, incarnation=0, metadata_replica=1000)
-    assert may_run(PLAN, {0: identity(0, incarnation=1), 7: joined}) == [0, 7]
-    assert may_run(PLAN, {7: joined}) == [7]
+    assert startable_brokers(PLAN, {0: identity(0, incarnation=1), 7: joined}) == [0, 7]
+    assert startable_brokers(PLAN, {7: joined}) == [7]
 
 
 # -- found ---------------------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from raftlog.archive.cuts import Pieces, cut_name, encode_cut
+from raftlog.archive.cuts import CutIndex, cut_name, encode_cut
 from raftlog.record.frame import BATCH
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.state.metadata import METADATA_TOPIC_ID
@@ -29,7 +29,7 @@ def restart(site: Site) -> None:
 
 def damage_batch(site: Site, topic_id: bytes, which: int) -> None:
     """Flip a bit in one of the batches that tails have of a partition."""
-    pieces = site.run(Pieces.read(site.bucket, site.newest()))
+    pieces = site.run(CutIndex.read(site.bucket, site.newest()))
     entries = site.run(pieces.contents(topic_id, 0)).entries
     frame = bytes([each for each in entries if each.kind == BATCH][which].frame)
     for tail, _ in pieces.chain((topic_id, 0)):

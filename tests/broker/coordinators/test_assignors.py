@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftlog.broker.coordinators.assignors import ASSIGNORS, sticky, uniform
-from raftlog.state.groups import Assignment, Key, assignment_of, keys_of
+from raftlog.state.groups import Assignment, Key, assignment_from_keys, keys_of
 
 Members = dict[str, tuple[str, ...]]
 Topics = dict[str, tuple[bytes, int]]
@@ -43,7 +43,7 @@ def owners_of(held: Mapping[str, Assignment]) -> Owners:
 
 def held_by(owners: Owners) -> dict[str, Assignment]:
     return {
-        name: assignment_of(key for key, owner in owners.items() if owner == name)
+        name: assignment_from_keys(key for key, owner in owners.items() if owner == name)
         for name in set(owners.values())
     }
 
@@ -79,7 +79,7 @@ def run(
     readers = readers_of(members, topics)
     assert owners.keys() == readers.keys(), "exactly what somebody subscribes to is assigned"
     assert all(owner in readers[key] for key, owner in owners.items())
-    assert all(assignment == assignment_of(keys_of(assignment)) for assignment in found.values())
+    assert all(assignment == assignment_from_keys(keys_of(assignment)) for assignment in found.values())
     shuffled = dict(reversed(members.items()))
     again = assignor(shuffled, dict(reversed(topics.items())), held_by(dict(reversed(before.items()))))
     assert again == found, "the order of the input does not matter"

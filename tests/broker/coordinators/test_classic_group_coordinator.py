@@ -256,7 +256,7 @@ def test_a_group_has_a_greatest_size(world: World) -> None:
 
 
 def test_an_old_client_joins_without_a_member_id(world: World) -> None:
-    world.join("a", joins_twice=False)
+    world.join("a", expects_member_id_first=False)
     world.pass_time(FIRST_JOIN_MS)
     assert world.joined("a").member_id == "client-1"
 
@@ -382,7 +382,7 @@ def test_a_leader_that_does_not_assign_is_removed(world: World) -> None:
 
 def test_nobody_waits_for_a_client_that_has_gone(world: World) -> None:
     (one,) = world.form(1)
-    world.join("old", joins_twice=False)
+    world.join("old", expects_member_id_first=False)
     world.carry_out(world.coordinator.withdraw(world.state, GROUP, "old", world.now_ms))
     world.join("a", one)
     assert world.joined("a").generation == 2, "it did not know its member id, so it cannot come back"
@@ -449,12 +449,12 @@ def test_a_static_member_takes_its_old_place(world: World) -> None:
     world.heartbeat(one, instance_id="i")
 
 
-@pytest.mark.parametrize("skips_assignment", [True, False])
-def test_a_static_leader_does_not_assign_again(world: World, skips_assignment: bool) -> None:
+@pytest.mark.parametrize("supports_skip_assignment", [True, False])
+def test_a_static_leader_does_not_assign_again(world: World, supports_skip_assignment: bool) -> None:
     one, _ = world.form(2, ["i"])
-    world.join("a", instance_id="i", skips_assignment=skips_assignment)
+    world.join("a", instance_id="i", supports_skip_assignment=supports_skip_assignment)
     again = world.joined("a")
-    if skips_assignment:
+    if supports_skip_assignment:
         assert (again.leader, again.skip_assignment, len(again.members)) == (again.member_id, True, 2)
     else:
         assert (again.leader, again.skip_assignment, again.members) == (one, False, ())
@@ -536,10 +536,10 @@ def test_what_cannot_be_logged_did_not_happen(world: World) -> None:
     outcome = world.coordinator.join(world.state, request, "b", world.now_ms)
     assert outcome.command is not None
     assert [waiter for waiter, _ in outcome.answers] == ["a", "b"]
-    assert world.coordinator.give_up(world.state, GROUP, world.now_ms) == []
+    assert world.coordinator.reset_group(world.state, GROUP, world.now_ms) == []
     world.heartbeat(one, 1)
     world.join("c", one, protocols={"range": subscription("u")})
-    assert world.coordinator.give_up(world.state, GROUP, world.now_ms) == ["c"]
+    assert world.coordinator.reset_group(world.state, GROUP, world.now_ms) == ["c"]
 
 
 class Actor:
@@ -635,7 +635,7 @@ def test_whatever_happens_members_come_together_again(seed: int) -> None:
             for each in actors:
                 each.waiting = ""  # its connection broke
         elif fault < 0.06:
-            world.coordinator.give_up(world.state, GROUP, world.now_ms)
+            world.coordinator.reset_group(world.state, GROUP, world.now_ms)
             for each in actors:
                 each.waiting = ""
         elif fault < 0.07:

@@ -63,7 +63,7 @@ class ClassicWorld(CoordinatedWorld):
             20_000,
             "consumer",
             {"range": subscription(TOPIC)},
-            joins_twice=False,
+            expects_member_id_first=False,
         )
         return self.start(lambda classic: classic.join(request))
 

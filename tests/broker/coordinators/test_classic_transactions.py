@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.broker.replication.history_terms import HISTORY_TERMS
+from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
 from raftlog.errors import (
     ConcurrentTransactions,
     InvalidTransaction,
@@ -14,7 +14,7 @@ from raftlog.errors import (
     UnknownTransactionalId,
 )
 from raftlog.record.control import Marker
-from raftlog.state.transactions import Cause, Identity, PutNumbered
+from raftlog.state.transactions import Cause, Identity, PutNumberedTransaction
 from tests.broker.coordinators.single_coordinator import P0, P1, Coordinated
 
 
@@ -30,7 +30,7 @@ class Classic(Coordinated):
         """Returns whether that decided anything."""
         decision = self.coordinator.end_classic(self.state, self.now_ms, "x", identity, commit)
         assert self.carry_out(decision) == identity
-        assert decision.command is None or isinstance(decision.command, PutNumbered)
+        assert decision.command is None or isinstance(decision.command, PutNumberedTransaction)
         return decision.command is not None
 
     def number(self, identity: Identity, *partitions: tuple[bytes, int]) -> int:
@@ -123,7 +123,7 @@ def test_after_a_loss_of_data_the_producer_needs_a_new_id() -> None:
     at.begin(me, P0)
     at.finish(me)
     at.finish_all()
-    at.move(HISTORY_TERMS + 1)
+    at.move(TERMS_PER_TIMELINE + 1)
     with pytest.raises(UnknownTransactionalId):
         at.begin(me, P0)
     assert at.init(me).producer_id != me.producer_id
@@ -133,7 +133,7 @@ def test_what_was_open_at_a_loss_of_data_cannot_commit() -> None:
     at = Classic()
     me = at.init()
     at.begin(me, P0)
-    at.move(HISTORY_TERMS + 1)
+    at.move(TERMS_PER_TIMELINE + 1)
     with pytest.raises(ConcurrentTransactions):
         at.finish(me)
     assert at.coordinator.overdue(at.state, at.now_ms) == ["x"]

@@ -227,7 +227,7 @@ def test_only_the_newest_epoch_and_revision_move_a_member_on(epoch: int, revisio
         assert decision.commands == ()
         assert decision.answer.assigned == before.assigned
         assert (decision.answer.member_epoch, decision.answer.revision) == (before.epoch, before.revision)
-        assert decision.news
+        assert decision.has_update
 
 
 def test_a_late_copy_of_an_old_heartbeat_releases_nothing() -> None:
@@ -470,7 +470,7 @@ def test_an_answer_repeats_nothing_that_the_member_knows() -> None:
     a = world.join("a", "t")
     decision = world.decide(a.request())
     assert decision.commands == ()
-    assert not decision.news
+    assert not decision.has_update
     assert decision.answer == GroupHeartbeatResponse(1, 1, None, SESSION_MS // 3)
 
 

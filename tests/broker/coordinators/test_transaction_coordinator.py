@@ -11,7 +11,7 @@ from raftlog.broker.coordinators.transaction_coordinator import (
     NeedsProducerId,
     is_marker_done,
 )
-from raftlog.broker.replication.history_terms import HISTORY_TERMS
+from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
 from raftlog.errors import (
     ConcurrentTransactions,
     ConfigError,
@@ -25,7 +25,7 @@ from raftlog.errors import (
     TransactionTimedOut,
     UnknownTransactionalId,
 )
-from raftlog.record.control import ANY_NUMBER, Marker
+from raftlog.record.control import ANY_TRANSACTION_NUMBER, Marker
 from raftlog.state.transactions import (
     Cause,
     Identity,
@@ -260,16 +260,16 @@ def test_in_a_new_history_another_producer_id_comes_next(at: Coordinated) -> Non
     """A majority was lost for good: what this survivor does not know of, partitions may. With the next epoch
     of the same producer id, they would take new batches for old ones, acknowledge them and write nothing."""
     at.init()
-    at.move(term=HISTORY_TERMS)
+    at.move(term=TERMS_PER_TIMELINE)
     second = at.init()
     assert second == Identity(8, 0)
     assert at.init() == Identity(8, 1), "once is enough"
     at.enlist(Identity(8, 1), P0)
-    at.move(term=2 * HISTORY_TERMS)
+    at.move(term=2 * TERMS_PER_TIMELINE)
     with pytest.raises(ConcurrentTransactions):
         at.init()
     assert at.transaction.identity.producer_id == 9, "the fence, too, is of another one"
-    assert at.coordinator.marker(at.transaction) == Marker(8, 1, 2 * HISTORY_TERMS, False)
+    assert at.coordinator.marker(at.transaction) == Marker(8, 1, 2 * TERMS_PER_TIMELINE, False)
     at.complete()
     assert at.init() == Identity(9, 1)
 
@@ -279,7 +279,7 @@ def test_who_was_ending_when_a_new_history_began_gets_another_producer_id(at: Co
     first = at.init()
     at.enlist(first, P0)
     at.end(first, commit=True)
-    at.move(term=HISTORY_TERMS)
+    at.move(term=TERMS_PER_TIMELINE)
     at.complete()
     assert at.init() == Identity(8, 0)
 
@@ -289,7 +289,7 @@ def test_what_was_open_when_data_was_lost_is_only_aborted(at: Coordinated) -> No
     first = at.init()
     at.enlist(first, P0)
     assert not at.coordinator.overdue(at.state, at.now_ms)
-    at.move(term=HISTORY_TERMS)
+    at.move(term=TERMS_PER_TIMELINE)
     for ask in (lambda: at.end(first, commit=True), lambda: at.enlist(first, P1)):
         with pytest.raises(ConcurrentTransactions):
             ask()
@@ -366,16 +366,18 @@ def test_a_hanging_transaction_is_aborted_by_an_operator_and_one_in_use_is_not(a
     following = at.end(first, commit=True)
     with pytest.raises(ConcurrentTransactions):
         hanging(at.state, "x", first, P0)  # its commit is on its way
-    assert hanging(at.state, "x", first, P1) == Marker(7, 0, 1, False, ANY_NUMBER), "nobody will end it there"
+    assert hanging(at.state, "x", first, P1) == Marker(7, 0, 1, False, ANY_TRANSACTION_NUMBER), (
+        "nobody will end it there"
+    )
     at.complete()
-    assert hanging(at.state, "x", first, P0) == Marker(7, 0, 1, False, ANY_NUMBER)
+    assert hanging(at.state, "x", first, P0) == Marker(7, 0, 1, False, ANY_TRANSACTION_NUMBER)
     with pytest.raises(InvalidTransaction):
         hanging(at.state, "x", following, P0)
     with pytest.raises(InvalidTransaction, match="specify that transactional id"):
         hanging(at.state, "", first, P0)
     with pytest.raises(UnknownTransactionalId):
         hanging(at.state, "y", first, P0)
-    assert hanging(at.state, "", Identity(99, 3), P0) == Marker(99, 3, 1, False, ANY_NUMBER)
+    assert hanging(at.state, "", Identity(99, 3), P0) == Marker(99, 3, 1, False, ANY_TRANSACTION_NUMBER)
 
 
 def test_what_answers_settle_a_marker() -> None:

@@ -12,14 +12,14 @@ from raftlog.net.rpc_transactions import MarkerRow, WriteMarkersResponse
 def test_markers_of_one_turn_share_a_request_for_each_partition_up_to_a_limit():
     requests, written, tasks = [], [], []
 
-    async def ask_broker(broker_id, request, *, timeout):
+    async def send_to_broker(broker_id, request, *, timeout):
         requests.append([row.partition for row in request.markers])
         return WriteMarkersResponse([None] * len(request.markers))
 
     async def main():
         host = SimpleNamespace(
             image=SimpleNamespace(topic_by_id=lambda _: SimpleNamespace(partitions=[None, None])),
-            router=SimpleNamespace(choose=lambda _: 1, ask_broker=ask_broker),
+            router=SimpleNamespace(choose_broker=lambda _: 1, send_to_broker=send_to_broker),
             spawn=lambda work: tasks.append(asyncio.create_task(work)),
         )
         markers = TransactionMarkers(host, find_participant=None)

@@ -104,7 +104,7 @@ class Producer:
                 if error.fatal:
                     await self.init()
                 else:
-                    await self.give_up(number)
+                    await self.reset_group(number)
 
     async def init(self) -> None:
         request = InitTransactionsRequest(*self.place, self.name, self.timeout_ms)
@@ -132,7 +132,7 @@ class Producer:
         self.who = await self.caller.call(self.place, request)
         self.outcomes[number] = commit
 
-    async def give_up(self, number: int) -> None:
+    async def reset_group(self, number: int) -> None:
         try:
             await self.end(number, False)
         except RaftlogError:

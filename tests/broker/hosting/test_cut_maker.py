@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from raftlog import aio
 from raftlog.archive import old_cuts
-from raftlog.archive.bucket import Found
-from raftlog.archive.cuts import RUNNING, Cut, Pieces, newest_cut, read_cut, read_pieces
+from raftlog.archive.bucket import ListedObject
+from raftlog.archive.cuts import RUNNING, Cut, CutIndex, newest_cut, read_cut, read_pieces
 from raftlog.archive.ownership import find_cut, take
-from raftlog.broker.hosting import cut_maker, cut_part
+from raftlog.broker.hosting import cut_maker, cut_participant
 from raftlog.broker.partitions import archiving
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
@@ -67,9 +67,9 @@ class Cutting(Host):
             return Cut(0, b"", "", 5, RUNNING, 0, ())
         return at_once(newest_cut(StillBucket(self.cluster.store, FOLDER)))
 
-    def pieces(self) -> Pieces:
+    def pieces(self) -> CutIndex:
         """Of the newest cut."""
-        found, bucket = Pieces(self.bucket), StillBucket(self.cluster.store, FOLDER)
+        found, bucket = CutIndex(self.bucket), StillBucket(self.cluster.store, FOLDER)
         for tail in self.newest().tails:
             found.add(tail, at_once(read_pieces(bucket, tail)))
         return found
@@ -90,9 +90,9 @@ class StillBucket(SimBucket):
         data = self._store.objects[self._folder + name][0]
         return data[start : None if size is None else start + size]
 
-    async def list(self, folder: str, after: str = "") -> AsyncIterator[Sequence[Found]]:
+    async def list(self, folder: str, after: str = "") -> AsyncIterator[Sequence[ListedObject]]:
         names = sorted(name for name in self._store.objects if name.startswith(f"{self._folder}{folder}/"))
-        yield [Found(name.removeprefix(self._folder), 0, 0) for name in names]
+        yield [ListedObject(name.removeprefix(self._folder), 0, 0) for name in names]
 
 
 def at_once(work: Coroutine[Any, Any, T]) -> T:
@@ -192,7 +192,7 @@ def test_a_partition_without_a_leader_is_left_out_after_a_minute() -> None:
     host.cluster.cut_power(victim)
     began, number = host.loop.time(), host.numbers[-1]
     host.wait(lambda: host.numbers[-1] > number + 1, 200.0)
-    assert host.loop.time() - began > cut_maker.LEFT_OUT_S
+    assert host.loop.time() - began > cut_maker.OMIT_PARTITION_AFTER_S
     ((topic_id, partition),) = host.newest().left_out
     assert host.pieces().has(topic_id, partition)  # what was there before
     host.cluster.start_broker(victim)
@@ -210,13 +210,13 @@ def test_a_former_leader_begins_anew_to_wait_for_a_partition(monkeypatch: pytest
     host.cluster.cut_power(victim)
     host.loop.run_for(20.0)
     with monkeypatch.context() as patch:  # meanwhile another broker leads the metadata group
-        patch.setattr(cut_maker.CutMaker, "_is_mine", False)
+        patch.setattr(cut_maker.CutMaker, "_is_responsible", False)
         host.cluster.start_broker(victim)
         host.loop.run_for(100.0)
         host.cluster.cut_power(victim)
         began = host.loop.time()
     host.wait(lambda: host.newest().left_out, 200.0)
-    assert host.loop.time() - began > cut_maker.LEFT_OUT_S
+    assert host.loop.time() - began > cut_maker.OMIT_PARTITION_AFTER_S
     host.close()
 
 
@@ -237,7 +237,7 @@ def test_while_the_store_is_away_there_is_none_and_then_there_is() -> None:
 @pytest.mark.slow
 def test_what_no_cut_needs_goes_after_an_hour(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(old_cuts, "KEPT_MS", 30_000)
-    monkeypatch.setattr(cut_maker, "LOOK_S", 10.0)
+    monkeypatch.setattr(cut_maker, "SCAN_INTERVAL_S", 10.0)
     monkeypatch.setattr(cut_maker, "TAILS_MAX", 10)
     host = Cutting(6)
     for _ in range(60):
@@ -255,7 +255,7 @@ def test_what_no_cut_needs_goes_after_an_hour(monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.slow
 def test_many_small_tails_are_joined(monkeypatch: pytest.MonkeyPatch) -> None:
     """As of clusters that are saved four times a second."""
-    monkeypatch.setattr(cut_maker, "JOINED_AFTER", 10)
+    monkeypatch.setattr(cut_maker, "MERGE_AFTER_TAILS", 10)
     host, sizes = Cutting(23, topic={"segment_bytes": 8 << 20}), dict[str, int]()
     for number in range(60):
         host.produce(1)
@@ -296,7 +296,7 @@ def test_a_hold_that_takes_too_long_ends_by_itself() -> None:
     host = Cutting(8)
     host.wait_for_cut()
     slow = next(each for each in host.cluster.brokers if each != host.metadata_leader())
-    part = host.cluster.brokers[slow].cut_part
+    part = host.cluster.brokers[slow].cut_participant
     mark = part.mark
 
     def answer_late(request: Any) -> Any:
@@ -308,7 +308,7 @@ def test_a_hold_that_takes_too_long_ends_by_itself() -> None:
     host.produce(1)
     before = host.numbers
     host.loop.run_for(3.0)
-    assert not any(each.cut_part.is_held for each in host.cluster.brokers.values())
+    assert not any(each.cut_participant.is_held for each in host.cluster.brokers.values())
     assert len(host.numbers) <= len(before) + 1
     part.mark = mark  # type: ignore[method-assign]
     host.wait_for_cut()
@@ -319,7 +319,7 @@ def test_after_a_broker_that_does_not_answer_the_next_cut_is_soon() -> None:
     host = Cutting(21)
     host.wait_for_cut()
     slow = next(each for each in host.cluster.brokers if each != host.metadata_leader())
-    part = host.cluster.brokers[slow].cut_part
+    part = host.cluster.brokers[slow].cut_participant
     serve = part.serve
 
     async def hang(request: Any) -> Any:
@@ -372,7 +372,7 @@ def test_a_tail_that_is_lost_while_the_cluster_rests_is_written_again(
     kept: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That costs what the tail had."""
-    monkeypatch.setattr(cut_maker, "LOOK_S", 20.0)
+    monkeypatch.setattr(cut_maker, "SCAN_INTERVAL_S", 20.0)
     host = Cutting(24, topic={"segment_bytes": 8 << 20})
     for _ in range(4):
         host.produce(20)
@@ -431,12 +431,12 @@ def test_a_damaged_cut_does_not_end_all_cuts() -> None:
 @pytest.mark.slow
 def test_a_cut_that_one_broker_refuses_is_not_uploaded_by_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     """As long as older records are not in volumes yet, which may take hours."""
-    monkeypatch.setattr(cut_part, "TAIL_BYTES", 4000)
-    monkeypatch.setattr(cut_part, "_READ_BYTES", 4000)
+    monkeypatch.setattr(cut_participant, "TAIL_BYTES", 4000)
+    monkeypatch.setattr(cut_participant, "_READ_BYTES", 4000)
     host = Cutting(31, topic={"segment_bytes": 8 << 20})
     host.wait_for_cut()
     other = next(each for each in host.cluster.brokers if each != host.leader_id)
-    part = host.cluster.brokers[other].cut_part
+    part = host.cluster.brokers[other].cut_participant
     write = part.write
 
     async def refuse(request: WriteTailRequest) -> Any:
@@ -459,8 +459,8 @@ def test_a_cut_that_one_broker_refuses_is_not_uploaded_by_the_others(monkeypatch
 def test_a_cut_that_takes_long_gets_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first one has all that is not in volumes, and the store may be slow."""
     monkeypatch.setattr(cut_maker, "_TRY_S", 3.0)
-    monkeypatch.setattr(cut_part, "TAIL_BYTES", 4000)
-    monkeypatch.setattr(cut_part, "_READ_BYTES", 4000)
+    monkeypatch.setattr(cut_participant, "TAIL_BYTES", 4000)
+    monkeypatch.setattr(cut_participant, "_READ_BYTES", 4000)
     host = Cutting(32, topic={"segment_bytes": 8 << 20}, archive_interval_ms=100_000)
     host.wait_for_cut()
     host.produce(100)
@@ -578,7 +578,7 @@ def test_a_task_is_not_finished_while_a_cut_is_made() -> None:
             await queue.put(b"a task")
             (task,) = await queue.take()
             for broker in host.cluster.brokers.values():
-                broker.cut_part.hold(HoldRequest(1 << 40, 1, 700))
+                broker.cut_participant.hold(HoldRequest(1 << 40, 1, 700))
             began = host.loop.time()
             task.done()
             await queue.flush()
@@ -641,7 +641,7 @@ def test_a_topic_that_is_created_meanwhile_waits_for_the_next_cut(monkeypatch: p
     host = Saving(41)
     leader, ask = host.metadata_leader(), cut_maker.CutMaker._ask
     host.wait(lambda: host.newest().tails)
-    host.wait(lambda: not any(each.cut_part.is_held for each in host.cluster.brokers.values()))
+    host.wait(lambda: not any(each.cut_participant.is_held for each in host.cluster.brokers.values()))
 
     async def mark_late(self: Any, requests: Any) -> Any:
         if any(isinstance(each, MarkRequest) for each in requests.values()):
@@ -669,7 +669,7 @@ def test_a_topic_that_is_created_meanwhile_waits_for_the_next_cut(monkeypatch: p
     writing = host.loop.run_as("writer", write())
     host.loop.run_for(0.5)
     monkeypatch.setattr(cut_maker.CutMaker, "_ask", mark_late)
-    host.wait(lambda: all(each.cut_part.is_held for each in host.cluster.brokers.values()))
+    host.wait(lambda: all(each.cut_participant.is_held for each in host.cluster.brokers.values()))
     task = host.loop.run_as("admin", create())
     host.loop.run_for(0.2)
     is_there.set()

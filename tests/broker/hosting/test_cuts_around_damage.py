@@ -10,7 +10,7 @@ import pytest
 
 from raftlog import aio
 from raftlog.archive.ownership import find_cut, take
-from raftlog.broker.hosting import cut_maker, cut_part
+from raftlog.broker.hosting import cut_maker, cut_participant
 from raftlog.errors import CorruptBatch, DamagedData
 from simulator.next_cluster import restore
 from simulator.sim_cluster import SimCluster, broker_name
@@ -165,11 +165,11 @@ def test_a_partition_that_cannot_be_read_is_left_out_after_a_minute(monkeypatch:
     host = Alone(55)
     damage(host, 0, 0.3, files=slice(1, 2))
     monkeypatch.setattr(type(host.leader.archiving), "run_if_due", _do_nothing)
-    monkeypatch.setattr(cut_part, "_UNARCHIVED_SEGMENTS_MAX", 100)
+    monkeypatch.setattr(cut_participant, "_UNARCHIVED_SEGMENTS_MAX", 100)
     host.cluster.store.is_away = False
     began = host.loop.time()
     host.wait(lambda: host.newest().left_out, 300.0)
-    assert host.loop.time() - began > cut_maker.LEFT_OUT_S
+    assert host.loop.time() - began > cut_maker.OMIT_PARTITION_AFTER_S
     spec = host.leader.log.spec
     assert host.pieces().end(spec.topic_id, 0)[0] > host.leader.log.segments[0].last_index
     host.close()

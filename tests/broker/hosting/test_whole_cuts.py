@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftlog.archive.cuts import RUNNING, Pieces, newest_cut
+from raftlog.archive.cuts import RUNNING, CutIndex, newest_cut
 from raftlog.broker.hosting import cut_maker
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc_archive import MarkRequest
@@ -27,7 +27,7 @@ class Committing(Cutting):
 
     def __init__(self, seed: int, marked: Callable[[], None]) -> None:
         super().__init__(seed, archive_interval_ms=1000)
-        part = self.cluster.brokers[self.leader_id or 0].cut_part
+        part = self.cluster.brokers[self.leader_id or 0].cut_participant
         serve = part.serve
 
         async def mark_late(request: Any) -> Any:
@@ -88,7 +88,7 @@ class Committing(Cutting):
         cut = await newest_cut(self.bucket)
         assert cut is not None
         assert cut.kind == RUNNING
-        pieces = await Pieces.read(self.bucket, cut)
+        pieces = await CutIndex.read(self.bucket, cut)
         ends = {group: pieces.end(*group)[0] for group in pieces.groups}
         known = await Transactions.read(self.cluster)
         assert len(known.decisions) > 10
@@ -99,7 +99,7 @@ class Committing(Cutting):
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """Coordinators may be held for long."""
     monkeypatch.setattr(cut_maker, "HOLD_MS", 2000)
-    monkeypatch.setattr(cut_maker, "_REST_OF_HOLD", 0)
+    monkeypatch.setattr(cut_maker, "_RUN_TO_PAUSE_RATIO", 0)
 
 
 @pytest.mark.slow

@@ -39,9 +39,9 @@ from raftlog.net.rpc import (
 from raftlog.state.metadata_commands import (
     CODEC,
     AllocateProducerIds,
+    BootstrapCluster,
     Command,
     CreateTopic,
-    FoundCluster,
     RegisterBroker,
     RemoveBroker,
     SetFeatureLevel,
@@ -262,7 +262,7 @@ def creation(name: str = "new", assignment: Any = ((0, 1),), **config: Any) -> C
 
 
 REFUSED_COMMANDS: dict[str, tuple[Command, type[RaftlogError]]] = {
-    "another cluster": (FoundCluster("another", (), 1), ForeignDataDir),
+    "another cluster": (BootstrapCluster("another", (), 1), ForeignDataDir),
     "another disk": (RegisterBroker(0, b"d" * 16, "n", "", 1, 1), ForeignDataDir),
     "too many ids": (AllocateProducerIds(10**9), ConfigError),
     "no ids": (AllocateProducerIds(0), ConfigError),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.broker.metadata.placement import BrokerInfo, stand_ins
+from raftlog.broker.metadata.placement import BrokerInfo, choose_fallback_brokers
 from raftlog.client.admin.topics import Admin
 from tests.broker.host_kit import Host
 
@@ -44,4 +44,4 @@ def test_a_minority_may_be_on_a_broker_that_was_drained_for_a_repair() -> None:
 @pytest.mark.parametrize(("usable", "factor"), [(1, 3), (1, 2), (0, 1), (3, 7), (3, 3), (3, 0)])
 def test_nobody_stands_in_if_half_would_have_left_or_it_is_of_no_use(usable: int, factor: int) -> None:
     gone = [BrokerInfo(each, f"node-{each}") for each in (7, 8, 9)]
-    assert stand_ins(gone, usable, factor, alive=(), draining=(7, 8, 9)) == []
+    assert choose_fallback_brokers(gone, usable, factor, alive=(), draining=(7, 8, 9)) == []

@@ -219,7 +219,7 @@ def test_who_may_not_know_the_newest_settings_removes_nothing(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The topic may have got a longer retention while this broker was cut off from the metadata group."""
-    monkeypatch.setattr(Broker, "follows_metadata", False)
+    monkeypatch.setattr(Broker, "is_in_contact_with_metadata_leader", False)
     host.produce(100)
     alter(host, {"retention_bytes": SEGMENT_BYTES})
     host.loop.run_for(60.0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
-from raftlog.broker.metadata.topic_rows import TopicRows
+from raftlog.broker.metadata.topic_rows import TopicRowCache
 from raftlog.broker.replication.leader_table import LeaderTable
 from raftlog.state.image import Partition, Topic
 
@@ -26,7 +26,7 @@ class Told:
         self.leaders = LeaderTable(0, lambda _: None, lambda: None)
         self.known: dict[int, tuple[int, int]] = {}
         self.asked = 0
-        self._rows = TopicRows(
+        self._rows = TopicRowCache(
             lambda: {"t": self.topic}, self.leaders, SimpleNamespace(get=self._find_replica)
         )
 

@@ -7,11 +7,11 @@ from collections import Counter
 
 import pytest
 
-from raftlog.broker.metadata.voters import Site, choose_voters
+from raftlog.broker.metadata.voters import VoterCandidate, choose_voters
 
 
 def site(member, *, absent=False, transient=False, node=None, zone=""):
-    return Site(member, absent, transient, node or f"n{member}", zone)
+    return VoterCandidate(member, absent, transient, node or f"n{member}", zone)
 
 
 def settled(sites, leader=0):

@@ -138,7 +138,7 @@ def test_a_batch_that_is_timed_when_the_leader_goes_is_forgotten() -> None:
         world.until(task.done)
         task.exception()
         replica = world.replica(leader)
-        assert replica._timed == (0, 0.0)
+        assert replica._latency_sample == (0, 0.0)
         world.cluster.network.heal()
         world.until(lambda: world.committed(leader) == world.committed((leader + 1) % 3))
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftlog.broker.partitions.deliveries import Deliveries, Terms
+from raftlog.broker.partitions.deliveries import Deliveries, DeliveryRules
 from raftlog.errors import TaskLost
 from raftlog.record.runs import Runs
 from simulator.sim_cluster import broker_name
@@ -39,7 +39,7 @@ class Member:
         return self._world.replica(self._broker).queues[GROUP]
 
     def take(self, room: int, limit_ms: int = 0, *, fills: bool = False) -> list[int]:
-        give = self._deliveries.give(self._name, room, 1 << 20, limit_ms, Terms(ATTEMPTS_MAX, fills))
+        give = self._deliveries.give(self._name, room, 1 << 20, limit_ms, DeliveryRules(ATTEMPTS_MAX, fills))
         given = self._world.cluster.run(give, node=broker_name(self._broker))
         return [] if given is None else list(given.tasks.offsets())
 

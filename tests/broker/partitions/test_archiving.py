@@ -66,7 +66,9 @@ def test_what_disks_keep_beside_the_archive_asks_for_no_more_brokers():
     host.produce(100)
     host.wait(lambda: host.leader.archiving.archived_bytes > host.leader.log.size_bytes - 2 * SEGMENT_BYTES)
     broker = host.cluster.brokers[host.leader_id]
-    report, _ = host.cluster.run(broker.router.ask_here(ReportRequest()), node=broker_name(broker.broker_id))
+    report, _ = host.cluster.run(
+        broker.router.send_locally(ReportRequest()), node=broker_name(broker.broker_id)
+    )
     assert report.held_bytes < 3 * SEGMENT_BYTES < host.leader.log.size_bytes
     host.close()
 
@@ -100,7 +102,7 @@ def test_brokers_say_why_the_store_takes_nothing() -> None:
         archives = [broker.archive for broker in host.cluster.brokers.values()]
         return [archive.fault for archive in archives if archive is not None and archive.fault]
 
-    host.wait(lambda: host.leader.host.cut_part.saved_s is not None, 60.0)
+    host.wait(lambda: host.leader.host.cut_participant.saved_s is not None, 60.0)
     assert not faults()
     host.store.is_away = True
     host.produce(1)
@@ -158,8 +160,8 @@ def test_retention_removes_records_in_the_archive() -> None:
 def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Cuts are kept for a few minutes only."""
     monkeypatch.setattr(old_cuts, "KEPT_MS", 200_000)
-    monkeypatch.setattr(cut_maker, "LOOK_S", 30.0)
-    monkeypatch.setattr(archive_upkeep, "LOOK_S", 30.0)
+    monkeypatch.setattr(cut_maker, "SCAN_INTERVAL_S", 30.0)
+    monkeypatch.setattr(archive_upkeep, "SCAN_INTERVAL_S", 30.0)
 
 
 def volumes_in(host: Archived) -> set[str]:
@@ -170,7 +172,7 @@ def volumes_in(host: Archived) -> set[str]:
 @pytest.mark.slow
 def test_what_retention_removes_leaves_the_archive_when_no_cut_needs_it(hurry: None) -> None:
     host = Archived(6, retention_bytes=4 * SEGMENT_BYTES)
-    host.wait(lambda: host.leader.host.cut_part.kept.oldest > 0, 400.0)
+    host.wait(lambda: host.leader.host.cut_participant.kept.oldest > 0, 400.0)
     host.produce(100)
     host.wait(lambda: len(volumes_in(host)) > 0)
     before = volumes_in(host)
@@ -332,7 +334,7 @@ def test_no_client_comes_while_a_cluster_is_saved() -> None:
     host = Archived(8)
     host.produce(1)
     for broker in host.cluster.brokers.values():
-        broker.is_being_saved = True
+        broker.is_saving_for_shutdown = True
 
     async def read() -> int:
         async with host.log("late").consumer(TOPIC) as consumer:
@@ -341,7 +343,7 @@ def test_no_client_comes_while_a_cluster_is_saved() -> None:
     with pytest.raises(RaftlogError):
         host.cluster.run(read(), node="late", seconds=300.0)
     for broker in host.cluster.brokers.values():
-        broker.is_being_saved = False
+        broker.is_saving_for_shutdown = False
     assert host.cluster.run(read(), node="late", seconds=300.0) == 1
     host.close()
 
@@ -405,7 +407,7 @@ def test_a_partition_with_little_takes_no_process_to_archive(monkeypatch: pytest
     host = Archived(33)
     host.produce(20)
     host.wait(lambda: host.cluster.brokers[host.leader_id or 0].archive is not None)
-    monkeypatch.setattr(SimDisk, "run_apart", refuse)
+    monkeypatch.setattr(SimDisk, "run_in_subprocess", refuse)
     host.cluster.run(host.leader.archiving.finish(), node=broker_name(host.leader_id or 0))
     assert host.leader.machine.volumes[-1].end_offset == 20
     host.close()

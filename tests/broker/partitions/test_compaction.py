@@ -188,10 +188,10 @@ def test_the_only_replica_with_the_named_volumes_is_damaged() -> None:
     for transfer in transfers:
         del transfer.fetch
     host.check(host.consume())
-    assert damaged.log.volumes.is_impaired
+    assert damaged.log.volumes.needs_volumes
     host.put(10)
     host.wait(lambda: host.are_compacted(150), 120.0)
-    assert not damaged.log.volumes.is_impaired
+    assert not damaged.log.volumes.needs_volumes
     host.check(host.consume())
     host.close()
 
@@ -313,7 +313,7 @@ def test_retention_removes_old_keys_from_a_volume_with_new_ones() -> None:
     records = host.consume()
     assert not {b"old", b"older"} & {record.key for record in records}
     assert records[0].offset >= host.leader.machine.log_start > host.leader.log.volumes.listed[0].base_offset
-    host.wait(lambda: host.leader._deleted[0] == host.leader._stored_starts)
+    host.wait(lambda: host.leader._deleted_markers[0] == host.leader._stored_starts)
     found = host.consume()
     assert host.leader.committed_offset - host.leader.machine.log_start - host.leader.markers == len(found)
     assert host.leader.node.last_index < 350, "few entries move the start"
@@ -358,7 +358,7 @@ def test_a_new_replica_gets_volumes_and_damaged_ones_are_restored() -> None:
     disk.evict_pages()
     host.check(host.consume())
     host.wait(lambda: disk.content(path) == intact)
-    host.wait(lambda: not replica.log.volumes.is_impaired)
+    host.wait(lambda: not replica.log.volumes.needs_volumes)
     host.close()
 
 
@@ -395,6 +395,6 @@ def test_a_damaged_log_that_the_others_have_compacted() -> None:
     host.cluster.disks[victim].flip(path.removesuffix(".seg") + ".idx", 30)
     host.cluster.start_broker(victim)
     host.wait(lambda: host.find(victim) is not None and host.are_compacted(150))
-    assert host.cluster.brokers[victim].store.damage.begun_anew
+    assert host.cluster.brokers[victim].store.damage.restarted_from_snapshot
     host.check(host.consume())
     host.close()

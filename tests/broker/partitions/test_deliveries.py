@@ -339,7 +339,7 @@ def test_what_is_no_task_is_finished_although_the_leader_was_busy(
 
     with monkeypatch.context() as patched:
         patched.setattr(PartitionReplica, "queue_command", refuse)
-        assert refusal(lambda: ann.settle(2) if is_beside else queue.finish_gone()) is Busy
+        assert refusal(lambda: ann.settle(2) if is_beside else queue.finish_non_tasks()) is Busy
     assert ann.settle(2) == []
     world.until(lambda: machine.queues.queue(GROUP).start == 3)
 
@@ -531,7 +531,9 @@ def test_a_closing_connection_gets_no_tasks(world: World, monkeypatch: pytest.Mo
     world.loop.run_for(0.5)
     give, given = deliveries.Deliveries.give, itertools.count(1)
 
-    async def counted(self: deliveries.Deliveries, *args: Any, **options: Any) -> deliveries.Given | None:
+    async def counted(
+        self: deliveries.Deliveries, *args: Any, **options: Any
+    ) -> deliveries.DeliveredTasks | None:
         assert next(given) < 10, "it is given out and taken back for ever"
         return await give(self, *args, **options)
 
@@ -651,7 +653,7 @@ def test_finished_tasks_leave_no_time_limits(world: World, monkeypatch: pytest.M
     for offset in range(59):
         assert ann.take().taken == [offset]
         assert ann.settle(offset) == []
-    assert len(world.replica(leader).queues[GROUP]._limits) < 10
+    assert len(world.replica(leader).queues[GROUP]._lease_deadlines) < 10
     ann = Worker(world, leader, "ann", limit_ms=2_000)
     assert ann.take().taken == [59]
     assert Worker(world, leader, "bob").take(wait_ms=3_000).taken == [59], "the others still count"

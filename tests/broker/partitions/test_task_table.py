@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.broker.partitions.task_table import MOVES, Place, TaskTable
+from raftlog.broker.partitions.task_table import MOVES, TaskState, TaskTable
 from raftlog.record.runs import Runs
 
 
 @pytest.mark.parametrize("start", list(MOVES))
 def test_a_task_leaves_its_place_only_by_a_move_of_the_table(start):
-    for to in set(Place) - {start}:
+    for to in set(TaskState) - {start}:
         table = TaskTable()
         table.move(Runs([(0, 3)]), start)
         if to not in MOVES[start]:
@@ -18,26 +18,26 @@ def test_a_task_leaves_its_place_only_by_a_move_of_the_table(start):
                 table.move(Runs.of([1]), to)
             continue
         table.move(Runs.of([1]), to)
-        assert [table.place_of(each) for each in range(3)] == [
+        assert [table.state_of(each) for each in range(3)] == [
             start,
-            to if to in MOVES else Place.UNSEEN,
+            to if to in MOVES else TaskState.UNSEEN,
             start,
         ]
 
 
 def test_a_task_keeps_its_worker_while_it_ends():
     table = TaskTable()
-    table.move(Runs.of([0]), Place.STAGED)
+    table.move(Runs.of([0]), TaskState.STAGED)
     table.lease("ann", Runs([(0, 3)]))
     table.lease("bob", Runs.of([3]))
-    table.move(Runs.of([1]), Place.ENDING)
-    assert [table.place_of(each) for each in range(3)] == [Place.STAGED, Place.ENDING, Place.HELD]
+    table.move(Runs.of([1]), TaskState.ENDING)
+    assert [table.state_of(each) for each in range(3)] == [TaskState.STAGED, TaskState.ENDING, TaskState.HELD]
     assert not table.end_lease("bob", Runs.of([2]))
     assert table.end_leases(Runs([(1, 9)])) == {"ann": Runs([(1, 3)]), "bob": Runs.of([3])}
-    assert (table.leases, table.leased, table.place_of(2)) == (
+    assert (table.leases, table.leased, table.state_of(2)) == (
         {"ann": Runs.of([0])},
         Runs.of([0]),
-        Place.UNSEEN,
+        TaskState.UNSEEN,
     )
     with pytest.raises(AssertionError, match="two workers"):
         table.lease("bob", Runs.of([0]))

@@ -402,7 +402,7 @@ def test_a_batch_that_does_not_decode_stays_whole_and_is_not_rewritten_for_ever(
 
 
 def test_it_begins_with_its_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MetadataState, "level_max", thinning.THINNING_LEVEL - 1)
+    monkeypatch.setattr(MetadataState, "level_max", thinning.QUEUE_COMPACTION_LEVEL - 1)
     with Kept() as world:
         world.fill(80)
         world.finish_but(0)

@@ -31,7 +31,7 @@ def damage(host: Compacted, broker_id: int, place: float) -> None:
 
 def are_whole(host: Compacted) -> bool:
     """No replica knows of damage in its volumes."""
-    return all(not host.replica(broker_id).log.volumes.is_impaired for broker_id in host.cluster.brokers)
+    return all(not host.replica(broker_id).log.volumes.needs_volumes for broker_id in host.cluster.brokers)
 
 
 @pytest.mark.slow_cases("0.1", "0.5")

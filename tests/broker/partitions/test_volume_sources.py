@@ -24,7 +24,7 @@ class Peers:
     def __init__(self, intact: Partition[SimDisk]) -> None:
         self._volumes = intact.log.volumes
 
-    async def ask_for_bytes(self, broker_id: int, request: Any, timeout: float) -> tuple[Any, bytes]:
+    async def send_for_payload(self, broker_id: int, request: Any, timeout: float) -> tuple[Any, bytes]:
         if broker_id == DOWN:
             raise ConnectionLost(f"broker {broker_id} does not answer within {timeout} s")
         if isinstance(request, VolumesRequest):
@@ -59,7 +59,7 @@ def test_a_broker_that_is_down_does_not_keep_a_replica_from_asking_the_next_one(
             name="orders/0",
         )
         await PartitionCompaction(replica, propose=None, store_copies=None).follow()
-        assert not damaged.log.volumes.is_impaired
+        assert not damaged.log.volumes.needs_volumes
         await check_volume(damaged.disk, path)
         await damaged.store.close()
         await intact.store.close()

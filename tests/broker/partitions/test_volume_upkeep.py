@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftlog import aio
-from raftlog.broker.hosting.archive_upkeep import LOOK_S
+from raftlog.broker.hosting.archive_upkeep import SCAN_INTERVAL_S
 from raftlog.errors import ArchiveRefused, CorruptBatch
 from simulator.bucket import SimBucket
 from tests.broker.host_kit import SEGMENT_BYTES, TOPIC, Host
@@ -77,7 +77,7 @@ def test_lost_volumes_are_written_again_within_minutes(lose: Callable[[Kept, str
     before = host.fill()
     for name in before:
         lose(host, name)
-    host.wait(lambda: host.volumes == before, LOOK_S + 100.0)
+    host.wait(lambda: host.volumes == before, SCAN_INTERVAL_S + 100.0)
     host.loop.run_for(1.0)
     assert sum(each.rewritten for each in host.losses()) == len(before)
     assert any(f"{TOPIC}/0, offsets 0 to" in what for each in host.losses() for what in each.recent())
@@ -97,7 +97,7 @@ def test_lost_copies_of_a_compacted_topic_are_written_again() -> None:
     host.loop.run_for(30.0)
     before = host.volumes
     host.lose_volumes()
-    host.wait(lambda: host.volumes == before, LOOK_S + 100.0)
+    host.wait(lambda: host.volumes == before, SCAN_INTERVAL_S + 100.0)
     host.close()
 
 
@@ -137,11 +137,11 @@ def test_what_the_leader_has_dropped_another_replica_writes_again(monkeypatch: p
         return 0.9
 
     leader = host.leader_id or 0
-    monkeypatch.setattr(host.cluster.brokers[leader].store, "used_part", full)
+    monkeypatch.setattr(host.cluster.brokers[leader].store, "disk_used_fraction", full)
     host.wait(lambda: host.leader.log.start_offset > 20, 200.0)
     assert host.leader_id == leader
     host.lose_volumes()
-    host.wait(lambda: host.volumes == before, LOOK_S + 300.0)
+    host.wait(lambda: host.volumes == before, SCAN_INTERVAL_S + 300.0)
     host.check()
     host.close()
 
@@ -154,7 +154,7 @@ def test_damage_that_a_reader_finds_is_mended_from_another_disk(monkeypatch: pyt
     async def full() -> float:
         return 0.9
 
-    monkeypatch.setattr(host.cluster.brokers[host.leader_id or 0].store, "used_part", full)
+    monkeypatch.setattr(host.cluster.brokers[host.leader_id or 0].store, "disk_used_fraction", full)
     host.wait(lambda: host.leader.log.start_offset > 20, 200.0)
     name = min(before)
     data = bytearray(before[name])

@@ -26,35 +26,35 @@ def busy() -> Busy:
 
 
 def test_a_broker_with_nothing_to_do_has_dealt_with_everything(busy: Busy) -> None:
-    assert [busy.backlog.over_ms(now) for now in (100, 200, 5000)] == [100, 200, 5000]
+    assert [busy.backlog.handled_until_ms(now) for now in (100, 200, 5000)] == [100, 200, 5000]
 
 
 def test_a_moment_is_over_when_its_replicas_were_processed_and_synced_and_their_answers_sent(
     busy: Busy,
 ) -> None:
-    assert busy.backlog.over_ms(100) == 100
+    assert busy.backlog.handled_until_ms(100) == 100
     busy.scheduler.marked = 3
-    assert busy.backlog.over_ms(200) == 100
+    assert busy.backlog.handled_until_ms(200) == 100
     busy.scheduler.processed, busy.scheduler.marked = 3, 5
     busy.store.oldest_pending_since = 0.25
-    assert busy.backlog.over_ms(400) == 100, "what they wrote is not synced"
+    assert busy.backlog.handled_until_ms(400) == 100, "what they wrote is not synced"
     busy.store.oldest_pending_since = 0.45
-    assert busy.backlog.over_ms(500) == 100, "what the sync released is not sent"
+    assert busy.backlog.handled_until_ms(500) == 100, "what the sync released is not sent"
     busy.scheduler.processed = 5
-    assert busy.backlog.over_ms(600) == 200
+    assert busy.backlog.handled_until_ms(600) == 200
 
 
 def test_a_write_on_a_stalled_disk_is_not_waited_for(busy: Busy) -> None:
     busy.store.oldest_pending_since = busy.store.disk_busy_since = 1.0
-    before = busy.backlog.over_ms(1500)
-    assert busy.backlog.over_ms(1900) == before
-    assert busy.backlog.over_ms(2100) > before
+    before = busy.backlog.handled_until_ms(1500)
+    assert busy.backlog.handled_until_ms(1900) == before
+    assert busy.backlog.handled_until_ms(2100) > before
 
 
 def test_a_full_device_is_not_waited_for(busy: Busy) -> None:
     """A write there waits for room, and the device is not busy meanwhile."""
     busy.store.oldest_pending_since = 1.0
-    assert busy.backlog.over_ms(9000) == 0
+    assert busy.backlog.handled_until_ms(9000) == 0
     busy.store.fault = StorageFull("no room")
-    assert busy.backlog.over_ms(9100) > 0
-    assert busy.backlog.over_ms(9200) == 9200
+    assert busy.backlog.handled_until_ms(9100) > 0
+    assert busy.backlog.handled_until_ms(9200) == 9200

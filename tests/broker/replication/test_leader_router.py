@@ -67,10 +67,12 @@ class Brokers:
 
         return SimpleNamespace(call=call)
 
-    def ask(self, log=LOG, within=1.0, **options):
+    def send_to_leader(self, log=LOG, retry_for_s=1.0, **options):
         """The brokers that were asked until one has answered."""
         self.asked = []
-        self.loop.run_until_complete(self.router.ask(log, REQUEST, within=within, **options))
+        self.loop.run_until_complete(
+            self.router.send_to_leader(log, REQUEST, retry_for_s=retry_for_s, **options)
+        )
         return self.asked
 
 
@@ -84,50 +86,50 @@ def brokers():
 @pytest.mark.parametrize("leader", [0, 2])
 def test_the_known_leader_is_asked_here_or_elsewhere(brokers, leader):
     brokers.leaders.learn(*LOG, 1, leader)
-    assert brokers.ask() == [leader]
+    assert brokers.send_to_leader() == [leader]
 
 
 def test_a_named_leader_is_asked_at_once_and_remembered(brokers):
     brokers.errors[1] = not_leader(3)
     began = brokers.loop.time()
-    assert brokers.ask(within=0) == [1, 3]
+    assert brokers.send_to_leader(retry_for_s=0) == [1, 3]
     assert brokers.loop.time() - began < 0.01
-    assert brokers.ask() == [3]
+    assert brokers.send_to_leader() == [3]
 
 
 def test_members_are_tried_in_turn_and_who_answers_is_asked_first_from_then_on(brokers):
     brokers.leaders.learn(*LOG, 1, 2)
     brokers.errors = {2: ConnectionLost("down"), 3: not_leader()}
-    assert brokers.ask() == [2, 3, 1]
-    assert brokers.ask() == [1]
+    assert brokers.send_to_leader() == [2, 3, 1]
+    assert brokers.send_to_leader() == [1]
     assert brokers.leaders.find(*LOG) == (1, 2), "Kafka clients are told no guess"
 
 
 @pytest.mark.parametrize(("term", "first"), [(1, 3), (2, 2), (3, 2)])
 def test_news_of_a_leader_end_the_search_unless_they_are_old(brokers, term, first):
     brokers.leaders.learn(*LOG, 2, 2)
-    brokers.router.missed(LOG, 2, ConnectionLost("down"))
+    brokers.router.report_failure(LOG, 2, ConnectionLost("down"))
     brokers.leaders.learn(*LOG, term, 2)
-    assert brokers.ask() == [first]
+    assert brokers.send_to_leader() == [first]
 
 
 def test_a_late_failure_does_not_hide_the_next_leader(brokers):
     brokers.errors[1] = ConnectionLost("down")
     brokers.meanwhile = lambda: brokers.leaders.learn(*LOG, 2, 3)
-    assert brokers.ask() == [1, 3]
+    assert brokers.send_to_leader() == [1, 3]
 
 
 def test_brokers_that_name_each_other_are_asked_with_pauses_until_the_deadline(brokers):
     brokers.errors = {1: not_leader(2), 2: not_leader(1)}
     with pytest.raises(NotLeader):
-        brokers.ask(within=1.0, pause=0.3)
+        brokers.send_to_leader(retry_for_s=1.0, backoff_s=0.3)
     assert brokers.asked == [1, 2] * 4
 
 
 def test_a_busy_leader_is_asked_again(brokers):
     brokers.errors[1] = Busy("later")
     with pytest.raises(Busy):
-        brokers.ask(within=1.0, pause=0.6)
+        brokers.send_to_leader(retry_for_s=1.0, backoff_s=0.6)
     assert brokers.asked == [1, 1]
 
 
@@ -135,36 +137,36 @@ def test_a_busy_leader_is_asked_again(brokers):
 def test_what_may_have_happened_or_is_refused_is_not_repeated(brokers, error):
     brokers.errors[1] = error
     with pytest.raises(type(error)):
-        brokers.ask()
+        brokers.send_to_leader()
     assert brokers.asked == [1]
 
 
 def test_a_caller_may_allow_that_its_request_is_carried_out_twice(brokers):
     brokers.errors[1] = LeadershipLost("perhaps done")
-    assert brokers.ask(again=is_retriable) == [1, 2]
+    assert brokers.send_to_leader(should_retry=is_retriable) == [1, 2]
 
 
 def test_the_own_replica_is_asked_who_leads_the_metadata(brokers):
     brokers.leaders.learn(*METADATA_LOG, 1, 1)
     brokers.errors = {1: ConnectionLost("down"), 0: not_leader(3)}
-    assert brokers.ask(METADATA_LOG) == [1, 0, 3]
+    assert brokers.send_to_leader(METADATA_LOG) == [1, 0, 3]
 
 
 def test_nobody_is_asked_for_a_deleted_log(brokers):
     brokers.leaders.forget_deleted([LOG[0]])
-    brokers.router.missed(LOG, 1, not_leader(2))
+    brokers.router.report_failure(LOG, 1, not_leader(2))
     brokers.topics.clear()
     brokers.leaders.forget_deleted([])
-    brokers.router.missed(LOG, 2, not_leader(3))
+    brokers.router.report_failure(LOG, 2, not_leader(3))
     with pytest.raises(UnknownReplica):
-        brokers.ask()
+        brokers.send_to_leader()
     assert not brokers.asked
 
 
 def test_a_log_that_is_not_known_yet_is_retried_until_the_metadata_has_it(brokers):
     topic = brokers.topics.pop(LOG[0])
     brokers.loop.call_later(0.5, brokers.topics.update, {LOG[0]: topic})
-    assert brokers.ask(within=1.0) == [1]
+    assert brokers.send_to_leader(retry_for_s=1.0) == [1]
 
 
 @pytest.mark.parametrize(("limit_s", "retries", "seconds"), [(1.0, True, 1.0), (0, True, 0), (1.0, False, 0)])
@@ -172,7 +174,7 @@ def test_an_unknown_log_is_retried_only_as_long_as_the_caller_allows(brokers, li
     brokers.topics.clear()
     began = brokers.loop.time()
     with pytest.raises(UnknownReplica):
-        brokers.ask(within=limit_s, again=lambda _: retries)
+        brokers.send_to_leader(retry_for_s=limit_s, should_retry=lambda _: retries)
     assert brokers.loop.time() - began == pytest.approx(seconds, abs=0.05)
     assert not brokers.asked
 
@@ -189,7 +191,7 @@ def test_connecting_and_calling_share_one_timeout(brokers):
     brokers.connect = connect_slowly
     began = brokers.loop.time()
     with pytest.raises(RequestTimeout):
-        brokers.loop.run_until_complete(brokers.router.ask_broker(1, REQUEST, timeout=1.0))
+        brokers.loop.run_until_complete(brokers.router.send_to_broker(1, REQUEST, timeout=1.0))
     assert brokers.loop.time() - began == pytest.approx(1.0, abs=0.05)
 
 
@@ -199,9 +201,9 @@ def test_a_replica_that_has_lost_its_leader_is_asked_itself_until_it_knows_one()
         leader = world.leader()
         follower = next(each for each in range(3) if each != leader)
         router, replica, log = world.broker(follower).router, world.replica(follower), (world.topic_id, 0)
-        world.until(lambda: router.choose(log) == replica.leader_broker == leader)
+        world.until(lambda: router.choose_broker(log) == replica.leader_broker == leader)
         world.cluster.network.break_connections(broker_name(follower), broker_name(leader))
         world.until(lambda: replica.leader_broker is None)
-        world.until(lambda: router.choose(log) == follower, 0.01)
+        world.until(lambda: router.choose_broker(log) == follower, 0.01)
         world.until(lambda: replica.leader_broker == leader)
-        world.until(lambda: router.choose(log) == leader, 0.01)
+        world.until(lambda: router.choose_broker(log) == leader, 0.01)

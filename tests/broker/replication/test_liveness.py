@@ -204,11 +204,11 @@ def test_who_hears_nothing_is_not_waited_for(world: World) -> None:
 def test_who_is_busy_is_waited_for(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """It has not yet dealt with what came, and says so."""
     busy, other = world.broker(0), world.broker(1)
-    over_ms = busy.now_ms()
-    monkeypatch.setattr(busy.liveness._backlog, "over_ms", lambda _now_ms: over_ms)
+    handled_until_ms = busy.now_ms()
+    monkeypatch.setattr(busy.liveness._backlog, "handled_until_ms", lambda _now_ms: handled_until_ms)
     world.loop.run_for(10.0)
     assert other.liveness.is_heard(0)
-    assert other.liveness.answered_ms(0) <= over_ms
+    assert other.liveness.answered_ms(0) <= handled_until_ms
 
 
 def test_a_pre_vote_is_refused_while_the_leaders_broker_is_heard(world: World) -> None:

@@ -191,7 +191,7 @@ def test_only_the_first_request_waits_for_a_stranger_that_is_gone(links):
 
 
 def test_messages_for_very_many_brokers_leave_in_several_turns_and_before_later_ones(links, monkeypatch):
-    monkeypatch.setattr("raftlog.broker.replication.peers._LINKS_AT_ONCE", 2)
+    monkeypatch.setattr("raftlog.broker.replication.peers._LINKS_PER_FLUSH", 2)
     zero, others = links.members[0], range(2, 9)
     for each in others:
         links.add(each).keeps_all = False

@@ -100,7 +100,7 @@ def test_retention_ends_although_everything_is_restarted_again_and_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Nobody writes anything, so brokers know of the time only what leaders have logged of it."""
-    monkeypatch.setattr(replica_module, "TIME_KEPT_MS", 5_000)
+    monkeypatch.setattr(replica_module, "LOG_TIME_APPEND_INTERVAL_MS", 5_000)
     with CoordinatedWorld(1, topic_config={"retention_ms": 60_000}, config=SMALL) as world:
         world.seek((world.topic_id, 0), ProduceRequest([ProducePartition(world.topic_id, 0)]), (batch(b"a"),))
         starts = []

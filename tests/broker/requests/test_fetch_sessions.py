@@ -10,7 +10,7 @@ import pytest
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.requests import fetch_sessions
-from raftlog.broker.requests.fetch import Room
+from raftlog.broker.requests.fetch import PartitionBudget
 from raftlog.errors import from_wire
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import (
@@ -66,8 +66,8 @@ def waiting(world: World) -> list[int]:
 def remembered(world: World) -> int:
     """How much room all sessions take."""
     handler: Any = world.broker(0).server.handler
-    room: Room = handler._fetches._room
-    return room.taken
+    budget: PartitionBudget = handler._fetches._budget
+    return budget.taken
 
 
 def test_quiet_partitions_are_asked_for_once_and_never_mentioned(world: World) -> None:

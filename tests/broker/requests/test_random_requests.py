@@ -85,7 +85,7 @@ from raftlog.net.rpc_transactions import (
     DescribeTransactionsRequest,
     EndTransactionRequest,
     EnlistRequest,
-    FindNumberRequest,
+    FindTransactionNumberRequest,
     HangingTransaction,
     InitTransactionsRequest,
     MarkerRow,
@@ -247,8 +247,8 @@ STRATEGIES: dict[type[Any], st.SearchStrategy[Any]] = {
     OutcomesRequest: st.builds(
         OutcomesRequest, topic_ids, numbers, st.lists(st.tuples(producers, epochs), max_size=3), st.booleans()
     ),
-    FindNumberRequest: st.builds(
-        FindNumberRequest,
+    FindTransactionNumberRequest: st.builds(
+        FindTransactionNumberRequest,
         topic_ids,
         numbers,
         names,

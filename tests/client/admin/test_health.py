@@ -12,7 +12,7 @@ import pytest
 from waiting import until_passes
 
 import raftlog
-from raftlog.cli.cluster import is_open_to_others
+from raftlog.cli.cluster import is_kafka_port_exposed
 from raftlog.client.admin.descriptions import (
     BrokerDescription,
     ClusterDescription,
@@ -309,7 +309,7 @@ def test_what_a_loss_of_all_disks_would_cost() -> None:
 @pytest.mark.parametrize(("host", "is_open"), [(None, False), ("127.0.0.1", False), ("0.0.0.0", True)])
 def test_a_start_knows_whether_others_reach_the_port_for_kafka_clients(host, is_open) -> None:
     settings = {} if host is None else {"kafka_host": host}
-    assert is_open_to_others(cluster(b1={"settings": settings})) is is_open
+    assert is_kafka_port_exposed(cluster(b1={"settings": settings})) is is_open
 
 
 def test_a_node_whose_loss_would_cost_a_majority_is_reported() -> None:

@@ -227,10 +227,10 @@ def test_a_broker_that_cannot_help_is_not_the_only_one_asked(world: SimWorld) ->
     async def work(client: ClusterClient) -> int:
         await client.metadata([], timeout=5)  # now all addresses are known
         await asyncio.sleep(1.0)  # and all connection attempts have finished
-        for spare in client.connections.open_ones()[1:]:
+        for spare in client.connections.open_connections()[1:]:
             spare.close()
         await asyncio.sleep(0.1)
-        assert len(client.connections.open_ones()) == 1
+        assert len(client.connections.open_connections()) == 1
         return (await client.call_any(InitProducerRequest(), timeout=5)).producer_id
 
     assert run(world, work) > 0

@@ -51,7 +51,7 @@ def test_when_all_hosts_are_gone_and_nobody_says_so_leaders_are_sought_at_new_ad
             world.network.power_cut(f"broker-{broker_id}")
             name = f"broker-{broker_id}b"
             await world.loop.run_as(name, broker.restart(world.runtime(name), name))
-        for connection in client.connections.open_ones():
+        for connection in client.connections.open_connections():
             connection.close()
         began = world.loop.time()
         connection = await client.seek_leader(topic.partitions[0])
@@ -87,7 +87,7 @@ def test_hosts_that_are_silent_take_no_longer_than_the_caller_has(world: SimWorl
             assert not caught.value.indeterminate
             assert world.loop.time() - began < 0.25
         await asyncio.sleep(15.0)
-        assert client.connections.open_ones()
+        assert client.connections.open_connections()
         await client.close()
 
     world.run(work())

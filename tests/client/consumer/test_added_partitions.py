@@ -68,7 +68,7 @@ def test_an_iteration_to_the_end_takes_in_those_that_it_hears_of(world: SimWorld
             if len(found) == 1:
                 added = world.cluster.grow(TOPIC)
                 fill(added, 2000, 2010)
-                await consumer._core.look_for_added()
+                await consumer._core.refresh_partition_counts()
         assert sorted(found) == numbered(0, 2010)
 
     consume(world, work)

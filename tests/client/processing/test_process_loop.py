@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftlog.client.consumer.assignment import Assignment
-from raftlog.client.processing.dead_letters import topic_for
+from raftlog.client.processing.dead_letters import dead_letter_topic_for
 from raftlog.client.processing.output import Output
 from raftlog.client.processing.process_loop import ProcessStats
 from raftlog.client.producer.transaction_manager import TransactionManager
@@ -593,9 +593,9 @@ def test_a_dead_letter_gets_a_key_where_it_needs_one() -> None:
 
 def test_every_topic_has_a_dead_letter_topic() -> None:
     for length in (1, 244, 245, 249):
-        names = {topic_for(validate_topic_name("t" * (length - 1) + last)) for last in "ab"}
+        names = {dead_letter_topic_for(validate_topic_name("t" * (length - 1) + last)) for last in "ab"}
         assert len({validate_topic_name(name) for name in names}) == 2
-    assert topic_for("orders") == "orders.dead"
+    assert dead_letter_topic_for("orders") == "orders.dead"
 
 
 class Panic(BaseException):

@@ -37,7 +37,7 @@ class Batch:
     count: int = 1
     attempt: int = 0
     deadline: float = 0.0
-    doubt_before: bool = False
+    in_doubt_before_attempt: bool = False
     in_doubt: bool = False
     order: int = 0
 

@@ -24,7 +24,7 @@ from raftlog.client.log import Log
 from raftlog.client.queue import blocking
 from raftlog.client.queue.blocking import Queue
 from raftlog.client.queue.core import QueueCore
-from raftlog.client.queue.taker import Chunk, Taker
+from raftlog.client.queue.taker import TaskChunk, TaskReceiver
 from raftlog.client.queue.task import Task
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout, UseAfterFork
@@ -145,8 +145,8 @@ def test_tasks_of_several_partitions_end_while_a_thread_waits(log: Log) -> None:
         assert {task.partition for task in tasks} == {0, 1, 2}
         other = threading.Thread(target=queue.take)
         other.start()
-        worker = queue._begin()
-        until("the other thread waits", lambda: worker.is_awaited)
+        worker = queue._get_worker()
+        until("the other thread waits", lambda: worker.has_waiters)
         together = threading.Event()
         queue._io.call_soon(together.wait)
         for task in tasks:
@@ -173,7 +173,7 @@ class Together(deque[Any]):
 def test_the_loop_hears_of_tasks_that_end_at_the_same_time(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[Any] = []
     core = QueueCore(cast(Any, None), "both", QueueConfig(), calls.append)
-    monkeypatch.setattr(core, "_notes", Together())
+    monkeypatch.setattr(core, "_pending_outcomes", Together())
     tasks = [Task("both", 0, offset, 0, None, b"", (), _owner=core) for offset in range(2)]
     threads = [threading.Thread(target=task.done) for task in tasks]
     for thread in threads:
@@ -204,7 +204,7 @@ def test_the_loop_is_woken_once_for_all_tasks_that_are_done_within_a_while(
 def test_threads_that_begin_during_an_outage_wait_as_long_as_they_like(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("raftlog.client.queue.core.OPEN_S", 0.0)
+    monkeypatch.setattr("raftlog.client.queue.core.MIN_OPEN_TIMEOUT_S", 0.0)
     monkeypatch.setattr("raftlog.client.queue.core.CALL_TIMEOUT_S", 0.05)
     with LocalCluster() as cluster, ThreadPoolExecutor(1) as pool:
         cluster.log.create_topic("away")
@@ -250,9 +250,9 @@ def test_a_worker_that_waits_for_a_processor_takes_many_tasks_at_once(
     def wait_longer(register: Register, timeout: float | None) -> bool:
         nonlocal waits
         waits += 1
-        is_called = block_until(register, timeout)
+        names_match = block_until(register, timeout)
         threading.Event().wait(0.06)
-        return is_called
+        return names_match
 
     monkeypatch.setattr(blocking, "block_until", wait_longer)
     with log.queue("busy") as queue:
@@ -268,13 +268,13 @@ def test_a_thread_whose_wait_has_ended_is_woken_the_next_time(log: Log) -> None:
     """Its tasks came when it had given up."""
     log.create_topic("late")
     with log.queue("late") as queue:
-        taker = Taker(queue._begin(), 1)
+        receiver = TaskReceiver(queue._get_worker(), 1)
         gone = threading.Event()
-        queue._io.call_soon(queue._core.ask, taker, gone.set)
+        queue._io.call_soon(queue._core.ask, receiver, gone.set)
         queue.put(b"x")
         assert gone.wait(PATIENCE_S)
-        queue._wait(taker, None)
-        assert len(taker.chunk.tasks) == 1
+        queue._wait(receiver, None)
+        assert len(receiver.chunk.tasks) == 1
 
 
 def test_an_error_of_the_queue_itself_reaches_whoever_waits(
@@ -346,7 +346,7 @@ def test_a_forked_process_cannot_do_the_tasks_of_its_parent(log: Log) -> None:
 def test_a_thread_and_the_loop_never_have_the_same_task() -> None:
     """The loop takes back what a thread has not begun, at any point of the thread's code."""
     count = 200
-    chunk = Chunk([Task("both", 0, offset, 0, None, b"", ()) for offset in range(count)])
+    chunk = TaskChunk([Task("both", 0, offset, 0, None, b"", ()) for offset in range(count)])
     begun: list[int] = []
     back: list[int] = []
     has_ended = threading.Event()

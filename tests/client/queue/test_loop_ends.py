@@ -19,8 +19,8 @@ ENDS = {
 }
 MOMENTS = {
     "at-once": lambda core: True,
-    "prepared": lambda core: core._ends is not None,
-    "begun": lambda core: core._ends is not None and core._ends._producer is not None,
+    "prepared": lambda core: core._finisher is not None,
+    "begun": lambda core: core._finisher is not None and core._finisher._producer is not None,
 }
 
 

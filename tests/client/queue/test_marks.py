@@ -17,8 +17,8 @@ import pytest
 
 from raftlog import aio
 from raftlog.broker.partitions import task_queues
-from raftlog.client.queue import taker
-from raftlog.client.queue.marks import Marks
+from raftlog.client.queue import receiver
+from raftlog.client.queue.marks import MarkSender
 from raftlog.net.rpc_queues import NO_TASK, TakeTasksRequest, TaskMarks
 from raftlog.security.users import Client
 from raftlog.testing import LocalCluster
@@ -31,8 +31,8 @@ LONG = b"2500"
 PAUSES_ITSELF = f"""
 import os, pickle, signal, sys
 import raftlog
-from raftlog.client.queue import taker
-taker.Taker.at_once, taker.AHEAD_S = property(lambda self: self.wanted), 60.0
+from raftlog.client.queue import receiver
+receiver.TaskReceiver.chunk_size, receiver.PREFETCH_S = property(lambda self: self.wanted), 60.0
 done = []
 for task in raftlog.Log(pickle.load(sys.stdin.buffer)).queue({TOPIC!r}):
     with task:
@@ -85,8 +85,10 @@ def blocked_loop(cluster):
     [(blocked_loop, 1, False), pytest.param(paused_process, 3, True, marks=pytest.mark.slow)],
 )
 def test_the_rest_of_a_chunk_goes_to_others_and_nothing_is_done_twice(monkeypatch, hanging, brokers, tls):
-    monkeypatch.setattr(taker.Taker, "at_once", property(lambda self: self.wanted))  # on any machine
-    monkeypatch.setattr(taker, "AHEAD_S", 60.0)
+    monkeypatch.setattr(
+        receiver.TaskReceiver, "chunk_size", property(lambda self: self.wanted)
+    )  # on any machine
+    monkeypatch.setattr(receiver, "PREFETCH_S", 60.0)
     values, others = [b"%d" % each for each in range(COUNT)], []
     with LocalCluster(brokers, tls=tls) as cluster:
         cluster.log.create_topic(TOPIC, partitions=brokers)
@@ -157,7 +159,7 @@ def test_of_a_killed_worker_only_the_begun_task_has_had_an_attempt(world):
 
 def test_marks_finish_nothing_while_a_cut_is_made(world):
     take_and_mark(world, (0, []), (NO_TASK, [0]))
-    part = world.cluster.brokers[world.leader()].cut_part
+    part = world.cluster.brokers[world.leader()].cut_participant
     part.is_held = True
     wait(world, 5)
     assert (held(world), world.finished()) == ([0], 0)
@@ -181,10 +183,10 @@ def test_a_task_that_was_lost_after_its_end_is_not_marked_as_done():
     async def run():
         sent = []
         cluster = SimpleNamespace(runtime=SimpleNamespace(clock_s=float))
-        marks = Marks(cluster, SimpleNamespace(topic_id=b"t"), "workers", "w", print, bool)
-        marks._of_partition[0] = type("Connection", (), {"send_directly": sent.append})()
+        marks = MarkSender(cluster, SimpleNamespace(topic_id=b"t"), "workers", "w", print, bool)
+        marks._connection_by_partition[0] = type("Connection", (), {"send_directly": sent.append})()
         marks.done.extend(SimpleNamespace(partition=0, offset=each, is_lost=each == 1) for each in range(3))
-        assert marks.begin(SimpleNamespace(_safe_until=math.inf))
+        assert marks.begin(SimpleNamespace(_start_deadline=math.inf))
         return sent
 
     assert [each.done for each in asyncio.run(run())] == [[(0, 0), (0, 2)]]

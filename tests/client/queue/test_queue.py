@@ -121,7 +121,7 @@ def test_a_worker_without_tasks_says_at_once_how_the_last_one_ended(world: Queue
     for count in range(1, 6):
         world.put(b"task")
         world.until(lambda count=count: world.finished() == count, 5)  # type: ignore[misc]
-        assert now(world) - done[-1] < outcomes.COLLECT_S
+        assert now(world) - done[-1] < outcomes.ACK_LINGER_S
 
 
 def test_a_killed_worker_s_task_is_with_another_after_a_second(world: QueueWorld) -> None:
@@ -533,7 +533,7 @@ def test_no_leader_hears_that_a_worker_has_what_it_has_given_back(world: QueueWo
             claimed = [Runs.unpack(packed) for _, packed in worker._describe(task.partition).tasks]
             assert claimed == [Runs.of(each.offset for each in others)]
             await queue.flush()
-            assert not worker.given_back
+            assert not worker.pending_returns
 
     world.run(use())
 
@@ -805,13 +805,13 @@ def test_many_tasks_are_given_back_in_several_requests(monkeypatch: pytest.Monke
     monkeypatch.setattr(outcomes, "RANGES_MAX", 7)
     monkeypatch.setattr(outcomes, "ITEMS_MAX", 20)
     count, told = 120, list[int]()
-    tell = outcomes.Acknowledgements._tell
+    tell = outcomes.Acknowledgements._send_request
 
     def look(self: Any, connection: Any, ended: Any) -> None:
         told.append(sum(1 + len(each.returned) for each in ended.values()))
         tell(self, connection, ended)
 
-    monkeypatch.setattr(outcomes.Acknowledgements, "_tell", look)
+    monkeypatch.setattr(outcomes.Acknowledgements, "_send_request", look)
 
     async def give_back() -> None:
         async with world.log("ann") as log, log.queue(TOPIC) as queue:
@@ -833,13 +833,13 @@ def test_many_tasks_are_given_back_in_several_requests(monkeypatch: pytest.Monke
 def test_many_gaps_are_closed_in_several_requests(world: QueueWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outcomes, "RANGES_MAX", 7)
     count, told = 300, list[int]()
-    tell = outcomes.Acknowledgements._tell
+    tell = outcomes.Acknowledgements._send_request
 
     def look(self: Any, connection: Any, ended: Any) -> None:
         told.extend(len(each.done) for each in ended.values())
         tell(self, connection, ended)
 
-    monkeypatch.setattr(outcomes.Acknowledgements, "_tell", look)
+    monkeypatch.setattr(outcomes.Acknowledgements, "_send_request", look)
 
     async def work_in_two_rounds() -> None:
         async with world.log("ann") as log, log.queue(TOPIC) as queue:

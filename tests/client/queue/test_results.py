@@ -10,7 +10,7 @@ import pytest
 
 from raftlog.client.aio.consumer import Consumer
 from raftlog.client.queue import results
-from raftlog.client.queue.questions import Questions
+from raftlog.client.queue.questions import TaskStateQueries
 from raftlog.client.queue.task import TaskId
 from tests.client.queue.queue_world import TOPIC, QueueWorld
 
@@ -65,14 +65,16 @@ def test_one_after_another_without_a_result(world: QueueWorld, monkeypatch: pyte
     began = world.loop.time()
     assert world.run(ask()) == [b"r" if number % 50 == 0 else None for number in range(COUNT)]
     assert world.loop.time() - began < 5
-    assert len(sought) <= 2 * len(results._EARLIER_MS), "each partition is read a few times at most"
+    assert len(sought) <= 2 * len(results._CLOCK_SKEW_MARGINS_MS), (
+        "each partition is read a few times at most"
+    )
 
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_more_than_a_process_remembers(
     world: QueueWorld, monkeypatch: pytest.MonkeyPatch, order: int
 ) -> None:
-    monkeypatch.setattr(results, "_REMEMBERED_BYTES", 2_000)
+    monkeypatch.setattr(results, "_CACHED_BYTES_MAX", 2_000)
     ids = done(world, lambda number: b"%d" % number * 100)
     sought = count_calls(monkeypatch, Consumer, "seek_to_time")
 
@@ -81,7 +83,7 @@ def test_more_than_a_process_remembers(
             return [await queue.result(each) for each in ids[::order]]
 
     assert world.run(ask()) == [b"%d" % each * 100 for each in range(COUNT)][::order]
-    assert len(sought) <= 2 * len(results._EARLIER_MS)
+    assert len(sought) <= 2 * len(results._CLOCK_SKEW_MARGINS_MS)
 
 
 @pytest.mark.parametrize("minutes", [1, 60])
@@ -101,7 +103,7 @@ def test_a_clock_that_was_ahead_hides_no_result(world: QueueWorld, minutes: int)
 
 @pytest.mark.slow
 def test_thousands_at_once(world: QueueWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked = count_calls(monkeypatch, Questions, "_describe_tasks")
+    asked = count_calls(monkeypatch, TaskStateQueries, "_describe_tasks")
     count = 2_000
 
     async def use() -> list[Any]:

@@ -86,7 +86,7 @@ def test_a_delay_follows_a_clock_that_is_set_right(world):
 
 
 def test_one_key_holds_up_no_other_with_any_backlog(world, monkeypatch):
-    monkeypatch.setattr(deliveries, "_READS_MAX", 1)
+    monkeypatch.setattr(deliveries, "_READS_PER_SCAN_MAX", 1)
     put_many(world, [b"%0100d" % each for each in range(12_000)], keys=[b"big"] * 12_000)
     world.put(b"small", key=b"small")
     begun = start_workers(world, 2, seconds=1.0, order="key")
@@ -124,7 +124,7 @@ def test_higher_priorities_begin_first_and_equal_ones_in_their_order(world):
 
 
 def test_a_priority_counts_behind_a_backlog_under_a_new_leader(world, monkeypatch):
-    monkeypatch.setattr(deliveries, "_READS_MAX", 1)
+    monkeypatch.setattr(deliveries, "_READS_PER_SCAN_MAX", 1)
     put_many(world, [bytes(1_000)] * 1_000)
     put_many(world, [b"high"], {"order": "priority"}, priority=1)
     world.hand_over((world.leader() + 1) % 3)

@@ -13,7 +13,7 @@ from waiting import PATIENCE_S, until
 
 from raftlog import aio
 from raftlog.client.log import Log
-from raftlog.client.queue.running import Running
+from raftlog.client.queue.running import RunningTasks
 from raftlog.client.queue.work_threads import WorkThreads
 from raftlog.errors import UnknownTopic
 from raftlog.testing.local_cluster import LocalCluster
@@ -85,7 +85,7 @@ def test_all_threads_work_and_what_is_cut_off_goes_back(log: Log, topic: str, fa
 def test_a_task_that_has_lost_two_workers_runs_alone(log: Log, topic: str, monkeypatch) -> None:
     first_runs, running, beside = threading.Event(), set(), {}
 
-    admit = Running.admit
+    admit = RunningTasks.admit
 
     def admit_as_suspect(self, task) -> bool:
         if task.value == b"deadly":
@@ -106,7 +106,7 @@ def test_a_task_that_has_lost_two_workers_runs_alone(log: Log, topic: str, monke
         running.remove(task.value)
 
     with log.queue(topic) as queue, log.queue(topic) as other:
-        monkeypatch.setattr(Running, "admit", admit_as_suspect)
+        monkeypatch.setattr(RunningTasks, "admit", admit_as_suspect)
         threads = WorkThreads(queue, render, 4)
         threads.start()
         first = queue.put(b"first")
@@ -123,7 +123,7 @@ def test_an_error_of_the_queue_ends_the_work_unless_it_is_outlasted(log: Log, ca
         log.delete_topic("later")
         with pytest.raises(UnknownTopic):
             ending.work(print)
-        threads = WorkThreads(queue, lambda task: b"done", 2, outlasts_errors=True)
+        threads = WorkThreads(queue, lambda task: b"done", 2, retries_on_error=True)
         threads.start()
         until("it says why", lambda: "retrying in" in caplog.text)
         log.create_topic("later")

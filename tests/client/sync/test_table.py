@@ -52,7 +52,7 @@ def test_copies_share_what_the_process_has_loaded(
         third = pickle.loads(pickle.dumps(table))
         assert third["k"] == b"2"
         assert third._loaded is rows, "what one task has loaded, the next one has"
-        monkeypatch.setattr(tables, "UNUSED_S", 0.0)
+        monkeypatch.setattr(tables, "KEEP_UNUSED_ROWS_S", 0.0)
         del third
         until("the rows are dropped", lambda: rows.follower.error is not None)
 

@@ -22,7 +22,7 @@ FOCUSED = """
 const element = document.activeElement;
 return element.matches("body, main") ? "" : (element.labels?.[0] ?? element).innerText.trim();
 """
-STOPS_MAX = 100
+TAB_STOPS_MAX = 100
 """An upper bound on the number of Tab stops on any page."""
 
 
@@ -93,7 +93,7 @@ class Pages:
     def tab_to(self, text: str, is_whole: bool = False) -> None:
         """Press Tab until the focused element contains ``text``, or equals it if ``is_whole`` is true."""
         self.wait_for(text)
-        for _ in range(STOPS_MAX):
+        for _ in range(TAB_STOPS_MAX):
             if self.focused() == text or (not is_whole and text in self.focused()):
                 return
             self.type(Keys.TAB)

@@ -28,7 +28,7 @@ from raftlog.console.server import Console
 from raftlog.testing import LocalCluster
 from tests.console.browser.chromium import chromium
 from tests.console.browser.pages import Pages
-from tests.console.console_kit import bury
+from tests.console.console_kit import make_dead_letters
 
 IMAGES: Final = Path(__file__).parents[3] / "docs" / "images"
 SIZE: Final = (1280, 800)
@@ -41,7 +41,7 @@ document.documentElement.style.setProperty("--mono", '"JetBrains Mono", "DejaVu 
 """
 """A script that selects desktop-like fonts, because a server has few fonts by default."""
 TOPICS: Final = {"orders": 6, "payments": 3, "page-views": 12, "customers": 3, "inventory": 3}
-BEHIND: Final = {"billing": 40, "fraud-check": 900, "search-index": 21_000}
+GROUP_LAGS: Final = {"billing": 40, "fraud-check": 900, "search-index": 21_000}
 """The approximate lag of each group in the topic "orders"."""
 
 
@@ -101,13 +101,13 @@ def traffic(log: Log) -> Iterator[None]:
                 consumer.commit({place: max(at - behind // 6, 0) for place, at in places.items()})
 
     def are_behind() -> bool:
-        if not BEHIND.keys() <= set(log.groups()):
+        if not GROUP_LAGS.keys() <= set(log.groups()):
             return False
-        lags = {group: log.describe_group(group).lag for group in BEHIND}
-        return all(0 < lags[group] < 2 * behind for group, behind in BEHIND.items())
+        lags = {group: log.describe_group(group).lag for group in GROUP_LAGS}
+        return all(0 < lags[group] < 2 * behind for group, behind in GROUP_LAGS.items())
 
     threads = [threading.Thread(target=write)]
-    threads += [threading.Thread(target=read, args=each) for each in BEHIND.items()]
+    threads += [threading.Thread(target=read, args=each) for each in GROUP_LAGS.items()]
     for each in threads:
         each.start()
     try:
@@ -124,7 +124,7 @@ def traffic(log: Log) -> Iterator[None]:
 
 
 @contextmanager
-def made_up_past() -> Iterator[None]:
+def synthetic_history() -> Iterator[None]:
     """Patch the sampler so that new consoles start with synthetic history in their charts."""
     begin = Sampler.__init__
 
@@ -146,7 +146,7 @@ def made_up_past() -> Iterator[None]:
             "bytes_out": past(RECENT_S, PER_SECOND * 400, 0.25),
         }
         sampler.records["orders"] = past(RECENT_S, PER_SECOND, 0.25)
-        for group, behind in BEHIND.items():
+        for group, behind in GROUP_LAGS.items():
             sampler.lag[group] = past(HOUR_S, behind, 0.4)
 
     with patch.object(Sampler, "__init__", begin_with_past):
@@ -201,7 +201,9 @@ def shoot_all(pages: Pages, console: Console, log: Log) -> None:
     pages.driver.execute_script("localStorage.removeItem('raftlog-theme')")
     log.create_topic("videos")
     for number, reason in enumerate(("no such codec: prores", "the file ends too early", "no audio track")):
-        bury(log, "videos", [b'{"file": "uploads/%d.mov", "height": 1080}' % (4711 + number)], reason)
+        make_dead_letters(
+            log, "videos", [b'{"file": "uploads/%d.mov", "height": 1080}' % (4711 + number)], reason
+        )
     pages.open(console, "/dead-letters?topic=videos", "no audio track")
     shoot(pages, "console-dead-letters", "3 dead letters")
 
@@ -212,7 +214,7 @@ def main() -> None:
         fill(cluster.log)
         with (
             traffic(cluster.log),
-            made_up_past(),
+            synthetic_history(),
             raftlog.console(
                 Log(msgspec.structs.replace(cluster.bootstrap, name="default")), write=True
             ) as console,

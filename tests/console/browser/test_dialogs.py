@@ -15,14 +15,14 @@ from raftlog.console.server import Console
 from raftlog.errors import ConfigError
 from raftlog.security.words import OPERATIONS, describe_acl, parse_operations, parse_resource
 from raftlog.testing import LocalCluster
-from raftlog.units import about_size, about_span
+from raftlog.units import format_rounded_duration, format_rounded_size
 from tests.console.browser.pages import Pages
-from tests.console.console_kit import bury
+from tests.console.console_kit import make_dead_letters
 
 pytestmark = pytest.mark.slow
 
 MARKUP = '<img src=x onerror="document.title=1"><b>bold</b>'
-SIDEWAYS = """
+HORIZONTAL_OVERFLOW = """
 const wide = (element) => element.scrollWidth - element.clientWidth;
 return Math.max(...[document.documentElement, ...document.querySelectorAll("dialog, .table, nav")].map(wide));
 """
@@ -122,7 +122,7 @@ def test_dead_letters_are_read_revived_and_removed(
 ) -> None:
     log = cluster.log
     log.create_topic("videos")
-    bury(log, "videos", [MARKUP.encode(), b"b", b"c"], MARKUP)
+    make_dead_letters(log, "videos", [MARKUP.encode(), b"b", b"c"], MARKUP)
     pages.open(console, "/topics?search=videos", "3 dead letters")
     pages.wait_for("3 dead letters", "tbody")
     assert "no group" not in pages.text("tbody tr")
@@ -225,7 +225,7 @@ def test_a_phone_has_room_for_each_page_and_dialog(
 ) -> None:
     name = "a-topic-with-a-name-that-is-longer-than-a-phone-is-wide"
     cluster.log.create_topic(name)
-    bury(cluster.log, name, [b"x" * 300], "y" * 300)
+    make_dead_letters(cluster.log, name, [b"x" * 300], "y" * 300)
     with cluster.log.queue(name) as queue:
         queue.put(b"z" * 300)
     with pages.as_phone():
@@ -243,11 +243,11 @@ def test_a_phone_has_room_for_each_page_and_dialog(
         ):
             pages.open(console, path, shows)
             pages.wait_for(shows, "main")
-            assert pages.driver.execute_script(SIDEWAYS) <= 0, path
+            assert pages.driver.execute_script(HORIZONTAL_OVERFLOW) <= 0, path
             if opens:
                 pages.find("main button", opens).click()
                 pages.wait_for(then, "dialog")
-                assert pages.driver.execute_script(SIDEWAYS) <= 0, opens
+                assert pages.driver.execute_script(HORIZONTAL_OVERFLOW) <= 0, opens
 
 
 def test_the_pages_have_the_words_of_the_library(pages: Pages, console: Console) -> None:
@@ -258,7 +258,10 @@ def test_the_pages_have_the_words_of_the_library(pages: Pages, console: Console)
         const { OPERATIONS } = await import("/static/access_forms.js");
         done([sizes.map(bytes), spans.map(duration), OPERATIONS]);"""
     said_sizes, said_spans, offered = pages.driver.execute_async_script(script, sizes, spans)
-    assert (said_sizes, said_spans) == ([*map(about_size, sizes)], [*map(about_span, spans)])
+    assert (said_sizes, said_spans) == (
+        [*map(format_rounded_size, sizes)],
+        [*map(format_rounded_duration, spans)],
+    )
 
     def applies(operation: str, resource: str) -> bool:
         try:

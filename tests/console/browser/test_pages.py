@@ -64,7 +64,7 @@ window.held = null;
 held.forEach((go) => go());
 setTimeout(arguments[0], 50);
 """
-PLACES = """
+COLUMN_POSITIONS = """
 const left = (element) => Math.round(element.getBoundingClientRect().left);
 const lefts = (selector) => Array.from(document.querySelectorAll(selector), left);
 return [lefts(".heads span"), lefts(".records li:first-child .record > span")];
@@ -151,7 +151,7 @@ def test_columns_of_records_have_names(pages: Pages, console: Console) -> None:
     time, *others = pages.texts(".heads span")
     assert time.startswith("Time, "), "the heading must name the time zone"
     assert others == ["Partition, offset", "Key", "Value", "Size"]
-    heads, cells = pages.driver.execute_script(PLACES)
+    heads, cells = pages.driver.execute_script(COLUMN_POSITIONS)
     assert heads == cells
     assert cells[4] - cells[3] > 2 * (cells[3] - cells[2]), (
         "values must get the space that short keys leave free"

@@ -12,7 +12,7 @@ from deltalake import DeltaTable
 from pyiceberg.catalog import Catalog, load_catalog
 
 import raftlog
-from raftlog.data.tables.iceberg_data import rows_in
+from raftlog.data.tables.iceberg_data import read_data_file
 
 
 class Lake:
@@ -34,7 +34,7 @@ class Lake:
     def table(self) -> pa.Table:
         if self.kind == "iceberg":
             table = self.catalog.load_table(self.name)
-            files = [rows_in(table, each, table.schema()) for each in table.scan().plan_files()]
+            files = [read_data_file(table, each, table.schema()) for each in table.scan().plan_files()]
             return pa.concat_tables(files, promote_options="permissive")  # a scan would lose null lists
         if self.kind == "delta":
             return DeltaTable(self.name).to_pyarrow_table()

@@ -8,14 +8,14 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from raftlog.data.tables.changes import Changes, combined, keyed_by
+from raftlog.data.tables.changes import Changes, combined, parse_key_options
 from raftlog.errors import ConfigError, InvalidRecord
 
 TABLE = pa.schema({"id": pa.int64(), "name": pa.large_string()})
 
 
 def changes_of(rows: list[dict[str, Any]], kind: str = "rows", key: Any = "id") -> Changes:
-    keyed = keyed_by(key, "_tombstone", kind)
+    keyed = parse_key_options(key, "_tombstone", kind)
     assert keyed is not None
     return keyed.changes(*keyed.split(pa.Table.from_struct_array(pa.array(rows)), ["_key"], TABLE), TABLE)
 
@@ -85,4 +85,4 @@ def test_events_of_debezium(wrap: Any) -> None:
 )
 def test_arguments(wrong: Any) -> None:
     with pytest.raises(ConfigError):
-        keyed_by(*wrong)
+        parse_key_options(*wrong)

@@ -133,7 +133,7 @@ def test_a_table_made_anew_begins_where_it_did(pipeline: Pipeline, caplog: pytes
 
 
 def test_an_idle_stream_finds_a_rollback(pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streaming, "ASK_TABLES_S", 0.0)
+    monkeypatch.setattr(streaming, "TABLE_CHECK_INTERVAL_S", 0.0)
     pipeline.fill(range(10))
     stream, folder = pipeline.stream(until=None, max_seconds=0.01), str(pipeline.folder / "a")
     for turn, batch in zip(range(3), stream, strict=False):

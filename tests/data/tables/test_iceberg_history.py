@@ -15,7 +15,7 @@ from pyiceberg.manifest import DataFile, DataFileContent, FileFormat
 
 from raftlog.data.tables.creation import Creation
 from raftlog.data.tables.iceberg import IcebergTable, Written
-from raftlog.data.tables.iceberg_data import files_with, rows_in
+from raftlog.data.tables.iceberg_data import read_data_file, write_data_files
 from raftlog.data.tables.iceberg_removal import Removal
 from raftlog.data.tables.positions import Place, Step
 from raftlog.errors import ConfigError
@@ -146,7 +146,7 @@ def test_rows_that_a_delete_file_names_do_not_come_back(catalog: HookedCatalog, 
     pyarrow.parquet.write_table(pa.table({"file_path": [task.file.file_path] * 2, "pos": [1, 3]}), path)
     kind = {"content": DataFileContent.POSITION_DELETES, "file_format": FileFormat.PARQUET}
     task.delete_files = {DataFile.from_args(file_path=path, **kind)}
-    assert rows_in(table, task, table.schema())["number"].to_pylist() == [0, 2, 4]
+    assert read_data_file(table, task, table.schema())["number"].to_pylist() == [0, 2, 4]
 
 
 def test_a_table_may_keep_its_metadata(catalog: HookedCatalog) -> None:
@@ -198,7 +198,7 @@ def test_null_is_not_an_empty_list(catalog: HookedCatalog) -> None:
     table.add_columns(schema)
     loaded = table.load()
     table.append(
-        Written(files_with(pa.table(rows, schema), loaded.metadata, loaded.io), loaded.metadata), None
+        Written(write_data_files(pa.table(rows, schema), loaded.metadata, loaded.io), loaded.metadata), None
     )
     table.append(Written([], loaded.metadata, Removal(changes([], [0]).keys)), None)
     (task,) = table.load().scan().plan_files()

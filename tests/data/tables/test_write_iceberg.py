@@ -56,7 +56,7 @@ def test_it_goes_on_where_the_table_is(
     fill(log, "true", range(300), partitions=2)
     places = [("true", 0), ("true", 1)]
     with monkeypatch.context() as dying:
-        dying.setattr(writing, "_let_follow", lambda *_: None)
+        dying.setattr(writing, "_try_commit_offsets", lambda *_: None)
         write(raftlog.read_topic("true", group="true", end=50, log=log), catalog, "true", log)
     assert positions(log, "true", places) == {}
     some = raftlog.stream("true", group="true", max_rows=40, until="end", log=log)

@@ -40,7 +40,7 @@ def test_a_stream_ends_there(
     if to is raftlog.write_delta:
         DeltaTable.create(where, pa.schema([("number", pa.int32())]))
     with monkeypatch.context() as dying:
-        dying.setattr(writing, "_let_follow", lambda *_: None)
+        dying.setattr(writing, "_try_commit_offsets", lambda *_: None)
         write(raftlog.read_topic(topic, group="lake", end=50, log=log), where, to, log)
     assert positions(log, "lake", [(topic, 0)]) == {}
     for batch in raftlog.stream(topic, group="lake", max_rows=150, until="end", log=log):

@@ -29,7 +29,9 @@ class SlowDisk(RealDisk):
         await self.may_open.wait()
         return file
 
-    async def run_apart(self, work: Callable[[Disk, bytes], Awaitable[bytes]], request: bytes) -> bytes:
+    async def run_in_subprocess(
+        self, work: Callable[[Disk, bytes], Awaitable[bytes]], request: bytes
+    ) -> bytes:
         return await work(self, request)
 
 
