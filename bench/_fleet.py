@@ -18,7 +18,7 @@ from contenders.base import cpu_seconds
 
 from raftlog.broker.bootstrap import open_files
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
-from raftlog.broker.bootstrap.garbage import raise_gc_thresholds
+from raftlog.broker.bootstrap.gc_tuning import raise_gc_thresholds
 from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.start import start_broker
 from raftlog.client.cluster.cluster_client import Bootstrap

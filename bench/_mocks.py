@@ -15,7 +15,7 @@ import uvloop
 
 from raftlog.broker.bootstrap import open_files
 from raftlog.broker.bootstrap.founding import FoundingPlan
-from raftlog.broker.bootstrap.garbage import raise_gc_thresholds
+from raftlog.broker.bootstrap.gc_tuning import raise_gc_thresholds
 from raftlog.broker.replication.message_codec import decode_messages
 from raftlog.broker.replication.peers import Address, Peers
 from raftlog.errors import RaftlogError

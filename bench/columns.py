@@ -28,8 +28,8 @@ from google.protobuf.message_factory import GetMessageClass
 from pydantic import BaseModel, Field, field_validator
 
 from raftlog.schemas import Registry
-from raftlog.schemas.given import schema_of
 from raftlog.schemas.inferring import infer_schema
+from raftlog.schemas.schema_arguments import schema_of
 
 CITY = {"type": "record", "name": "Address", "fields": [{"name": "city", "type": "string"}]}
 AVRO = {

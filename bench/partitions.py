@@ -26,7 +26,7 @@ from contenders.base import cpu_seconds, resident_bytes
 
 from raftlog.broker.bootstrap import open_files
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
-from raftlog.broker.bootstrap.garbage import raise_gc_thresholds
+from raftlog.broker.bootstrap.gc_tuning import raise_gc_thresholds
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.log import Log
 from raftlog.client.sync.consumer import Consumer

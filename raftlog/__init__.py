@@ -74,7 +74,7 @@ if TYPE_CHECKING:
     from raftlog.environment import Transport
     from raftlog.errors import RaftlogError
     from raftlog.record.types import BatchRange, Record, RecordMetadata, TopicPartition
-    from raftlog.schemas.given import ArrowSchema, KeySchema, Schema
+    from raftlog.schemas.schema_arguments import ArrowSchema, KeySchema, Schema
 
 __all__ = [
     "BatchDelivery",

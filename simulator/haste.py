@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import Final
 
-from raftlog.archive import old_cuts
+from raftlog.archive import cut_retention
 from raftlog.broker.hosting import archive_upkeep, cut_maker, housekeeping
 from raftlog.broker.partitions import volume_upkeep
 
@@ -19,7 +19,7 @@ FRESH_S: Final = 2.0
 """For how long such a look counts."""
 
 UPKEEP: Final = (
-    (old_cuts, "KEPT_MS", int(KEPT_S * 1000)),
+    (cut_retention, "KEPT_MS", int(KEPT_S * 1000)),
     (cut_maker, "SCAN_INTERVAL_S", LOOK_S),
     (cut_maker, "IDLE_CUT_INTERVAL_S", 1.0),
     (housekeeping, "_INTERVAL_S", 1.0),

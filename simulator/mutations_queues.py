@@ -92,7 +92,7 @@ QUEUES: Final = (
     ),
     _planted(
         "a task that waits is removed with the finished ones behind it",
-        "raftlog.broker.partitions.thinning",
+        "raftlog.broker.partitions.queue_compaction",
         "done.add(0, queue.start)",
         "done.add(0, queue.start + 1)",
         replace(_BUSY, sleeper_s=SLEEPER_S, settings={"segment_bytes": 64 << 10, "retention_ms": 500}),

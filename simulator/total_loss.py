@@ -31,14 +31,14 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 from raftlog import aio
-from raftlog.archive import old_cuts
+from raftlog.archive import cut_retention
 from raftlog.archive.cuts import CUTS, RUNNING, TAKEOVER, Cut, CutIndex, read_cut
 from raftlog.archive.ownership import find_cut, take
 from raftlog.archive.volumes import volume_name
 from raftlog.broker.bootstrap.archive_restore import read_metadata
 from raftlog.broker.broker import Broker
 from raftlog.broker.hosting import cut_maker, housekeeping
-from raftlog.broker.hosting.cut_part import CutParticipant
+from raftlog.broker.hosting.cut_participant import CutParticipant
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.config import BrokerConfig
 from raftlog.errors import ConfigError, DamagedData, NotLeader, RaftlogError
@@ -76,7 +76,7 @@ LATE_S: Final = 0.05
 """So late a busy broker may hear of a cut."""
 PATIENCE_S: Final = 300.0
 _HASTE: Final = (
-    (old_cuts, "KEPT_MS", KEPT_MS),
+    (cut_retention, "KEPT_MS", KEPT_MS),
     (cut_maker, "SCAN_INTERVAL_S", 1.0),
     (cut_maker, "_RUN_TO_PAUSE_RATIO", 0),
     (housekeeping, "_INTERVAL_S", 1.0),

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.archive import cuts, remains
+from raftlog.archive import cuts, log_salvage
 from raftlog.broker.replication import message_codec
 from raftlog.net import handshake, rpc
 from raftlog.net.catalogue import ONE_WAY, REQUESTS
@@ -75,7 +75,7 @@ FILES: Final[dict[str, tuple[Any, type]]] = {
     "`.snap`": (snapshot_file, snapshot_file.LogSnapshot),
     "`.idx`, first part": (index, index.SegmentSummary),
     "a cut": (cuts, cuts.Cut),
-    "the spare": (remains, remains.SpareMetadata),
+    "the spare": (log_salvage, log_salvage.SpareMetadata),
 }
 
 INSIDE: Final = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftlog import raylets
-from raftlog.cli import remembered
+from raftlog.cli import connection_cache
 from raftlog.client.cluster.connections import Bootstrap
 from raftlog.errors import NoRay, NotRunning
 
@@ -32,11 +32,11 @@ def files(tmp_path, monkeypatch):
 
 def test_the_brokers_are_still_remembered(files):
     found = Bootstrap("default", "id", b"s" * 32, (("127.0.0.1", 1),), transport="streams")
-    remembered.remember(found)
+    connection_cache.remember(found)
     files[1].unlink()
-    assert remembered.recall("default") == found
+    assert connection_cache.recall("default") == found
     files[1].write_text("10.0.0.5:6379")
-    assert remembered.recall("default") is None
+    assert connection_cache.recall("default") is None
 
 
 def test_a_deleted_socket_is_named(files, monkeypatch):

@@ -37,9 +37,9 @@ from raftlog.archive.open_bucket import open_bucket
 from raftlog.broker.bootstrap import open_files
 from raftlog.broker.bootstrap.archive_restore import finish_restore, restore_broker
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
-from raftlog.broker.bootstrap.freed_memory import keep_freed_memory
-from raftlog.broker.bootstrap.garbage import raise_gc_thresholds
+from raftlog.broker.bootstrap.gc_tuning import raise_gc_thresholds
 from raftlog.broker.bootstrap.joining import JoiningPlan, join
+from raftlog.broker.bootstrap.malloc_tuning import keep_freed_memory
 from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.metrics.broker_metrics import BrokerSampler
 from raftlog.broker.replication.peers import Address

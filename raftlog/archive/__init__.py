@@ -10,5 +10,5 @@ An archive holds three main kinds of objects:
 
 This package may import ``raftlog.errors``, ``raftlog.record`` and ``raftlog.storage``. Start reading at
 :mod:`raftlog.archive.bucket`, the interface to the store. ``open_bucket`` picks the implementation for a URL,
-and ``trial`` tests whether a store is suitable for an archive.
+and ``store_check`` tests whether a store is suitable for an archive.
 """

@@ -5,7 +5,7 @@ not retry a conditional create. If the first response was lost, the retry report
 not who created it.
 
 Reads have an idle timeout instead of a total timeout, so a slow transfer succeeds as long as bytes keep
-arriving. An interrupted read resumes where it stopped. For upload timeouts, see :mod:`raftlog.archive.pace`.
+arriving. An interrupted read resumes where it stopped. For upload timeouts, see :mod:`raftlog.archive.bandwidth`.
 
 Credentials come from the usual places on the node: environment variables, or the role of the machine or
 service account.
@@ -30,8 +30,8 @@ import obstore
 from obstore.exceptions import AlreadyExistsError, BaseError
 from obstore.store import AzureStore, GCSStore, S3Store
 
+from raftlog.archive.bandwidth import BandwidthEstimator
 from raftlog.archive.bucket import ListedObject
-from raftlog.archive.pace import BandwidthEstimator
 from raftlog.archive.store_errors import (
     RANGE_NOT_SATISFIABLE,
     is_already_exists_error,

@@ -38,7 +38,7 @@ from raftlog.archive.cuts import (
     read_cut,
 )
 from raftlog.archive.open_bucket import NO_ARCHIVE
-from raftlog.archive.trial import FOLDER
+from raftlog.archive.store_check import FOLDER
 from raftlog.errors import ArchiveInUse, ArchiveTaken, ArchiveUnavailable, DamagedData, DataNotNew
 
 OVERDUE_AFTER_S: Final = 20

@@ -67,7 +67,7 @@ def list_acls(
     as_json: JsonOption = False,
 ) -> None:
     """List the ACLs. To recreate one, pass its line as the arguments of `raftlog acls`."""
-    from raftlog.security.words import describe_acl, parse_principal
+    from raftlog.security.acl_syntax import describe_acl, parse_principal
 
     principal = None if user is None else parse_principal(user)
     with connected(ctx, cluster) as log:
@@ -122,8 +122,8 @@ def allow_or_deny(
     billing`.
     """
     from raftlog.client.admin.security import find_consequences
+    from raftlog.security.acl_syntax import describe_acl, parse_acls
     from raftlog.security.acls import Permission
-    from raftlog.security.words import describe_acl, parse_acls
 
     permission = Permission[str(ctx.command.name).upper()]
     new = parse_acls(permission, user, operation, resource, name, prefix=prefix, host=host)
@@ -167,7 +167,7 @@ def remove(
 ) -> None:
     """Remove the matching ACLs. For example, `raftlog acls remove ann` removes all ACLs of the user ann."""
     from raftlog.client.admin.security import find_consequences
-    from raftlog.security.words import describe_acl, parse_selection
+    from raftlog.security.acl_syntax import describe_acl, parse_selection
 
     if every == bool(words):
         raise ConfigError(
@@ -217,9 +217,9 @@ def check(
     """Check whether a user may perform an operation, and show the deciding ACL. Exit with 1 if it is
     denied.
     """
+    from raftlog.security.acl_syntax import describe_acl, parse_acls
     from raftlog.security.acls import Authorizer, Permission
     from raftlog.security.users import Client
-    from raftlog.security.words import describe_acl, parse_acls
 
     asked = parse_acls(Permission.ALLOW, user, operation, resource, name, host=host)
     with connected(ctx, cluster) as log:

@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftlog.archive.bucket import Bucket
-    from raftlog.archive.succession import OrphanedRange
-    from raftlog.archive.trial import Step
+    from raftlog.archive.store_check import Step
+    from raftlog.archive.successor_offsets import OrphanedRange
     from raftlog.client.admin.descriptions import TopicDescription
 
 app = typer.Typer(
@@ -126,7 +126,7 @@ def _find_unshared_ranges(
     import asyncio
 
     from raftlog.archive.open_bucket import open_bucket
-    from raftlog.archive.succession import OrphanedRange, read_successor_offsets
+    from raftlog.archive.successor_offsets import OrphanedRange, read_successor_offsets
 
     with waiting_for(f"{redact_address(url)} to respond"):
         ends = asyncio.run(read_successor_offsets(open_bucket(url), cluster_id))
@@ -286,6 +286,6 @@ async def _describe_restore(bucket: Bucket, running_id: str, number: int | None)
 
 
 async def _run_store_checks(bucket: Bucket) -> list[Step]:
-    from raftlog.archive.trial import check_bucket
+    from raftlog.archive.store_check import check_bucket
 
     return [step async for step in check_bucket(bucket)]

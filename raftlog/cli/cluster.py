@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftlog.cli import session
+from raftlog.cli.durations import duration_option
 from raftlog.cli.flags import flag_option
 from raftlog.cli.health import DESCRIBE_TIMEOUT_S
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
-from raftlog.cli.spans import duration_option
 from raftlog.cli.status import brokers_table
 from raftlog.cli.tables import Table
 from raftlog.cli.topics import parse_settings

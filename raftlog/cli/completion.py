@@ -47,14 +47,14 @@ def complete_user(ctx: typer.Context, incomplete: str) -> list[str]:
 
 def complete_operation(incomplete: str) -> list[str]:
     """Return the ACL operations that start with ``incomplete``."""
-    from raftlog.security.words import OPERATIONS
+    from raftlog.security.acl_syntax import OPERATIONS
 
     return [word for word in OPERATIONS if word.startswith(incomplete)]
 
 
 def complete_resource(incomplete: str) -> list[str]:
     """Return the ACL resource types that start with ``incomplete``."""
-    from raftlog.security.words import RESOURCES
+    from raftlog.security.acl_syntax import RESOURCES
 
     return [word for word in RESOURCES if word.startswith(incomplete)]
 

@@ -68,8 +68,8 @@ def security(
     To control what users may do, use `raftlog users`, `raftlog acls` and `raftlog quotas`.
     """
     from raftlog.client.admin.security import find_consequences
+    from raftlog.security.acl_syntax import parse_principal
     from raftlog.security.settings import SecurityConfig, changed_settings
-    from raftlog.security.words import parse_principal
 
     given: list[tuple[str, Any]] = [*parse_settings(config or []).items(), ("tls", tls), ("login", login)]
     given.append(("super_users", list(map(parse_principal, super_users or [])) or None))

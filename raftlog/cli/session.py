@@ -166,9 +166,9 @@ def _connect(name: str) -> Log:
         _attach()
         log = raftlog.connect(name, timeout=CONNECT_TIMEOUT_S)
         if can_use_cache:
-            from raftlog.cli import remembered
+            from raftlog.cli import connection_cache
 
-            remembered.remember(log.bootstrap)
+            connection_cache.remember(log.bootstrap)
     return log
 
 
@@ -176,13 +176,13 @@ def _connect_from_cache(name: str) -> Log | None:
     """Connect to the cluster's cached addresses, without Ray. Return None if none are cached or none
     respond.
     """
-    from raftlog.cli import remembered
+    from raftlog.cli import connection_cache
     from raftlog.client.cluster import process_client
     from raftlog.client.cluster.io_thread import io_thread
     from raftlog.client.connect import reach
     from raftlog.client.log import Log
 
-    bootstrap = None if process_client.is_attached() else remembered.recall(name)
+    bootstrap = None if process_client.is_attached() else connection_cache.recall(name)
     if bootstrap is None:
         return None
     try:
@@ -202,13 +202,13 @@ def _plan(name: str, begin: bool) -> list[Any]:
 
 
 def _start(options: StartOptions) -> Log:
-    from raftlog.cli import remembered
+    from raftlog.cli import connection_cache
     from raftlog.client import connect as clusters
 
     _attach()
     with warn_if_interrupted(lambda: "the cluster may be partly started; check with `raftlog status`"):
         log = clusters.start(options)
-    remembered.remember(log.bootstrap)
+    connection_cache.remember(log.bootstrap)
     return log
 
 
@@ -227,7 +227,7 @@ def _options(name: str) -> StartOptions:
 
 def _shutdown(name: str, force: bool) -> str | None:
     import raftlog
-    from raftlog.cli import remembered
+    from raftlog.cli import connection_cache
 
     _attach()
     from raftlog.actors.launch import data_dir_of
@@ -235,7 +235,7 @@ def _shutdown(name: str, force: bool) -> str | None:
     data_dir = data_dir_of(name)
     with warn_if_interrupted(lambda: "the cluster may still shut down; check with `raftlog status`"):
         raftlog.shutdown(name, force=force)
-    remembered.forget(name)
+    connection_cache.forget(name)
     return data_dir
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from raftlog.cli.advice import format_error_for_shell
+from raftlog.cli.durations import duration_parser
 from raftlog.cli.flags import flag_option
 from raftlog.cli.health import DESCRIBE_TIMEOUT_S, WAITING_FOR_BROKERS, health_json, verdict
 from raftlog.cli.session import (
@@ -26,7 +27,6 @@ from raftlog.cli.session import (
     silence_library_stderr,
     waiting_for,
 )
-from raftlog.cli.spans import duration_parser
 from raftlog.cli.tables import Table
 from raftlog.errors import RaftlogError
 from raftlog.units import format_rounded_duration, format_rounded_size

@@ -115,7 +115,7 @@ def remove(
 
 def _password(user: str, rest: list[str]) -> str:
     """Read the new password from the environment, the terminal or a pipe."""
-    from raftlog.security.words import parse_user
+    from raftlog.security.acl_syntax import parse_user
 
     if rest:
         raise ConfigError(

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 import typer
 
 from raftlog.cli.completion import complete_topic
+from raftlog.cli.durations import duration_option
 from raftlog.cli.interrupts import stop_watching_signals
 from raftlog.cli.session import ClusterOption, connected, print_error, stdout
-from raftlog.cli.spans import duration_option
 from raftlog.errors import ConfigError, RequestTimeout
 
 if TYPE_CHECKING:

@@ -11,13 +11,13 @@ from aiohttp import web
 from raftlog.client.admin.security import is_byte_rate
 from raftlog.console.listing import paginate
 from raftlog.console.site import SITE, json_response
-from raftlog.security.acls import ANY_HOST, Acl, Pattern
-from raftlog.security.words import (
+from raftlog.security.acl_syntax import (
     describe_acl,
     describe_operation,
     describe_principal,
     describe_resource,
 )
+from raftlog.security.acls import ANY_HOST, Acl, Pattern
 from raftlog.units import format_size
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from aiohttp import web
 from raftlog import aio
 from raftlog.console import (
     access,
-    acting,
+    action_routes,
     archive,
     brokers,
     groups,
@@ -53,7 +53,7 @@ PAGES: Final = (
     transactions,
     access,
     archive,
-    acting,
+    action_routes,
 )
 """The modules that serve the API of the pages. Each module defines ``routes``."""
 STATIC: Final = Path(__file__).parent / "static"

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 from aiohttp import web
 
-from raftlog.console.answers import ResponseCache
 from raftlog.console.commands import CommandBuilder
+from raftlog.console.response_cache import ResponseCache
 from raftlog.errors import ConfigError, ConnectionLost
 from raftlog.units import format_size
 

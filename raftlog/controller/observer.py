@@ -9,8 +9,8 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.controller.agenda import WorkTracker
 from raftlog.controller.sizing import Load
+from raftlog.controller.work_tracker import WorkTracker
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import MetadataRequest
 from raftlog.net.rpc_cluster import ImageRequest, ImageResponse, ReportRequest, ReportResponse

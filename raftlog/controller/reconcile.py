@@ -214,7 +214,7 @@ def decide(
         observed: The observed state of nodes, brokers and leaders.
         now_ms: The current time, on the same clock as ``observed.away_since_ms``.
         policy: The limits and timeouts to apply.
-        work: The partition state cached by an :class:`~raftlog.controller.agenda.WorkTracker`. If None, all
+        work: The partition state cached by an :class:`~raftlog.controller.work_tracker.WorkTracker`. If None, all
             partitions are scanned.
 
     Returns:

@@ -65,15 +65,15 @@ from raftlog.errors import (
     TransactionAborted,
 )
 from raftlog.names import validate_topic_name
-from raftlog.schemas.given import schema_of
 from raftlog.schemas.keys import Keys
+from raftlog.schemas.schema_arguments import schema_of
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
     from raftlog import Log, Producer
     from raftlog.client.extension import Bootstrap, Identity, TopicView
-    from raftlog.schemas.given import KeySchema, Schema
+    from raftlog.schemas.schema_arguments import KeySchema, Schema
 
 logger = logging.getLogger("raftlog.data")
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from raftlog.client.extension import Bootstrap
     from raftlog.data.typed import OnError, TypedValues
     from raftlog.record.types import TopicPartition
-    from raftlog.schemas.given import KeySchema, Schema
+    from raftlog.schemas.schema_arguments import KeySchema, Schema
 
 Isolation = Literal["read_committed", "read_uncommitted"]
 

@@ -25,7 +25,7 @@ import ray.data
 
 from raftlog.client.extension import ISOLATIONS, LOOKUP_TIMEOUT_S, client_of, connect
 from raftlog.data.archive_spans import attach_archived_volumes
-from raftlog.data.followed import GroupProgress, OpenBatch, nearest_table_ahead, read_group_tables
+from raftlog.data.group_tables import GroupProgress, OpenBatch, nearest_table_ahead, read_group_tables
 from raftlog.data.planning import estimate_sizes, find_spans
 from raftlog.data.reading import wait_for_records
 from raftlog.data.sink import check_group_position
@@ -45,7 +45,7 @@ from raftlog.errors import ConfigError
 if TYPE_CHECKING:
     from raftlog import Log
     from raftlog.data.typed import OnError
-    from raftlog.schemas.given import KeySchema, Schema
+    from raftlog.schemas.schema_arguments import KeySchema, Schema
 
 IDLE_S: Final = 5.0
 """How long an idle stream waits for a record before it checks for new partitions."""

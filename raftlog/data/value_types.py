@@ -12,10 +12,10 @@ from raftlog.data.surveying import Seen, survey
 from raftlog.data.typed import OnError, TypedValues
 from raftlog.errors import ConfigError
 from raftlog.record.columns import SCHEMA
-from raftlog.schemas.given import schema_of
 from raftlog.schemas.inferring import check_objects, schema_for
 from raftlog.schemas.keys import Keys
 from raftlog.schemas.registry import Registry, UnknownSchema
+from raftlog.schemas.schema_arguments import schema_of
 from raftlog.schemas.shapes import Objects
 from raftlog.schemas.value_schema import ValueSchema
 
@@ -62,7 +62,7 @@ class Typing:
     JSON.
 
     Args:
-        schema, key_schema: See :func:`raftlog.schemas.given.schema_of`.
+        schema, key_schema: See :func:`raftlog.schemas.schema_arguments.schema_of`.
         topics: The topics that are read. A registry is queried for the schema of the first one.
         columns, marked: The record attributes to expose, as in :class:`~raftlog.data.typed.TypedValues`.
         on_error: What to do with records that do not match the schema.
@@ -70,7 +70,7 @@ class Typing:
 
     Raises:
         ConfigError: ``on_error`` is invalid, or there is a key schema but the key is not read.
-        Also the errors of :func:`raftlog.schemas.given.schema_of`.
+        Also the errors of :func:`raftlog.schemas.schema_arguments.schema_of`.
     """
 
     def __init__(

@@ -23,6 +23,7 @@ from raftlog.kafka.items import Row, failure
 from raftlog.kafka.session import Session
 from raftlog.net.frames import Buffer
 from raftlog.net.rpc_security import AlterAclsRequest, AlterQuotaRequest, AlterUserRequest
+from raftlog.security.acl_syntax import check_acl, parse_user
 from raftlog.security.acls import (
     CLUSTER_NAME,
     Acl,
@@ -36,7 +37,6 @@ from raftlog.security.acls import (
 from raftlog.security.quotas import changed_limits
 from raftlog.security.scram import check_verifier, verifier_of
 from raftlog.security.users import Verifier
-from raftlog.security.words import check_acl, parse_user
 
 E = TypeVar("E", bound=IntEnum)
 T = TypeVar("T")

@@ -3,7 +3,7 @@ member.
 
 The response contains whole batches, and lists which of their offsets the member has *acquired* and how often
 each has been delivered. With ``share.acquire.mode=batch_optimized`` the member also acquires whole batches,
-so it may get more records than it requested, up to its fair share (``share_parts.py``).
+so it may get more records than it requested, up to its fair share (``fair_share.py``).
 
 A request waits until there are records, the client's wait time expires, or another request arrives on the
 connection. It may also carry acknowledgements, which are applied before the member gets new records.
@@ -24,12 +24,13 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.partitions.task_queues import TaskQueue
 from raftlog.broker.requests.fetch import FETCH_BYTES_MAX, WAIT_MS_MAX
 from raftlog.broker.requests.offsets import find_record
-from raftlog.broker.requests.queue_rights import QueueRights
+from raftlog.broker.requests.queue_permissions import QueueRights
 from raftlog.errors import Busy, ProtocolError, RaftlogError
 from raftlog.kafka.batches import batches_in
 from raftlog.kafka.dead_letters import dead_letter_writer
 from raftlog.kafka.encoding import I16, I32, NO_TAGS, length, text
 from raftlog.kafka.entities import response_to
+from raftlog.kafka.fair_share import FairShare
 from raftlog.kafka.group_settings import BY_DURATION, EARLIEST, GroupSettings
 from raftlog.kafka.session import Session
 from raftlog.kafka.share_acknowledge import (
@@ -41,7 +42,6 @@ from raftlog.kafka.share_acknowledge import (
     leader_error_code,
     session_error,
 )
-from raftlog.kafka.share_parts import FairShare
 from raftlog.kafka.share_sessions import (
     CLOSE_EPOCH,
     OPEN_EPOCH,

@@ -40,7 +40,7 @@ from raftlog.net.handshake import (
 )
 from raftlog.net.network import Listener, Runtime
 from raftlog.net.read_pauses import OVER_BROKER_BUDGET, OVER_CONNECTION_BUDGET, RESPONSES_UNREAD, ReadPauses
-from raftlog.net.read_turns import ReadPermits
+from raftlog.net.read_permits import ReadPermits
 from raftlog.net.rpc import HEADER_BYTES_MAX, ProduceRequest, Request, Struct, WireError
 from raftlog.net.rpc_queues import SettleTasksRequest
 from raftlog.net.stream import FrameStream, Limits, logger

@@ -34,9 +34,9 @@ from raftlog.schemas.avro_types import (
 )
 from raftlog.schemas.avro_writing import avro_of
 from raftlog.schemas.framing import HEADER, KEY_HEADER, by_schema
+from raftlog.schemas.invalid_rows import mark_rejected_rows
 from raftlog.schemas.json_rows import struct_array
 from raftlog.schemas.registry import Registered, Registry
-from raftlog.schemas.searching import mark_rejected_rows
 from raftlog.schemas.value_schema import Decoded, ValueSchema, take_rows
 
 try:

@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 import pyarrow.json
 
 from raftlog.record.arrow import Booleans, Integers, np, pa
-from raftlog.schemas.searching import mark_rejected_rows, parts_of
+from raftlog.schemas.invalid_rows import mark_rejected_rows, parts_of
 
 BYTES_MAX: Final = 64 * 1024 * 1024
 """The maximum number of bytes that are parsed at once, unless a single value is larger."""

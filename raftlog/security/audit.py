@@ -11,9 +11,9 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
+from raftlog.security.acl_syntax import describe_operation, describe_resource
 from raftlog.security.acls import Operation, Resource
 from raftlog.security.users import Client
-from raftlog.security.words import describe_operation, describe_resource
 from raftlog.telemetry.logs import log_event
 
 logger = logging.getLogger("raftlog.audit")

@@ -15,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from raftlog.errors import AuthenticationFailed, ConfigError
-from raftlog.security.words import parse_user
+from raftlog.security.acl_syntax import parse_user
 from raftlog.telemetry.visible import redact_address, redact_error
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from urllib.parse import urlsplit
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from raftlog.config import Settings
+from raftlog.security.acl_syntax import check_principal
 from raftlog.security.subjects import cached_principal_rules
-from raftlog.security.words import check_principal
 
 
 def _principal(text: str) -> str:

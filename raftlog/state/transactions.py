@@ -167,7 +167,7 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     history: int = 0
     """The timeline (the log since bootstrap or the last forced recovery) that allocated the producer id.
 
-    See ``raftlog.broker.replication.history_terms``.
+    See ``raftlog.broker.replication.timelines``.
     """
     number: int = 0
     """The number of transactions in this epoch that ended before the current or next one.

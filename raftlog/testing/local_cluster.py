@@ -34,9 +34,9 @@ from raftlog.controller.reconcile import JoinBroker, Node, Policy, StartBroker
 from raftlog.errors import RequestTimeout
 from raftlog.kafka import check_installed
 from raftlog.net.network import real_runtime
+from raftlog.security.acl_syntax import parse_principal, parse_user
 from raftlog.security.scram import make_verifiers
 from raftlog.security.users import User
-from raftlog.security.words import parse_principal, parse_user
 from raftlog.state.metadata_commands import PutUser, SetSecurity
 from raftlog.storage.identity import IDENTITY_PATH, Identity, find_identity
 from raftlog.storage.real_disk import RealDisk

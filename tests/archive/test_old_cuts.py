@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from raftlog.archive.cut_retention import KEPT_MS, KeptCuts
 from raftlog.archive.cuts import RUNNING, TAKEOVER, Cut, Tail, create_cut, cut_name, newest_cut, read_cut
-from raftlog.archive.old_cuts import KEPT_MS, KeptCuts
 from raftlog.errors import ArchiveUnavailable
 from simulator.bucket import SimBucket
 from simulator.sim_cluster import SimCluster

@@ -11,9 +11,9 @@ from hashlib import sha256
 import pytest
 
 from raftlog.archive import object_store
+from raftlog.archive.bandwidth import BandwidthEstimator
 from raftlog.archive.object_store import ObjectStoreBucket
-from raftlog.archive.pace import BandwidthEstimator
-from raftlog.archive.trial import Step, check_bucket
+from raftlog.archive.store_check import Step, check_bucket
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, RaftlogError
 from tests.archive.store_server import S3, Answer, Azure, Google, Request, Store, refusal, serving
 

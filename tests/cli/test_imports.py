@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftlog.cli import remembered
+from raftlog.cli import connection_cache
 from raftlog.testing.local_cluster import LocalCluster
 
 ROOT = Path(__file__).parents[2]
@@ -48,7 +48,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, 
         patch.setenv("PYTHONPATH", str(ROOT))
         with LocalCluster(brokers=1) as cluster:
             cluster.log.create_topic("orders")
-            remembered.remember(
+            connection_cache.remember(
                 msgspec.structs.replace(cluster.bootstrap, name="default", transport="streams")
             )
             yield dict(os.environ)

@@ -11,7 +11,7 @@ from waiting import PATIENCE_S, until, until_level
 
 from raftlog.broker.bootstrap.founding import choose_plan
 from raftlog.broker.broker import Broker
-from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
+from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.client.log import Log
 from raftlog.errors import ForeignDataDir, LogTruncated, OutOfOrderSequence
 from raftlog.record.gap import GAP_OFFSETS

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from typer.testing import CliRunner
 
-from raftlog.cli import remembered, session
+from raftlog.cli import connection_cache, session
 from raftlog.cli.main import app
 from raftlog.client.cluster import process_client
 from raftlog.client.cluster.connections import Bootstrap
@@ -47,29 +47,29 @@ def the_file(state: Path) -> Path:
 
 
 def test_the_way_is_remembered_for_this_user_alone(state: Path) -> None:
-    assert remembered.recall("default") is None
-    remembered.remember(FOUND)
-    remembered.remember(FOUND)
-    assert remembered.recall("default") == FOUND
+    assert connection_cache.recall("default") is None
+    connection_cache.remember(FOUND)
+    connection_cache.remember(FOUND)
+    assert connection_cache.recall("default") == FOUND
     assert the_file(state).stat().st_mode & 0o777 == 0o600
     assert the_file(state).parent.stat().st_mode & 0o777 == 0o700
-    remembered.forget("default")
-    remembered.forget("default")
-    assert remembered.recall("default") is None
+    connection_cache.forget("default")
+    connection_cache.forget("default")
+    assert connection_cache.recall("default") is None
 
 
 def test_the_secret_cannot_be_read_without_the_token_for_ray(
     state: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    remembered.remember(FOUND)
-    written = msgspec.json.decode(the_file(state).read_bytes(), type=remembered._CacheEntry)
+    connection_cache.remember(FOUND)
+    written = msgspec.json.decode(the_file(state).read_bytes(), type=connection_cache._CacheEntry)
     assert FOUND.secret not in msgspec.structs.astuple(written)
     monkeypatch.setenv("RAY_AUTH_TOKEN", "another")
-    assert remembered.recall("default") is None
+    assert connection_cache.recall("default") is None
 
 
 def _old(file: Path) -> None:
-    os.utime(file, (0, file.stat().st_mtime - remembered.MAX_AGE_S - 1))
+    os.utime(file, (0, file.stat().st_mtime - connection_cache.MAX_AGE_S - 1))
 
 
 def _linked(file: Path) -> None:
@@ -82,19 +82,19 @@ def _linked(file: Path) -> None:
     ids=["old", "a link", "readable for others", "damaged"],
 )
 def test_a_file_that_cannot_be_relied_on_does_not_count(state: Path, change: Callable[[Path], None]) -> None:
-    remembered.remember(FOUND)
+    connection_cache.remember(FOUND)
     change(the_file(state))
-    assert remembered.recall("default") is None
+    assert connection_cache.recall("default") is None
 
 
 def test_another_ray_may_have_another_cluster(
     ray_addresses: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    remembered.remember(FOUND)
-    assert remembered.recall("other") is None
+    connection_cache.remember(FOUND)
+    assert connection_cache.recall("other") is None
     for address in (ray_addresses[1], "auto", ""):
         monkeypatch.setenv("RAY_ADDRESS", address)
-        assert remembered.recall("default") is None
+        assert connection_cache.recall("default") is None
 
 
 def test_without_an_address_the_ray_of_this_machine_counts(
@@ -105,26 +105,26 @@ def test_without_an_address_the_ray_of_this_machine_counts(
     (tmp_path / "ray").mkdir()
     for address in ("127.0.0.1:1", "127.0.0.1:2"):  # the second `ray start` here
         (tmp_path / "ray" / "ray_current_cluster").write_text(address)
-        assert remembered.recall("default") is None
-        remembered.remember(FOUND)
-        assert remembered.recall("default") == FOUND
+        assert connection_cache.recall("default") is None
+        connection_cache.remember(FOUND)
+        assert connection_cache.recall("default") == FOUND
 
 
 def test_what_is_old_is_removed(
     state: Path, ray_addresses: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    remembered.remember(FOUND)
+    connection_cache.remember(FOUND)
     _old(the_file(state))
     monkeypatch.setenv("RAY_ADDRESS", ray_addresses[1])
-    remembered.remember(FOUND)
-    assert remembered.recall("default") == FOUND
+    connection_cache.remember(FOUND)
+    assert connection_cache.recall("default") == FOUND
     the_file(state)  # the only one
 
 
 def test_a_folder_in_which_nobody_can_write_is_no_error(state: Path) -> None:
     state.write_text("a file")
-    remembered.remember(FOUND)
-    assert remembered.recall("default") is None
+    connection_cache.remember(FOUND)
+    assert connection_cache.recall("default") is None
 
 
 # -- commands ------------------------------------------------------------------------------------------------
@@ -159,15 +159,17 @@ def test_a_command_connects_without_ray_as_long_as_the_cluster_answers(asked: li
     with LocalCluster(brokers=1) as cluster:
         found = msgspec.structs.replace(cluster.bootstrap, name="default", transport="streams")
         cluster.log.create_topic("orders")
-        remembered.remember(found)
+        connection_cache.remember(found)
         deleted = CliRunner().invoke(app, ["topics", "delete", "--yes", "orders"])
         assert (deleted.exit_code, deleted.stderr) == (0, "")
         assert cluster.log.topics() == []
         assert asked == []
 
-        remembered.remember(msgspec.structs.replace(found, secret=bytes(32)))  # another cluster is there now
+        connection_cache.remember(
+            msgspec.structs.replace(found, secret=bytes(32))
+        )  # another cluster is there now
         assert "nobody asks" in CliRunner().invoke(app, ["topics", "list"]).stderr
         assert asked == ["asked"]
-        remembered.remember(found)
+        connection_cache.remember(found)
     assert "nobody asks" in CliRunner().invoke(app, ["topics", "list"]).stderr
     assert asked == ["asked"] * 2

@@ -13,10 +13,10 @@ from cryptography import x509
 
 from raftlog.client.admin.security import SecurityDescription, find_consequences
 from raftlog.client.log import Log
+from raftlog.security.acl_syntax import parse_acls
 from raftlog.security.acls import Permission
 from raftlog.security.settings import SecurityConfig
 from raftlog.security.users import Client
-from raftlog.security.words import parse_acls
 from raftlog.testing.local_cluster import LocalCluster
 from tests.cli.test_completion import completed, session_of
 

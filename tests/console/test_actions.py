@@ -16,12 +16,12 @@ from waiting import PATIENCE_S, until
 import raftlog
 from raftlog import Log
 from raftlog.client.extension import Bootstrap
-from raftlog.console.acting import ACTIONS
+from raftlog.console.action_routes import ACTIONS
 from raftlog.console.actions.access import AddUser
 from raftlog.console.commands import CommandBuilder
 from raftlog.errors import AuthenticationFailed
+from raftlog.security.acl_syntax import describe_acl
 from raftlog.security.credentials import Credentials
-from raftlog.security.words import describe_acl
 from raftlog.testing import LocalCluster
 from tests.console.console_kit import Browser, make_dead_letters
 

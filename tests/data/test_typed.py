@@ -22,7 +22,7 @@ from raftlog.data.value_types import Typing
 from raftlog.errors import ConfigError, DeserializationError, InvalidRecord
 from raftlog.record.codec import decode_batch
 from raftlog.record.columns import SCHEMA
-from raftlog.schemas.given import schema_of
+from raftlog.schemas.schema_arguments import schema_of
 from tests.data.archive_kit import leave_archive, spans_in
 from tests.data.data_kit import spans_of
 

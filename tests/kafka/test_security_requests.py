@@ -28,8 +28,8 @@ from kafka import errors as kafka_errors
 from kio.schema.errors import ErrorCode
 from waiting import PATIENCE_S
 
+from raftlog.security.acl_syntax import describe_acl
 from raftlog.security.scram import password_matches
-from raftlog.security.words import describe_acl
 from raftlog.testing import LocalCluster
 from tests.kafka.kafka_kit import Client
 from tests.kafka.kafka_programs import BRIEF

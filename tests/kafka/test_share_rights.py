@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftlog.broker.requests import queue_requests, queue_rights
+from raftlog.broker.requests import queue_permissions, queue_requests
 from raftlog.config import BrokerConfig
 from raftlog.kafka import settings, share_sessions
 from raftlog.kafka.dead_letters import ACCEPTS_DEAD_LETTERS
@@ -124,7 +124,7 @@ def test_one_user_does_not_get_the_last_sessions(world, monkeypatch):
 
 
 def test_one_user_does_not_get_the_last_queues(world, monkeypatch):
-    for module in (queue_rights, queue_requests):
+    for module in (queue_permissions, queue_requests):
         monkeypatch.setattr(module, "QUEUES_MAX", 20)
     for number in range(18):
         queues = open_queue(world, group=f"g{number}")

@@ -22,7 +22,7 @@ from typing import Any
 import uvloop
 
 from raftlog.broker.bootstrap import open_files
-from raftlog.broker.bootstrap.garbage import raise_gc_thresholds
+from raftlog.broker.bootstrap.gc_tuning import raise_gc_thresholds
 from raftlog.broker.broker import BrokerPlace
 from raftlog.broker.coordinators import transaction_coordinator
 from raftlog.broker.start import start_broker

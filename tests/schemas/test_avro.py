@@ -23,7 +23,7 @@ from raftlog.schemas import Registry
 from raftlog.schemas.avro_schema import AvroSchema
 from raftlog.schemas.avro_types import column_of
 from raftlog.schemas.avro_writing import avro_of
-from raftlog.schemas.given import schema_of
+from raftlog.schemas.schema_arguments import schema_of
 from raftlog.schemas.value_schema import Decoded
 from tests.random_inputs import inputs
 

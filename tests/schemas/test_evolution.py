@@ -16,8 +16,8 @@ from confluent_kafka.schema_registry import Schema, SchemaReference
 
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.schemas import Registry
-from raftlog.schemas.given import schema_of
 from raftlog.schemas.keys import Keys
+from raftlog.schemas.schema_arguments import schema_of
 
 MAP = {"type": "map", "values": "long"}
 """A record with it is read one by one."""

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftlog.errors import ConfigError, InvalidRecord
-from raftlog.schemas import searching
+from raftlog.schemas import invalid_rows
 from raftlog.schemas.json_schema import JsonSchema
 from tests.random_inputs import inputs
 
@@ -205,7 +205,7 @@ def test_a_bad_value_costs_itself_and_not_the_others(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(schema, "_decode_one", lambda value: (alone.append(value), decode_one(value))[1])
     _, reasons = decode(schema, *some)
     assert [*reasons] == [7, 9_000, 19_999]
-    assert len(alone) <= 3 * searching.SMALL_RANGE_ROWS
+    assert len(alone) <= 3 * invalid_rows.SMALL_RANGE_ROWS
 
 
 def test_what_cannot_be_written_is_refused() -> None:

@@ -16,8 +16,8 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.schemas import Registry
-from raftlog.schemas.given import schema_of
 from raftlog.schemas.protobuf_schema import ProtobufSchema
+from raftlog.schemas.schema_arguments import schema_of
 
 Kind = FieldDescriptorProto
 

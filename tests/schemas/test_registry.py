@@ -16,7 +16,7 @@ import pytest
 
 from raftlog.errors import ConfigError, ConnectionLost, PermissionDenied, RaftlogError
 from raftlog.schemas import Registry
-from raftlog.schemas.given import schema_of
+from raftlog.schemas.schema_arguments import schema_of
 
 LOGIN = "Basic " + b64encode(b"ada:s3cret").decode()
 LATEST = {

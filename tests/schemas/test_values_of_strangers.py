@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 
 from raftlog.record.layout import varint
 from raftlog.schemas.avro_limits import EMPTY_MAX
-from raftlog.schemas.given import schema_of
 from raftlog.schemas.inferring import infer_schema
 from raftlog.schemas.registry import MISS_S, MISSES_MAX
+from raftlog.schemas.schema_arguments import schema_of
 from raftlog.schemas.shapes import FIELDS_MAX
 from tests.random_inputs import damaged, damages, inputs
 from tests.schemas.test_avro import ORDER, VALUE, Fixture, decode, record, written

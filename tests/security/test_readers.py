@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftlog.broker.partitions import deliveries, task_queues
-from raftlog.broker.requests import fetch, queue_requests, queue_rights
+from raftlog.broker.requests import fetch, queue_permissions, queue_requests
 from raftlog.config import BrokerConfig
 from raftlog.errors import ConfigError, InvalidTransaction, PermissionDenied, ProducerFenced, UnknownReplica
 from raftlog.net import rpc
@@ -211,7 +211,7 @@ def test_a_queue_that_keeps_records_goes_on_with_it_for_readers(world):
 
 
 def test_one_user_does_not_get_the_last_queues(world, monkeypatch):
-    for module in (queue_rights, queue_requests):
+    for module in (queue_permissions, queue_requests):
         monkeypatch.setattr(module, "QUEUES_MAX", 20)
     for number in range(18):
         world.call(world.ann, world.open(f"ann-{number}"))

@@ -22,7 +22,7 @@ from raftlog.config import BrokerConfig, Environment
 from raftlog.errors import RaftlogError
 from raftlog.names import parse_servers
 from raftlog.schemas import Registry
-from raftlog.schemas.given import schema_of
+from raftlog.schemas.schema_arguments import schema_of
 from raftlog.security.settings import SecurityConfig
 from raftlog.serve.settings import TaskQueueConfig
 from raftlog.telemetry.visible import redact_address, redact_error, shell_command

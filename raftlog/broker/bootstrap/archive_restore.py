@@ -22,7 +22,7 @@ from raftlog.archive.volumes import volume_name
 from raftlog.broker.archiving.chunks import ArchivedFile, ChunkCache
 from raftlog.broker.bootstrap.cut_check import batch_groups_by_size, check_level
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
-from raftlog.broker.bootstrap.new_history import (
+from raftlog.broker.bootstrap.new_timeline import (
     LogEnd,
     gap_entries,
     timeline_first_entries,
@@ -30,7 +30,7 @@ from raftlog.broker.bootstrap.new_history import (
 )
 from raftlog.broker.metadata.metadata_replica import metadata_spec
 from raftlog.broker.partitions.replica_spec import replica_spec
-from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
+from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.config import TopicConfig
 from raftlog.ensure import ensure
 from raftlog.errors import DamagedData, DataDirError

@@ -32,7 +32,7 @@ from raftlog.archive.cuts import (
     read_indexes,
     write_tail,
 )
-from raftlog.archive.remains import LogSalvager, cut_lineage, read_spare
+from raftlog.archive.log_salvage import LogSalvager, cut_lineage, read_spare
 from raftlog.archive.volumes import VOLUMES, volume_name, volumes_folder
 from raftlog.broker.bootstrap.partition_salvage import PartitionSalvage, has_holes, is_volume_usable
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC

@@ -30,9 +30,9 @@ from raftlog.broker.bootstrap.loss_assessment import (
     assess,
     metadata_source,
 )
-from raftlog.broker.bootstrap.new_history import LogEnd, gap_entries, timeline_first_entries
+from raftlog.broker.bootstrap.new_timeline import LogEnd, gap_entries, timeline_first_entries
 from raftlog.broker.partitions.replica_spec import replica_spec
-from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
+from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.config import TopicConfig
 from raftlog.ensure import ensure
 from raftlog.errors import RaftlogError, RecoveryRefused

@@ -31,7 +31,7 @@ from enum import Enum
 from typing import Final
 
 from raftlog.broker.metadata.internal_topics import METADATA_TOPIC
-from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE, lacks_timeline_start
+from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE, lacks_timeline_start
 from raftlog.errors import DamagedData, RecoveryRefused
 from raftlog.raft.confchange import leave
 from raftlog.raft.confstack import ConfStack

@@ -21,7 +21,7 @@ from collections.abc import Collection
 import msgspec
 
 from raftlog.broker.metadata.metadata_replica import metadata_spec
-from raftlog.broker.replication.history_terms import lacks_timeline_start
+from raftlog.broker.replication.timelines import lacks_timeline_start
 from raftlog.errors import RaftlogError
 from raftlog.raft.confstack import ConfStack
 from raftlog.raft.quorum import VoteResult, is_voter, vote_result, voter_ids

@@ -8,7 +8,7 @@ by *log time*, the replicated clock that each log entry carries.
 Begin with ``group_coordinator.py`` and ``transaction_coordinator.py``, whose docstrings have charts of the
 protocols. ``group_offsets.py`` and ``assignors.py`` hold the remaining decisions about groups.
 ``coordinator_replica.py``, ``group_replica.py`` and ``transaction_replica.py`` log the decisions and respond
-to the requests. ``guests.py`` explains how a group switches protocols. ``transaction_markers.py`` sends
+to the requests. ``mixed_groups.py`` explains how a group switches protocols. ``transaction_markers.py`` sends
 markers to a transaction's partitions, and ``transaction_outcomes.py`` asks coordinators how transactions
 ended.
 """

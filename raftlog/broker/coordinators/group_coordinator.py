@@ -208,7 +208,7 @@ class GroupCoordinator:
             owned: The owned partitions, which a Kafka client sends instead of a revision.
             instance_id: The instance id, if the sender is a Kafka client's static member.
             protocols: The supported assignors, if the sender is a classic member whose JoinGroup is being
-                handled as a heartbeat (``guests.py``).
+                handled as a heartbeat (``mixed_groups.py``).
             allows_mixed_groups: True if members of both protocols may share a group.
             present: The ids of a classic group's current members. See :func:`from_classic`.
 

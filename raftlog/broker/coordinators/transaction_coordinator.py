@@ -83,7 +83,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
+from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.ensure import ensure
 from raftlog.errors import (
     ConcurrentTransactions,

@@ -3,7 +3,7 @@
 Begin with ``replica_manager.py``, which creates, opens and deletes replicas according to the metadata, and
 lists them in the table of ``replica_table.py``. ``replica_repair.py`` repairs damaged replicas from peers,
 and ``housekeeping.py`` lets each replica drop the data that it no longer needs. ``dead_letter_counts.py``
-counts the dead letters in the partitions that the broker leads. ``cut_maker.py`` and ``cut_part.py`` save the
+counts the dead letters in the partitions that the broker leads. ``cut_maker.py`` and ``cut_participant.py`` save the
 cluster in its archive.
 
 Terms used in this package:

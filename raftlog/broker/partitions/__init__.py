@@ -3,7 +3,7 @@
 Start with ``partition_replica.py``, the replica of a partition that holds records. ``assigned_replica.py``
 contains what it shares with the replicas of internal topics. Its components (``compaction.py``,
 ``archiving.py``, ``deliveries.py``, ``producer_admissions.py``) depend only on its base class in
-``record_replica.py``. ``retention.py`` decides which segments to delete, and ``thinning.py`` removes finished
+``record_replica.py``. ``retention.py`` decides which segments to delete, and ``queue_compaction.py`` removes finished
 tasks that follow an unfinished one. For queues, read ``task_queues.py``, which tracks workers, and then
 ``deliveries.py``, which tracks tasks. ``scheduler.py`` adds repeating tasks at the times that
 ``occurrences.py`` computes.

@@ -6,9 +6,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftlog.broker.replication.history_terms import lacks_timeline_start
 from raftlog.broker.replication.replica import M
 from raftlog.broker.replication.state_machine import StateMachine
+from raftlog.broker.replication.timelines import lacks_timeline_start
 from raftlog.raft.config import RecoveredLog
 from raftlog.raft.confstack import ConfStack
 from raftlog.raft.types import Entry, Snapshot

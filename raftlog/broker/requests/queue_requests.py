@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from raftlog.broker.broker import Broker
 from raftlog.broker.hosting.dead_letter_counts import dead_letter_topic_of
-from raftlog.broker.partitions import own_ids
+from raftlog.broker.partitions import custom_task_ids
 from raftlog.broker.partitions.deliveries import Deliveries
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.replica import Done
 from raftlog.broker.replication.wire_error import wire_error
 from raftlog.broker.requests import truncation_check
-from raftlog.broker.requests.queue_rights import QueueRights
+from raftlog.broker.requests.queue_permissions import QueueRights
 from raftlog.broker.requests.replies import answer, answer_with
 from raftlog.errors import (
     Busy,
@@ -204,11 +204,11 @@ class QueueRequests:
             raise upgrade
         replica = self._broker.replicas.partition(request.topic_id, request.partition)
         staged = replica.check_leading()
-        found = own_ids.find_task(replica.machine, request.digest)
+        found = custom_task_ids.find_task(replica.machine, request.digest)
         if found is not None:
             reply.ok(FindTaskResponse(found.base_offset, replica.wall_time_ms(found.timestamp_ms)))
             return
-        response = FindTaskResponse(is_full=not own_ids.has_room(staged))
+        response = FindTaskResponse(is_full=not custom_task_ids.has_room(staged))
         if request.confirms:
             replica.reply_when_confirmed(None, None, lambda _, error: answer(reply, response, error))
         else:

@@ -24,12 +24,12 @@ from raftlog.net.rpc_security import (
     UserRow,
 )
 from raftlog.net.server import Reply
+from raftlog.security.acl_syntax import check_acl, describe_acl, parse_user
 from raftlog.security.acls import Acl, AclFilter
 from raftlog.security.quotas import changed_limits
 from raftlog.security.scram import check_verifier
 from raftlog.security.settings import changed_settings
 from raftlog.security.users import ANONYMOUS, Client, User
-from raftlog.security.words import check_acl, describe_acl, parse_user
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import ChangeAcls, Command, DropUser, PutUser, SetQuota, SetSecurity
 

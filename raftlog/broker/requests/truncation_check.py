@@ -11,7 +11,7 @@ agree only up to the log's last entry with that term or a lower one.
 from __future__ import annotations
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
+from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.errors import LogTruncated
 from raftlog.net.rpc import FetchPartition
 from raftlog.record.frame import FrameHeader, FrameKind

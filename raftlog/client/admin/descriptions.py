@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 
+from raftlog.client.admin.display import Description
 from raftlog.client.admin.replicas import ReplicaDescription, describe_replicas
-from raftlog.client.admin.shown import Description
 from raftlog.client.cluster.leaderless import METADATA
 from raftlog.net.rpc import BrokerRow, BrokerStatusResponse, GroupOffset, GroupRow, ReplicaRow, TopicRow
 from raftlog.record.gap import GAP_OFFSETS, offsets_between

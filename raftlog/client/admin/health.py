@@ -20,9 +20,9 @@ from raftlog.client.admin.descriptions import (
     PartitionDescription,
     TopicDescription,
 )
+from raftlog.client.admin.display import Description
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.queues import QueueAdmin, QueueDescription
-from raftlog.client.admin.shown import Description
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.leaderless import (
     POWER_LOSS_CAUSE,

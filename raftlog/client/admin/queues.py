@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, ClassVar, Final, Literal
 
+from raftlog.client.admin.display import Description
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
-from raftlog.client.admin.shown import Description
 from raftlog.client.cluster.cluster_client import REQUEST_TIMEOUT_S
 from raftlog.errors import ConfigError, RaftlogError, UnknownQueue
 from raftlog.net.rpc_cluster import OFFSET_END

@@ -12,8 +12,8 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from raftlog.client.admin.display import Description
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods
-from raftlog.client.admin.shown import Description
 from raftlog.client.cluster.arguments import check_request
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import (

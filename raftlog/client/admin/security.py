@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from raftlog.client.admin.display import Description
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
-from raftlog.client.admin.shown import Description
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import UncertainAttempts
 from raftlog.client.consumer.offsets import check_timeout
@@ -21,6 +21,7 @@ from raftlog.net.rpc_security import (
     AlterUserRequest,
     DescribeSecurityRequest,
 )
+from raftlog.security.acl_syntax import parse_acls, parse_user
 from raftlog.security.acls import (
     ANY_HOST,
     CLUSTER_NAME,
@@ -33,7 +34,6 @@ from raftlog.security.acls import (
 )
 from raftlog.security.scram import make_verifiers
 from raftlog.security.users import ANONYMOUS, Client
-from raftlog.security.words import parse_acls, parse_user
 from raftlog.units import number_in
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 
+from raftlog.client.admin.display import Description
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
-from raftlog.client.admin.shown import Description
 from raftlog.client.cluster.cluster_client import partition_of
 from raftlog.client.cluster.coordinators import TRANSACTIONS_TOPIC, coordinator
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView

@@ -10,6 +10,6 @@ how tasks ended, and ``results`` looks up what tasks returned.
 
 ``blocking`` and ``aio_queue`` are the public handles. Their ``work`` methods are implemented in
 ``work_threads`` and ``work_aio``, which share ``running``. ``task_admin`` and ``dead_letter_admin`` implement
-the operator commands, and both read tasks through ``looking``. For the broker side, see
+the operator commands, and both read tasks through ``browsing``. For the broker side, see
 ``raftlog/broker/partitions/deliveries.py``.
 """

@@ -15,8 +15,8 @@ from raftlog.client.cluster.handle import Handle, leaving
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.queue.core import MIN_OPEN_TIMEOUT_S, PUT_SETTINGS, QueueCore, task_id_of, task_ids_of
+from raftlog.client.queue.receiver import TaskReceiver
 from raftlog.client.queue.running import STOP_S, THREADS, check_work
-from raftlog.client.queue.taker import TaskReceiver
 from raftlog.client.queue.task import Task, TaskDescription, TaskStatus
 from raftlog.client.queue.work_aio import AioWork
 from raftlog.config import QueueConfig

@@ -24,8 +24,8 @@ from raftlog.client.queue.aio_queue import (
     result_timeout_error,
 )
 from raftlog.client.queue.core import PUT_SETTINGS, QueueCore, task_id_of, task_ids_of
+from raftlog.client.queue.receiver import TaskReceiver
 from raftlog.client.queue.running import STOP_S, THREADS, check_work
-from raftlog.client.queue.taker import TaskReceiver
 from raftlog.client.queue.task import Task, TaskDescription, TaskStatus
 from raftlog.client.queue.work_threads import WorkThreads
 from raftlog.client.queue.worker import Worker

@@ -35,6 +35,7 @@ from raftlog.client.processing.dead_letters import (
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.core import ProducerCore
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
+from raftlog.client.queue.custom_ids import find_by_custom_id, is_valid_custom_id, put_once
 from raftlog.client.queue.outcomes import (
     ACK_LINGER_S,
     ORDERED_ACK_LINGER_S,
@@ -43,10 +44,9 @@ from raftlog.client.queue.outcomes import (
     TaskCompletion,
     TransactionalFinisher,
 )
-from raftlog.client.queue.own_ids import find_by_custom_id, is_valid_custom_id, put_once
-from raftlog.client.queue.questions import TaskStateQueries
+from raftlog.client.queue.receiver import TaskReceiver
 from raftlog.client.queue.results import EXPIRED, Results, ResultTopic, unknown_task
-from raftlog.client.queue.taker import TaskReceiver
+from raftlog.client.queue.state_queries import TaskStateQueries
 from raftlog.client.queue.task import HeldTask, Task, TaskDescription, TaskId, TaskStatus
 from raftlog.client.queue.task_ids import TaskIds
 from raftlog.client.queue.worker import Worker

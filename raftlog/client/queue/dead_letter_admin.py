@@ -29,8 +29,8 @@ from raftlog.client.processing.dead_letters import dead_letter_headers, dead_let
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.delivery import Delivery
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
+from raftlog.client.queue.browsing import Page, QueuePartition, current_topic, id_of, record_at
 from raftlog.client.queue.core import task_id_of
-from raftlog.client.queue.looking import Page, QueuePartition, current_topic, id_of, record_at
 from raftlog.client.queue.outcomes import TRANSACTION_TIMEOUT_MS, wait_for_outcome
 from raftlog.client.queue.task import TaskId
 from raftlog.config import ProducerConfig

@@ -23,7 +23,7 @@ from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.processing.dead_letters import format_error
 from raftlog.client.processing.output import is_exit_request
 from raftlog.client.queue.core import QueueCore
-from raftlog.client.queue.taker import TaskReceiver
+from raftlog.client.queue.receiver import TaskReceiver
 from raftlog.client.queue.task import Task
 from raftlog.errors import Closed, ConfigError, RequestTimeout
 from raftlog.units import Span, seconds_of

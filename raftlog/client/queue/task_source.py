@@ -24,7 +24,7 @@ from raftlog.client.processing.source import POLL_S, RejectedOutput, Source, is_
 from raftlog.client.processing.transformer import Item, Transformer
 from raftlog.client.processing.work import Work
 from raftlog.client.queue.core import QueueCore
-from raftlog.client.queue.taker import PREFETCH_S, TaskReceiver
+from raftlog.client.queue.receiver import PREFETCH_S, TaskReceiver
 from raftlog.client.queue.task import Task
 from raftlog.client.queue.worker import STUCK_CHECK_INTERVAL_S
 from raftlog.config import QueueConfig

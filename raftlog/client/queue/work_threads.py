@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol
 from raftlog.client.cluster.io_thread import IoThread
 from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
 from raftlog.client.queue.core import QueueCore
+from raftlog.client.queue.receiver import TaskReceiver
 from raftlog.client.queue.running import (
     FLUSH_GRACE_S,
     INTERRUPT_GRACE_S,
@@ -29,7 +30,6 @@ from raftlog.client.queue.running import (
     final_flush,
 )
 from raftlog.client.queue.stop_signals import Stoppable, stopped_by_signals
-from raftlog.client.queue.taker import TaskReceiver
 from raftlog.client.queue.task import Task
 from raftlog.errors import Closed, RaftlogError
 

@@ -27,8 +27,8 @@ from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.queue.marks import MarkSender
 from raftlog.client.queue.open_tasks import BACKLOG_CHECK_INTERVAL_S
+from raftlog.client.queue.receiver import CHUNK_MAX, TaskChunk, TaskReceiver
 from raftlog.client.queue.reports import SAFE_START_WINDOW_S, TaskReporter
-from raftlog.client.queue.taker import CHUNK_MAX, TaskChunk, TaskReceiver
 from raftlog.client.queue.task import Task
 from raftlog.config import QueueConfig
 from raftlog.errors import (

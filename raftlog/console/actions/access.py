@@ -11,10 +11,7 @@ import msgspec
 from raftlog.client.admin.security import find_consequences, is_byte_rate
 from raftlog.console.actions.action import Action, Plan, format_count
 from raftlog.errors import ConfigError, UnknownUser, UserExists
-from raftlog.security.acls import ANY_HOST, ANY_NAME, Acl, Pattern, Permission, Resource
-from raftlog.security.quotas import changed_limits
-from raftlog.security.users import ANONYMOUS, ANYONE, TRUSTED
-from raftlog.security.words import (
+from raftlog.security.acl_syntax import (
     describe_acl,
     describe_operation,
     describe_principal,
@@ -22,6 +19,9 @@ from raftlog.security.words import (
     parse_acls,
     parse_user,
 )
+from raftlog.security.acls import ANY_HOST, ANY_NAME, Acl, Pattern, Permission, Resource
+from raftlog.security.quotas import changed_limits
+from raftlog.security.users import ANONYMOUS, ANYONE, TRUSTED
 from raftlog.units import number_in
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ export function removeUser(view, done, user) {
 
 // -- permissions ---------------------------------------------------------------------------------------------
 
-/** The operations that apply to each resource type. Must match raftlog/security/words.py. */
+/** The operations that apply to each resource type. Must match raftlog/security/acl_syntax.py. */
 export const OPERATIONS = {
   "topic": ["read", "write", "create", "delete", "alter", "describe", "describe-configs", "alter-configs", "all"],
   "group": ["read", "delete", "describe", "describe-configs", "alter-configs", "all"],

@@ -8,7 +8,7 @@ import { h, update } from "./dom.js";
 /**
  * Opens the dialog for an action. `settings` has these properties:
  *
- * action: The action's name in acting.py.
+ * action: The action's name in action_routes.py.
  * title: The dialog's title.
  * does: The label of the confirm button.
  * fields: Elements that contain named inputs.

@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from raftlog.client.extension import LOOKUP_TIMEOUT_S, client_of, connect
-from raftlog.data.followed import (
+from raftlog.data.group_tables import (
     GroupProgress,
     TableRange,
     digest_of,

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from raftlog import aio
 from raftlog.archive.cuts import cut_name, encode_cut
+from raftlog.archive.log_salvage import SPARE
 from raftlog.archive.ownership import find_cut
-from raftlog.archive.remains import SPARE
-from raftlog.archive.succession import read_successor_offsets
+from raftlog.archive.successor_offsets import read_successor_offsets
 from raftlog.broker.bootstrap.takeover import Takeover
 from raftlog.broker.hosting.cut_maker import SCAN_INTERVAL_S
 from raftlog.errors import CorruptBatch, DamagedData, DataDirError, DataNotFound, IncompatibleVersion

@@ -7,7 +7,7 @@ import pytest
 
 from raftlog.broker.bootstrap.forced_recovery import examine, force_recovery
 from raftlog.broker.bootstrap.loss_assessment import DataLoss, LossAssessment
-from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
+from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.raft.types import Role
 from simulator.disk import CrashMode
 from tests.broker.host_kit import Host

@@ -10,7 +10,7 @@ import pytest
 
 PROGRAM = """
 import resource
-from raftlog.broker.bootstrap.freed_memory import keep_freed_memory
+from raftlog.broker.bootstrap.malloc_tuning import keep_freed_memory
 
 keep_freed_memory()
 record = bytes(1_000_000)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
+from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.errors import (
     ConcurrentTransactions,
     InvalidTransaction,

@@ -11,7 +11,7 @@ from raftlog.broker.coordinators.transaction_coordinator import (
     NeedsProducerId,
     is_marker_done,
 )
-from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
+from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.errors import (
     ConcurrentTransactions,
     ConfigError,

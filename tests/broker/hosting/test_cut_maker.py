@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftlog import aio
-from raftlog.archive import old_cuts
+from raftlog.archive import cut_retention
 from raftlog.archive.bucket import ListedObject
 from raftlog.archive.cuts import RUNNING, Cut, CutIndex, newest_cut, read_cut, read_pieces
 from raftlog.archive.ownership import find_cut, take
@@ -236,7 +236,7 @@ def test_while_the_store_is_away_there_is_none_and_then_there_is() -> None:
 
 @pytest.mark.slow
 def test_what_no_cut_needs_goes_after_an_hour(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(old_cuts, "KEPT_MS", 30_000)
+    monkeypatch.setattr(cut_retention, "KEPT_MS", 30_000)
     monkeypatch.setattr(cut_maker, "SCAN_INTERVAL_S", 10.0)
     monkeypatch.setattr(cut_maker, "TAILS_MAX", 10)
     host = Cutting(6)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftlog import aio
-from raftlog.archive import old_cuts
+from raftlog.archive import cut_retention
 from raftlog.archive.volumes import volume_name
 from raftlog.broker.hosting import archive_upkeep, cut_maker
 from raftlog.broker.partitions import archiving
@@ -159,7 +159,7 @@ def test_retention_removes_records_in_the_archive() -> None:
 @pytest.fixture
 def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Cuts are kept for a few minutes only."""
-    monkeypatch.setattr(old_cuts, "KEPT_MS", 200_000)
+    monkeypatch.setattr(cut_retention, "KEPT_MS", 200_000)
     monkeypatch.setattr(cut_maker, "SCAN_INTERVAL_S", 30.0)
     monkeypatch.setattr(archive_upkeep, "SCAN_INTERVAL_S", 30.0)
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftlog.broker.partitions import thinning
+from raftlog.broker.partitions import queue_compaction
 from raftlog.config import BrokerConfig
 from raftlog.errors import CorruptBatch
 from raftlog.net.rpc_queues import (
@@ -199,7 +199,7 @@ def test_tasks_that_end_one_by_one_are_copied_a_few_times_only() -> None:
 
 
 def test_a_few_finished_tasks_amid_a_backlog_go_with_the_next_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(thinning, "SWEEP_MS", 200_000)
+    monkeypatch.setattr(queue_compaction, "SWEEP_MS", 200_000)
     with Kept(volume_bytes=SEGMENT_BYTES) as world:
         world.until(lambda: world.head.leader_time_ms() % 200_000 < 50_000, 200.0)
         rewrites = world.count_rewrites()
@@ -402,7 +402,7 @@ def test_a_batch_that_does_not_decode_stays_whole_and_is_not_rewritten_for_ever(
 
 
 def test_it_begins_with_its_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MetadataState, "level_max", thinning.QUEUE_COMPACTION_LEVEL - 1)
+    monkeypatch.setattr(MetadataState, "level_max", queue_compaction.QUEUE_COMPACTION_LEVEL - 1)
     with Kept() as world:
         world.fill(80)
         world.finish_but(0)

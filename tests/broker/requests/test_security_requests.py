@@ -18,10 +18,10 @@ from raftlog.net.rpc_security import (
     QuotaRow,
     UserRow,
 )
+from raftlog.security.acl_syntax import parse_acls
 from raftlog.security.acls import Acl, AclFilter, Operation, Permission
 from raftlog.security.scram import make_verifiers
 from raftlog.security.users import Client, Verifier
-from raftlog.security.words import parse_acls
 from tests.broker.broker_kit import World
 
 SHA_256 = "SCRAM-SHA-256"

@@ -10,7 +10,7 @@ import pytest
 from raftlog import aio
 from raftlog.client.admin.security import SecurityAdmin
 from raftlog.errors import ConfigError, UnknownUser, UserExists
-from raftlog.security.words import describe_acl
+from raftlog.security.acl_syntax import describe_acl
 from raftlog.testing import LocalCluster
 from tests.broker.broker_kit import TIMEOUT_S, World
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 import raftlog
-from raftlog.client.admin.shown import ROWS_MAX, Description
+from raftlog.client.admin.display import ROWS_MAX, Description
 
 
 class Part(Description, frozen=True):

@@ -24,7 +24,7 @@ from raftlog.client.log import Log
 from raftlog.client.queue import blocking
 from raftlog.client.queue.blocking import Queue
 from raftlog.client.queue.core import QueueCore
-from raftlog.client.queue.taker import TaskChunk, TaskReceiver
+from raftlog.client.queue.receiver import TaskChunk, TaskReceiver
 from raftlog.client.queue.task import Task
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout, UseAfterFork

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from raftlog.client.processing.dead_letters import revived
-from raftlog.client.queue import looking
+from raftlog.client.queue import browsing
 from raftlog.errors import ConfigError, TransactionAborted, UnknownTask, UnknownTopic
 from tests.client.queue.queue_world import TOPIC, QueueWorld
 
@@ -102,7 +102,7 @@ def test_what_an_earlier_release_has_revived_stays_so():
 
 
 def test_several_at_a_time_retry_each_letter_once_while_a_broker_dies(monkeypatch):
-    monkeypatch.setattr(looking, "PAGE_RECORDS", 3)
+    monkeypatch.setattr(browsing, "PAGE_RECORDS", 3)
     letters = [b"%02d" % each for each in range(20)]
 
     async def run(name, chosen):

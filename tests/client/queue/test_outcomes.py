@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftlog import TaskStatus
-from raftlog.broker.partitions import own_ids, result_writer
-from raftlog.broker.requests.queue_rights import QueueRights
+from raftlog.broker.partitions import custom_task_ids, result_writer
+from raftlog.broker.requests.queue_permissions import QueueRights
 from raftlog.client.queue.outcomes import SMALL_RESULT_BYTES, TransactionalFinisher
 from raftlog.config import BrokerConfig
 from raftlog.errors import Busy, ConfigError, PermissionDenied, TaskFailed, UnknownTask
@@ -301,7 +301,7 @@ def test_an_id_is_known_for_as_long_as_its_task_waits():
 
 def test_no_id_pushes_out_that_of_a_task_that_waits(world, monkeypatch):
     monkeypatch.setattr(PartitionState, "PRODUCERS_MAX", 5)
-    monkeypatch.setattr(own_ids, "_IN_FLIGHT_HEADROOM", 1)
+    monkeypatch.setattr(custom_task_ids, "_IN_FLIGHT_HEADROOM", 1)
     for number in range(5):
         world.put(b"x", id=f"id-{number}")
     with pytest.raises(ConfigError, match="cannot track another task id"):
@@ -314,8 +314,8 @@ def test_no_id_pushes_out_that_of_a_task_that_waits(world, monkeypatch):
 @pytest.mark.parametrize("own_ids_only", [True, False])
 def test_one_task_that_waits_keeps_its_id_and_no_other(monkeypatch, own_ids_only):
     monkeypatch.setattr(PartitionState, "PRODUCERS_MAX", 6)
-    monkeypatch.setattr(own_ids, "_IN_FLIGHT_HEADROOM", 1)
-    monkeypatch.setattr(own_ids, "_EVICTION_LOOKAHEAD", 3)
+    monkeypatch.setattr(custom_task_ids, "_IN_FLIGHT_HEADROOM", 1)
+    monkeypatch.setattr(custom_task_ids, "_EVICTION_LOOKAHEAD", 3)
     with QueueWorld(1) as world:
         world.put(b"reminder", id="reminder", delay=86_400)
         start_doubling(world)

@@ -11,7 +11,7 @@ import pytest
 
 from raftlog import serde
 from raftlog.broker.partitions import result_writer
-from raftlog.broker.requests.queue_rights import QueueRights
+from raftlog.broker.requests.queue_permissions import QueueRights
 from raftlog.client.queue import core, outcomes
 from raftlog.client.queue.task import Task
 from raftlog.errors import (

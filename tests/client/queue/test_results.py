@@ -10,7 +10,7 @@ import pytest
 
 from raftlog.client.aio.consumer import Consumer
 from raftlog.client.queue import results
-from raftlog.client.queue.questions import TaskStateQueries
+from raftlog.client.queue.state_queries import TaskStateQueries
 from raftlog.client.queue.task import TaskId
 from tests.client.queue.queue_world import TOPIC, QueueWorld
 

@@ -13,7 +13,7 @@ from selenium.webdriver.common.keys import Keys
 import raftlog
 from raftlog.console.server import Console
 from raftlog.errors import ConfigError
-from raftlog.security.words import OPERATIONS, describe_acl, parse_operations, parse_resource
+from raftlog.security.acl_syntax import OPERATIONS, describe_acl, parse_operations, parse_resource
 from raftlog.testing import LocalCluster
 from raftlog.units import format_rounded_duration, format_rounded_size
 from tests.console.browser.pages import Pages

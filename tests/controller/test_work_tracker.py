@@ -7,9 +7,9 @@ import random
 
 import pytest
 
-from raftlog.controller import agenda as agenda_module
-from raftlog.controller.agenda import WorkTracker
+from raftlog.controller import work_tracker as agenda_module
 from raftlog.controller.reconcile import Policy, broker_states, decide, find_work, plan_moves
+from raftlog.controller.work_tracker import WorkTracker
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import (
     AddPartitions,

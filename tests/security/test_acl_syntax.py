@@ -8,9 +8,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from raftlog.errors import ConfigError, InvalidTopic
-from raftlog.security.acls import Acl, AclFilter, Operation, Pattern, Permission, Resource
-from raftlog.security.settings import SecurityConfig, changed_settings
-from raftlog.security.words import (
+from raftlog.security.acl_syntax import (
     check_acl,
     describe_acl,
     describe_principal,
@@ -20,6 +18,8 @@ from raftlog.security.words import (
     parse_selection,
     parse_user,
 )
+from raftlog.security.acls import Acl, AclFilter, Operation, Pattern, Permission, Resource
+from raftlog.security.settings import SecurityConfig, changed_settings
 from tests.telemetry.test_addresses_and_commands import split_by_bash
 
 

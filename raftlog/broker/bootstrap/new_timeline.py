@@ -1,4 +1,4 @@
-"""Builds the first entries of a new timeline of a Raft group (see ``broker/replication/history_terms.py``).
+"""Builds the first entries of a new timeline of a Raft group (see ``broker/replication/timelines.py``).
 
 A new timeline starts after a forced recovery or a restore, when acknowledged records may have been lost. A
 partition must not reuse their offsets. It therefore skips one range of offsets (a *gap*) for each timeline
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from raftlog.broker.replication.history_terms import TERMS_PER_TIMELINE
+from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.raft.confstack import encode_conf
 from raftlog.raft.types import ConfState, Entry
 from raftlog.record.batch import stamped
