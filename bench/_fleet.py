@@ -16,11 +16,11 @@ from typing import Any, Final, NamedTuple
 import uvloop
 from contenders.base import cpu_seconds
 
-from raftlog.broker.bootstrap import open_files
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
-from raftlog.broker.bootstrap.gc_tuning import raise_gc_thresholds
 from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.start import start_broker
+from raftlog.broker.tuning import open_files
+from raftlog.broker.tuning.gc_tuning import raise_gc_thresholds
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.config import BrokerConfig
 from raftlog.net.network import real_runtime

@@ -13,11 +13,11 @@ from typing import Any, Final
 
 import uvloop
 
-from raftlog.broker.bootstrap import open_files
 from raftlog.broker.bootstrap.founding import FoundingPlan
-from raftlog.broker.bootstrap.gc_tuning import raise_gc_thresholds
 from raftlog.broker.replication.message_codec import decode_messages
 from raftlog.broker.replication.peers import Address, Peers
+from raftlog.broker.tuning import open_files
+from raftlog.broker.tuning.gc_tuning import raise_gc_thresholds
 from raftlog.errors import RaftlogError
 from raftlog.net import rpc
 from raftlog.net.handshake import LocalIdentity

@@ -24,12 +24,12 @@ from typing import Any, Final
 
 from contenders.base import cpu_seconds, resident_bytes
 
-from raftlog.broker.bootstrap import open_files
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
-from raftlog.broker.bootstrap.gc_tuning import raise_gc_thresholds
+from raftlog.broker.tuning import open_files
+from raftlog.broker.tuning.gc_tuning import raise_gc_thresholds
 from raftlog.client.cluster.cluster_client import Bootstrap
+from raftlog.client.consumer.sync_consumer import Consumer
 from raftlog.client.log import Log
-from raftlog.client.sync.consumer import Consumer
 from raftlog.storage.real_disk import RealDisk
 
 BROKERS: Final = 3

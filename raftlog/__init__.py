@@ -29,9 +29,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from raftlog.extras import importing
-from raftlog.former_paths import install_moved_module_finder
-from raftlog.units import Size, Span, number_in, seconds_of
+from raftlog.compat.former_paths import install_moved_module_finder
+from raftlog.util.extras import importing
+from raftlog.util.units import Size, Span, number_in, seconds_of
 
 if TYPE_CHECKING:
     from ray.data import Dataset
@@ -51,18 +51,18 @@ if TYPE_CHECKING:
     from raftlog.client.admin.schedules import ScheduleDescription
     from raftlog.client.admin.security import QuotaDescription, SecurityDescription
     from raftlog.client.admin.transactions import OpenTransaction, TransactionDescription
+    from raftlog.client.consumer.sync_consumer import Consumer
+    from raftlog.client.consumer.sync_table import Table
     from raftlog.client.log import Log
     from raftlog.client.processing.outcome import Processing
     from raftlog.client.processing.work import Output, ProcessStats
     from raftlog.client.producer.delivery import BatchDelivery, Delivery
-    from raftlog.client.queue.blocking import Queue
+    from raftlog.client.producer.sync_producer import Producer, Transaction
     from raftlog.client.queue.dead_letter_admin import DeadLetter, LetterOutcome
+    from raftlog.client.queue.sync_queue import Queue
     from raftlog.client.queue.task import Task, TaskStatus
     from raftlog.client.queue.task_admin import TaskDetails
-    from raftlog.client.runs.blocking import Run
-    from raftlog.client.sync.consumer import Consumer
-    from raftlog.client.sync.producer import Producer, Transaction
-    from raftlog.client.sync.table import Table
+    from raftlog.client.runs.sync_run import Run
     from raftlog.config import BrokerConfig
     from raftlog.console import start as console
     from raftlog.data.sink import Commit
@@ -145,7 +145,7 @@ _MODULE_BY_NAME = {
     "BatchRange": "raftlog.record.types",
     "BrokerDescription": "raftlog.client.admin.descriptions",
     "ClusterDescription": "raftlog.client.admin.descriptions",
-    "Consumer": "raftlog.client.sync.consumer",
+    "Consumer": "raftlog.client.consumer.sync_consumer",
     "DeadLetter": "raftlog.client.queue.dead_letter_admin",
     "Delivery": "raftlog.client.producer.delivery",
     "GroupDescription": "raftlog.client.admin.descriptions",
@@ -160,24 +160,24 @@ _MODULE_BY_NAME = {
     "Problem": "raftlog.client.admin.health",
     "ProcessStats": "raftlog.client.processing.work",
     "Processing": "raftlog.client.processing.outcome",
-    "Producer": "raftlog.client.sync.producer",
-    "Queue": "raftlog.client.queue.blocking",
+    "Producer": "raftlog.client.producer.sync_producer",
+    "Queue": "raftlog.client.queue.sync_queue",
     "QueueDescription": "raftlog.client.admin.queues",
     "QueuePartitionDescription": "raftlog.client.admin.queues",
     "QuotaDescription": "raftlog.client.admin.security",
     "RaftlogError": "raftlog.errors",
     "Record": "raftlog.record.types",
     "RecordMetadata": "raftlog.record.types",
-    "Run": "raftlog.client.runs.blocking",
+    "Run": "raftlog.client.runs.sync_run",
     "ScheduleDescription": "raftlog.client.admin.schedules",
     "SecurityDescription": "raftlog.client.admin.security",
-    "Table": "raftlog.client.sync.table",
+    "Table": "raftlog.client.consumer.sync_table",
     "Task": "raftlog.client.queue.task",
     "TaskDetails": "raftlog.client.queue.task_admin",
     "TaskStatus": "raftlog.client.queue.task",
     "TopicDescription": "raftlog.client.admin.descriptions",
     "TopicPartition": "raftlog.record.types",
-    "Transaction": "raftlog.client.sync.producer",
+    "Transaction": "raftlog.client.producer.sync_producer",
     "TransactionDescription": "raftlog.client.admin.transactions",
 }
 _SUBMODULES = frozenset({"schemas", "aio", "config", "console", "errors", "serde", "serve", "testing"})

@@ -34,16 +34,16 @@ from raftlog.client.admin.schedules import ScheduleMethods
 from raftlog.client.admin.security import SecurityMethods
 from raftlog.client.admin.topics import TopicMethods
 from raftlog.client.admin.transactions import TransactionMethods
-from raftlog.client.aio.consumer import Consumer
-from raftlog.client.aio.producer import Producer, Transaction
-from raftlog.client.aio.table import Table
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.client.cluster.handle import FirstError, leaving
 from raftlog.client.cluster.process_client import process_client
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.cluster.transports import transport_of
+from raftlog.client.consumer.aio_consumer import Consumer
+from raftlog.client.consumer.aio_table import Table
 from raftlog.client.processing.aio_processing import AioProcessing as Processing
 from raftlog.client.processing.process_loop import describe_work
+from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.client.producer.core import ProducerCore
 from raftlog.client.queue.aio_queue import Queue
 from raftlog.client.queue.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
@@ -61,11 +61,11 @@ from raftlog.client.settings import (
 from raftlog.config import BrokerConfig, ConsumerConfig, ProducerConfig, QueueConfig
 from raftlog.environment import Environment, Transport
 from raftlog.errors import Closed, ConfigError
-from raftlog.names import flatten_topic_names, validate_topic_name
 from raftlog.record.types import Record
 from raftlog.record.value_types import ReadT, ValueT
 from raftlog.serde import Serde, json
-from raftlog.units import Span, seconds_of
+from raftlog.util.names import flatten_topic_names, validate_topic_name
+from raftlog.util.units import Span, seconds_of
 
 __all__ = [
     "Consumer",

@@ -5,9 +5,9 @@ work too (``retention.ms``), even where the Python name is different (``batch.si
 invalid setting raises a ConfigError that names it. For an unknown name, the error suggests the most similar
 setting, or says what raftlog offers instead.
 
-Durations and sizes may be strings with a unit, such as "7d" and "1GiB" (``raftlog.units``). A bare number is
-in milliseconds if the name contains ``_ms``, in bytes if it contains ``_bytes``, and in seconds for all other
-durations.
+Durations and sizes may be strings with a unit, such as "7d" and "1GiB" (``raftlog.util.units``). A bare
+number is in milliseconds if the name contains ``_ms``, in bytes if it contains ``_bytes``, and in seconds for
+all other durations.
 """
 
 from __future__ import annotations
@@ -19,15 +19,16 @@ from typing import Annotated, Any, ClassVar, Final, Literal, Self, TypeAlias
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
-from raftlog import environment, kafka_settings, units
+from raftlog import environment, kafka_settings
 from raftlog.environment import LogFormat, LogLevel, Transport, default_data_dir, default_state_dir
 from raftlog.errors import ConfigError
 from raftlog.kafka_settings import is_compacted
-from raftlog.names import ADDRESS, ID_LENGTH_MAX, parse_servers, validate_topic_name
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.types import TopicPartition
 from raftlog.serde import Deserializer, Serializer, deserializer_of, serializer_of
 from raftlog.telemetry.visible import redact_address
+from raftlog.util import units
+from raftlog.util.names import ADDRESS, ID_LENGTH_MAX, parse_servers, validate_topic_name
 
 __all__ = [
     "DAY_MS",
@@ -383,7 +384,10 @@ class TopicConfig(Settings):
         # Detect a value that was probably meant as seconds, such as 3600, 604800 or 432000 (5 days).
         looks_like_seconds = ms % 1000 or (ms % 86_400 == 0 and ms % 60_000)
         if looks_like_seconds and ms < DAY_MS and self.has_retention:
-            return f"retention_ms={ms} keeps records for only {units.format_quantity('ms', ms)}; for a week, write 7d"
+            return (
+                f"retention_ms={ms} keeps records for only {units.format_quantity('ms', ms)}; "
+                "for a week, write 7d"
+            )
         return None
 
     @property

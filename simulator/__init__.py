@@ -6,7 +6,7 @@ one that has failed. Each module's docstring says what its part is for. Begin wi
 
 - ``loop``, ``network`` with ``transport``, and ``disk`` with ``page_cache``: the simulated world, in which
   ``sim_cluster`` runs brokers;
-- ``nemesis`` with ``leader_faults``, ``disk_faults`` and ``clock_faults``: the faults, and how many of them
+- ``nemesis`` with ``leaders``, ``disks`` and ``clocks``: the faults, and how many of them
   the log has to survive at once (``damage_map`` for damaged files);
 - ``invariants``, ``ownership``, ``transaction_ends`` and ``expiry``: what has to hold after every event, as
   ``observed_state`` knows it;
@@ -14,10 +14,10 @@ one that has failed. Each module's docstring says what its part is for. Begin wi
 - ``pipeline``, ``offset_committers``, ``compacted_topic``, ``queue_workers`` and ``kafka``: further
   clients;
 - ``last_voters``, ``late_duplicates``, ``restricted_client`` and ``reassignments``: further trouble;
-- ``bucket``, ``archive_faults`` and ``next_cluster``: archives, and the clusters that go on from them;
+- ``bucket``, ``archive`` and ``next_cluster``: archives, and the clusters that go on from them;
   ``total_loss`` and ``whole_cuts``: clusters that are lost at once;
 - ``life``: clusters that are scaled, stopped, started, restored and upgraded, one step after another;
-- ``mutations`` and ``planting``: bugs that are planted, and the seeds that find them.
+- ``catalogue`` and ``planting``: bugs that are planted, and the seeds that find them.
 
 To add
 
@@ -30,7 +30,7 @@ To add
 - **an invariant**: write a check in ``InvariantChecker`` that raises ``Violation("name: …")``. Then plant a
   bug that only this check finds.
 - **a planted bug**: write a ``Mutation``, which is a piece of source and its replacement, into one of the
-  ``mutations`` modules. A rare bug also names the faults and settings that reveal it. It is an error if the
+  ``catalogue`` modules. A rare bug also names the faults and settings that reveal it. It is an error if the
   piece is not in the source any more, or if the seed that finds the bug fails without it, too.
   ``python -m simulator --mutations --only NAME --keep`` looks for that seed and keeps it.
 - **a regression test**: write it into ``tests/simulation/test_regressions.py``, with a ``Profile`` that has

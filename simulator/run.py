@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
-from simulator.history import Outcome
-from simulator.loop import START_TIME, SimulationError, UnhandledError
-from simulator.observed_state import Violation, render
+from simulator.checks.history import Outcome
+from simulator.checks.observed_state import Violation, render
+from simulator.environment.loop import START_TIME, SimulationError, UnhandledError
 from simulator.swarm import Profile
-from simulator.workload import Workload
+from simulator.workloads.workload import Workload
 
 SHRINK_RUNS_MAX: Final = 40
 CPU_SECONDS_MAX: Final = 120.0

@@ -14,10 +14,10 @@ from importlib.util import find_spec
 from typing import Final
 
 from simulator.life.profile import ARCHIVE_STEPS, STEPS
-from simulator.pipeline_profile import CLIENT_FAULTS
 from simulator.run import Result, Verdict, run_once, shrink
 from simulator.swarm import CLOCK_FAULTS, ELASTIC_FAULTS, FAULTS, ISOLATED_LEADER, Profile, draw
 from simulator.workers import GC_THRESHOLD, worker_pool
+from simulator.workloads.pipeline_profile import CLIENT_FAULTS
 
 EXIT_CODES: Final = {Verdict.GOOD: 0, Verdict.CRASH: 3, Verdict.LIVENESS: 4, Verdict.CORRECTNESS: 5}
 EXIT_NOT_COVERED: Final = 6
@@ -285,7 +285,7 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     if arguments.keep and not arguments.mutations:
         parser.error("--keep goes with --mutations")
     if arguments.like is not None:
-        from simulator.mutations import MUTATIONS  # imports every module with a planted bug
+        from simulator.planted.catalogue import MUTATIONS  # imports every module with a planted bug
 
         if arguments.like not in [mutation.name for mutation in MUTATIONS]:
             parser.error(f"there is no planted bug {arguments.like!r}")
@@ -293,7 +293,7 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def _plant_bugs(arguments: argparse.Namespace) -> int:
-    from simulator.planted_bugs import run_all  # imports every module with a planted bug
+    from simulator.planted.runner import run_all  # imports every module with a planted bug
 
     seeds = arguments.seeds or MUTATION_SEEDS
     try:
@@ -308,7 +308,7 @@ def _profile(arguments: argparse.Namespace, seed: int) -> Profile:
     """What to run for a seed."""
     profile = draw(seed)
     if arguments.like is not None:
-        from simulator.mutations import MUTATIONS, shaped  # imports every module with a planted bug
+        from simulator.planted.catalogue import MUTATIONS, shaped  # imports every module with a planted bug
 
         profile = shaped(next(each for each in MUTATIONS if each.name == arguments.like), profile)
     return profile.without(arguments.skip)

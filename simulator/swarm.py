@@ -13,13 +13,13 @@ from typing import Any, Final
 from raftlog.config import BrokerConfig
 from raftlog.controller.reconcile import Policy
 from raftlog.storage.config import StorageConfig
-from simulator.archive_faults import ARCHIVE_FAULTS, draw_archive
-from simulator.clock_faults import draw_clocks
-from simulator.compacted_topic import CompactedProfile, draw_compacted
+from simulator.faults.archive import ARCHIVE_FAULTS, draw_archive
+from simulator.faults.clocks import draw_clocks
 from simulator.kafka.profile import KafkaProfile, draw_kafka
 from simulator.life.profile import LifeProfile, draw_life
-from simulator.pipeline_profile import CLIENT_FAULTS, PipelineProfile, draw_pipeline
-from simulator.queue_workers import QueueProfile, draw_queue
+from simulator.workloads.compacted_topic import CompactedProfile, draw_compacted
+from simulator.workloads.pipeline_profile import CLIENT_FAULTS, PipelineProfile, draw_pipeline
+from simulator.workloads.queue_workers import QueueProfile, draw_queue
 
 FAULTS: Final[dict[str, float]] = {
     "blackout": 1.5,

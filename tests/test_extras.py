@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from raftlog.extras import importing
+from raftlog.util.extras import importing
 
 PROGRAM = """
 import sys

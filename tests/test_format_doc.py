@@ -24,7 +24,7 @@ from raftlog.raft.types import ConfState, Entry
 from raftlog.record.frame import FrameKind
 from raftlog.storage.journal.format import RecordKind
 from raftlog.storage.snapshot_file import LogSnapshot
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.broker.partitions.test_compaction import Compacted
 from tests.test_layouts_doc import FILES, MACHINES, fields
 

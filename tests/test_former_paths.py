@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from raftlog.former_paths import MOVED
+from raftlog.compat.former_paths import MOVED
 
 
 def test_modules_are_found_under_their_first_path_also_if_they_are_loaded_already() -> None:

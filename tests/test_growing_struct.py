@@ -9,7 +9,7 @@ import sys
 import msgspec
 import pytest
 
-from raftlog.growing_struct import GrowingStruct, all_or_nothing
+from raftlog.compat.growing_struct import GrowingStruct, all_or_nothing
 
 
 class Detail(msgspec.Struct, frozen=True):

@@ -12,9 +12,6 @@ import pytest
 
 import raftlog
 
-_UNRESOLVED = {"raftlog.SecurityDescription", "raftlog.schemas.Registry"}
-"""Classes with a field whose type is imported only under ``TYPE_CHECKING``."""
-
 
 def public_classes() -> Iterator[tuple[str, type]]:
     """Yield the qualified name and the class for each class in ``raftlog`` and its public submodules."""
@@ -34,15 +31,10 @@ def public_classes() -> Iterator[tuple[str, type]]:
 with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # Ray Serve warns on import
     _CLASSES = dict(public_classes())
 
-_KNOWN_FAILURE = pytest.mark.xfail(raises=NameError, strict=True, reason="an annotation cannot be resolved")
-
 
 @pytest.mark.parametrize(
     "cls",
-    [
-        pytest.param(cls, id=name, marks=[_KNOWN_FAILURE] if name in _UNRESOLVED else [])
-        for name, cls in _CLASSES.items()
-    ],
+    [pytest.param(cls, id=name) for name, cls in _CLASSES.items()],
 )
 def test_signature_and_type_hints_resolve_at_runtime(cls: type) -> None:
     inspect.signature(cls)

@@ -25,7 +25,7 @@ from raftlog.record.volume import Volume
 from raftlog.state import groups, metadata_commands, partition, transactions
 from raftlog.state.command import CommandCodec, SnapshotStruct
 from raftlog.storage import identity, manifest, snapshot_file
-from raftlog.storage.background_process import _Answer
+from raftlog.storage.background_process import _Response
 from raftlog.storage.repair import missing_records
 from raftlog.storage.segments import index
 from raftlog.storage.volumes import compaction, volume_list
@@ -84,7 +84,7 @@ INSIDE: Final = {
     groups.Pending,
     compaction._Request,
     SealedSegment,
-    _Answer,
+    _Response,
     message_codec._Rows,
 }
 """What stays in memory, or between the processes of one broker, or is packed in another way."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftlog import portable_calls
+from raftlog.util import portable_calls
 
 
 @pytest.fixture

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog import raylets
 from raftlog.cli import connection_cache
 from raftlog.client.cluster.connections import Bootstrap
 from raftlog.errors import NoRay, NotRunning
+from raftlog.util import raylets
 
 HEAD = "10.0.0.4:6379"
 

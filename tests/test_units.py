@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftlog import units
 from raftlog.errors import ConfigError
+from raftlog.util import units
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ADMIN = Path(__file__).parents[1] / "raftlog" / "client" / "admin"
-OUTPUT_PATH = ADMIN / "blocking.py"
+OUTPUT_PATH = ADMIN / "sync_methods.py"
 SOURCES = {
     "topics": "TopicMethods",
     "groups": "GroupMethods",

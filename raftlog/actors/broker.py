@@ -34,16 +34,16 @@ from raftlog.actors.options import NAMESPACE, Actor, broker_name
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut, Tail
 from raftlog.archive.open_bucket import open_bucket
-from raftlog.broker.bootstrap import open_files
-from raftlog.broker.bootstrap.archive_restore import finish_restore, restore_broker
+from raftlog.broker.archiving.restore.archive_restore import finish_restore, restore_broker
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
-from raftlog.broker.bootstrap.gc_tuning import raise_gc_thresholds
 from raftlog.broker.bootstrap.joining import JoiningPlan, join
-from raftlog.broker.bootstrap.malloc_tuning import keep_freed_memory
 from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.metrics.broker_metrics import BrokerSampler
 from raftlog.broker.replication.peers import Address
 from raftlog.broker.start import start_broker
+from raftlog.broker.tuning import open_files
+from raftlog.broker.tuning.gc_tuning import raise_gc_thresholds
+from raftlog.broker.tuning.malloc_tuning import keep_freed_memory
 from raftlog.config import BrokerConfig
 from raftlog.errors import DamagedData, ForeignDataDir, NotRunning, RaftlogError
 from raftlog.kafka import check_installed

@@ -37,6 +37,8 @@ from raftlog.archive.cuts import Cut, Tail
 from raftlog.broker.bootstrap.founding import FoundingPlan
 from raftlog.broker.bootstrap.joining import JoiningPlan
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.compat.growing_struct import GrowingStruct
 from raftlog.config import BrokerConfig
 from raftlog.controller.controller import ObservedProcesses
 from raftlog.controller.reconcile import JoinBroker, Node, StartBroker
@@ -50,8 +52,6 @@ from raftlog.errors import (
     RaftlogError,
     RequestTimeout,
 )
-from raftlog.former_paths import pickled_under_original_path, register_original_path
-from raftlog.growing_struct import GrowingStruct
 from raftlog.telemetry.logs import log_event
 from raftlog.version import software_version
 

@@ -13,9 +13,9 @@ from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
 from raftlog.archive.ownership import check_archive_unused, find_cut, record_archive_move, take
-from raftlog.broker.bootstrap.archive_claim import ArchiveClaim, Claim
+from raftlog.broker.archiving.restore.archive_claim import ArchiveClaim, Claim
+from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog
-from raftlog.broker.bootstrap.takeover import Takeover
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, ConfigError, DataNotFound
 from raftlog.net.rpc import MetadataCommandRequest

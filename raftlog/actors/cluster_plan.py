@@ -163,7 +163,8 @@ def _check_majority(
     missing = [each for each in voters if each not in assigned]
     raise MajorityLost(
         f"brokers {_format_ids(voters)} are the metadata voters of cluster {spec.name!r}, but the data of "
-        f"{len(missing)} of them ({_format_ids(missing)}) is not in {spec.data_dir}, so there is no majority: "
+        f"{len(missing)} of them ({_format_ids(missing)}) is not in {spec.data_dir}, so there is no "
+        "majority: "
         "bring back their nodes or directories, or see `raftlog recover` if they are permanently lost",
         cluster_id=plan.cluster_id,
     )

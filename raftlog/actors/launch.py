@@ -32,6 +32,7 @@ from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
 from raftlog.client.admin.readiness import is_of_this_machine
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.cluster.start_options import StartOptions
+from raftlog.compat.growing_struct import all_or_nothing
 from raftlog.config import BrokerConfig
 from raftlog.environment import Environment
 from raftlog.errors import (
@@ -44,9 +45,8 @@ from raftlog.errors import (
     RaftlogError,
     RequestTimeout,
 )
-from raftlog.growing_struct import all_or_nothing
 from raftlog.kafka import check_installed
-from raftlog.raylets import check_sockets
+from raftlog.util.raylets import check_sockets
 
 if TYPE_CHECKING:
     from raftlog.actors.broker_processes import ClusterSpec
@@ -586,11 +586,13 @@ def _attach(**settings: Any) -> None:
         where = f"RAY_ADDRESS={env_address}" if env_address else address_in_use
         if isinstance(error, AuthenticationError):
             raise NoRay(
-                f"the Ray cluster at {where} requires a valid authentication token: {_last_line(error.message)}",
+                f"the Ray cluster at {where} requires a valid authentication token: "
+                f"{_last_line(error.message)}",
                 hint="set RAY_AUTH_MODE=token, and copy the head's ~/.ray/auth_token or set RAY_AUTH_TOKEN",
             ) from error
         raise NoRay(
-            f"the Ray cluster at {where} did not respond, or rejected this process's token: {_last_line(error)}"
+            f"the Ray cluster at {where} did not respond, or rejected this process's token: "
+            f"{_last_line(error)}"
         ) from error
 
 

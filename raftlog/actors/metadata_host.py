@@ -50,8 +50,8 @@ from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import list_cuts, newest_readable_cut
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.ownership import save, take
-from raftlog.broker.bootstrap.archive_restore import is_complete
-from raftlog.broker.bootstrap.takeover import Takeover
+from raftlog.broker.archiving.restore.archive_restore import is_complete
+from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.config import BrokerConfig
 from raftlog.controller.controller import Controller, PlannedMove

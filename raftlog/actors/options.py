@@ -90,8 +90,8 @@ def processor_options(excluded_node_ids: Collection[str] = ()) -> dict[str, Any]
     code, so they keep Ray's default niceness.
 
     Args:
-        excluded_node_ids: The ids of nodes without CPUs, on which no worker should run. Ray would otherwise place
-            workers there, because they reserve no CPU.
+        excluded_node_ids: The ids of nodes without CPUs, on which no worker should run. Ray would otherwise
+            place workers there, because they reserve no CPU.
     """
     elsewhere = (
         {"label_selector": {"ray.io/node-id": f"!in({','.join(excluded_node_ids)})"}}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raftlog.growing_struct import GrowingStruct
+from raftlog.compat.growing_struct import GrowingStruct
 
 
 class Origin(GrowingStruct, frozen=True):

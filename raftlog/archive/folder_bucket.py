@@ -24,8 +24,8 @@ from typing import Final, TypeVar
 
 from raftlog.archive.bucket import ListedObject
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, RaftlogError
-from raftlog.portable_calls import sync
 from raftlog.record.frame import Buffer
+from raftlog.util.portable_calls import sync
 
 T = TypeVar("T")
 

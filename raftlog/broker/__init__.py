@@ -12,10 +12,13 @@ parts of a broker together. Each entry in this table imports only from the entri
 ``coordinators/`` the coordinators of consumer groups and transactions
 ``bootstrap/``    initialises data directories: bootstrap, joining, ``raftlog recover``
 ``metadata/``     the replica of the metadata group, and changes to the cluster metadata
-``partitions/``   the replicas of partitions that hold records, and retention
+``partitions/``   the replicas of partitions that hold records, retention and compaction
+``queues/``       the delivery of tasks to workers; in the same layer as ``partitions/``
 ``replication/``  one replica of a Raft group, and the services that all replicas of a broker share
-``archiving/``    reads and writes the archive
+``tuning/``       settings of the broker's process
 ================= ==========================================================================================
+
+``archiving/`` holds everything that concerns the archive, in subpackages that belong to several layers.
 
 The packages below ``broker.py`` never import it. Instead, each declares in its ``host.py`` what it needs from
 the broker.

@@ -270,7 +270,7 @@ async def _describe_restore(bucket: Bucket, running_id: str, number: int | None)
     """
     from raftlog.archive.cuts import newest_readable_cut
     from raftlog.archive.ownership import taken
-    from raftlog.broker.bootstrap.takeover import Takeover
+    from raftlog.broker.archiving.restore.takeover import Takeover
 
     newest = await newest_readable_cut(bucket, running_id)
     if newest is None or not newest.tails:

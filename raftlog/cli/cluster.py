@@ -18,7 +18,7 @@ from raftlog.cli.status import brokers_table
 from raftlog.cli.tables import Table
 from raftlog.cli.topics import parse_settings
 from raftlog.errors import ConfigError
-from raftlog.units import format_rounded_size
+from raftlog.util.units import format_rounded_size
 
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import ClusterDescription

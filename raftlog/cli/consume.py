@@ -29,13 +29,13 @@ from raftlog.cli.session import ClusterOption, connected, for_terminal, is_stdou
 from raftlog.cli.times import TIMES_HELP, check_number, parse_time, say_time
 from raftlog.cli.topics import TopicArgument
 from raftlog.errors import ConfigError, CorruptBatch, RaftlogError, StaleMember
-from raftlog.names import did_you_mean
 from raftlog.record.search import PATTERN_HELP
+from raftlog.util.names import did_you_mean
 
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import PartitionDescription
+    from raftlog.client.consumer.sync_consumer import Consumer
     from raftlog.client.log import Log
-    from raftlog.client.sync.consumer import Consumer
     from raftlog.record.types import Record, TopicPartition
 
 POLL_S: Final = 0.2

@@ -8,7 +8,7 @@ from typing import Any
 import typer
 
 from raftlog.errors import ConfigError
-from raftlog.units import format_duration, seconds_of
+from raftlog.util.units import format_duration, seconds_of
 
 
 def duration_parser(least_s: float = 0.0) -> Callable[[Any], float]:

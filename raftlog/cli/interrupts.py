@@ -30,8 +30,8 @@ _SIGNAL_EXIT_BASE: Final = 128
 """Shells report a process that was killed by a signal with this exit code plus the signal's number."""
 
 _pending_warnings: dict[Callable[[], str], None] = {}
-"""The callbacks registered by :func:`warn_if_interrupted` that have not been called yet. Each describes what an
-interruption would lose. The dict is used as an ordered set.
+"""The callbacks registered by :func:`warn_if_interrupted` that have not been called yet. Each describes what
+an interruption would lose. The dict is used as an ordered set.
 """
 
 

@@ -29,7 +29,8 @@ def json_values(
         lines: The lines of the input.
         key: The name of the field that holds the record's key. The field is a string, a number (used as
             written), or null for a record without a key.
-        time: The name of the field that holds the timestamp, in a format that :func:`parse_timestamp_ms` accepts.
+        time: The name of the field that holds the timestamp, in a format that :func:`parse_timestamp_ms`
+            accepts.
         warn: Prints a warning.
 
     Raises:

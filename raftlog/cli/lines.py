@@ -76,8 +76,8 @@ class TextLines:
 
     Args:
         stream: The input.
-        universal_newlines: If true, \n, \r\n and \r all end a line and are converted to \n. Old Macs, and some
-            spreadsheet exports even today, end rows with \r and use \n within cells.
+        universal_newlines: If true, \n, \r\n and \r all end a line and are converted to \n. Old Macs, and
+            some spreadsheet exports even today, end rows with \r and use \n within cells.
 
     Attributes:
         number: The number of the line that was read most recently.

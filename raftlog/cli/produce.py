@@ -40,7 +40,7 @@ from raftlog.telemetry.visible import shell_command
 
 if TYPE_CHECKING:
     from raftlog.client.log import Log
-    from raftlog.client.sync.producer import Producer
+    from raftlog.client.producer.sync_producer import Producer
 
 __all__ = ["Line", "MissingSeparator", "parse_header", "produce", "split_lines"]
 

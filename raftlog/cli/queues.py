@@ -13,7 +13,7 @@ from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade
-from raftlog.units import format_rounded_duration
+from raftlog.util.units import format_rounded_duration
 
 if TYPE_CHECKING:
     from raftlog.client.admin.queues import QueueDescription

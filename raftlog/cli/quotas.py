@@ -14,7 +14,7 @@ from raftlog.cli.session import ClusterOption, JsonOption, connected, console, p
 from raftlog.cli.tables import Table
 from raftlog.cli.topics import parse_settings
 from raftlog.errors import ConfigError, PermissionDenied
-from raftlog.units import format_size, number_in
+from raftlog.util.units import format_size, number_in
 
 if TYPE_CHECKING:
     from raftlog.client.admin.security import QuotaDescription

@@ -16,7 +16,7 @@ from raftlog.cli.tables import Table
 from raftlog.cli.times import say_time
 from raftlog.errors import ConfigError
 from raftlog.telemetry.visible import visible
-from raftlog.units import format_duration, parse_span
+from raftlog.util.units import format_duration, parse_span
 
 if TYPE_CHECKING:
     from raftlog.client.admin.schedules import Missed

@@ -25,7 +25,7 @@ from raftlog.cli.session import (
 from raftlog.cli.tables import Table
 from raftlog.cli.topics import parse_settings
 from raftlog.errors import ConfigError
-from raftlog.units import format_setting
+from raftlog.util.units import format_setting
 
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig

@@ -15,7 +15,7 @@ from raftlog.errors import ConfigError
 from raftlog.record.search import Filter, Pattern, encode_pattern, parse_pattern
 
 if TYPE_CHECKING:
-    from raftlog.client.sync.consumer import Consumer
+    from raftlog.client.consumer.sync_consumer import Consumer
     from raftlog.record.types import Record
 
 PARTITION_RANGE_HELP: Final = (

@@ -77,7 +77,9 @@ class Session:
 _real_stdout: TextIO | None = None
 """The real stdout, saved when :func:`session` redirects ``sys.stdout`` to stderr."""
 _real_stderr: TextIO | None = None
-"""A private duplicate of stderr, created by :func:`silence_library_stderr` before it silences the original."""
+"""A private duplicate of stderr, created by :func:`silence_library_stderr` before it silences the
+original.
+"""
 
 
 def session(ctx: typer.Context) -> Session:

@@ -29,7 +29,7 @@ from raftlog.cli.session import (
 )
 from raftlog.cli.tables import Table
 from raftlog.errors import RaftlogError
-from raftlog.units import format_rounded_duration, format_rounded_size
+from raftlog.util.units import format_rounded_duration, format_rounded_size
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType

@@ -16,8 +16,8 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias, runtime_checkable
 
-from raftlog.ensure import ensure
 from raftlog.telemetry.visible import visible
+from raftlog.util.ensure import ensure
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderResult
@@ -197,8 +197,8 @@ class _Column:
 
 
 def _length(cell: Text | ShrinkableCell, max_width: int | None = None) -> int:
-    """Return a cell's width in terminal columns when it is shortened to ``max_width``, or its full width if that
-    is None.
+    """Return a cell's width in terminal columns when it is shortened to ``max_width``, or its full width if
+    that is None.
     """
     if isinstance(cell, ShrinkableCell):
         return width_of(cell.within(sys.maxsize if max_width is None else max_width))

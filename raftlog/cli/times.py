@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from raftlog.errors import ConfigError
-from raftlog.units import parse_span
+from raftlog.util.units import parse_span
 
 TIMES_HELP: Final = (
     "a date and time (ISO 8601; UTC unless it has an offset, as in 2024-05-01T09:00+02:00), @MS "

@@ -26,7 +26,7 @@ from raftlog.cli.status import is_under_replicated, partitions_table, replicas_t
 from raftlog.cli.tables import Cell, Table, shortened, width_of
 from raftlog.cli.times import TIMES_HELP, check_number, parse_time, say_time
 from raftlog.errors import ConfigError
-from raftlog.units import format_rounded_size, format_setting
+from raftlog.util.units import format_rounded_size, format_setting
 
 if TYPE_CHECKING:
     from raftlog.client.admin.activity import TopicActivity

@@ -11,7 +11,7 @@ from raftlog.cli.flags import flag_option
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError
-from raftlog.units import format_duration, format_rounded_duration
+from raftlog.util.units import format_duration, format_rounded_duration
 
 if TYPE_CHECKING:
     from raftlog.client.admin.transactions import TransactionDescription

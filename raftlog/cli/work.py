@@ -22,7 +22,7 @@ from raftlog.cli.session import ClusterOption, connected, print_error, stdout
 from raftlog.errors import ConfigError, RequestTimeout
 
 if TYPE_CHECKING:
-    from raftlog.client.queue.blocking import Queue
+    from raftlog.client.queue.sync_queue import Queue
 
 _SETTINGS_PANEL: Final = "Settings of the queue"
 _INTERRUPTED: Final = 130

@@ -29,11 +29,11 @@ from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.log import Log
 from raftlog.environment import Environment, Transport
 from raftlog.errors import ConfigError, NotRunning
-from raftlog.names import parse_servers
 from raftlog.net.network import real_runtime
 from raftlog.net.tls import CLUSTER_NAME, trust
 from raftlog.security.credentials import Credentials, check_credentials
 from raftlog.telemetry.visible import redact_address
+from raftlog.util.names import parse_servers
 
 logger = logging.getLogger("raftlog.client")
 

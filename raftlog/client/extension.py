@@ -46,13 +46,13 @@ from raftlog.client.consumer.offsets import (
 from raftlog.client.log import Log
 from raftlog.client.processing.dead_letters import DeadLetterTopics, dead_letter, dead_letter_topic_for
 from raftlog.client.producer.accumulator import RECORD_OVERHEAD
-from raftlog.client.producer.core import too_large
+from raftlog.client.producer.routes import too_large
 from raftlog.client.queue.core import DELAY_MAX_S
 from raftlog.client.queue.dead_letter_admin import DeadLetter, LetterOutcome
 from raftlog.client.queue.running import FLUSH_GRACE_S
+from raftlog.client.queue.sync_work import WorkThreads
 from raftlog.client.queue.task import TaskId
 from raftlog.client.queue.task_admin import TaskDetails, Unfinished
-from raftlog.client.queue.work_threads import WorkThreads
 from raftlog.errors import UnstableOffsets
 from raftlog.net.connection import RpcConnection
 from raftlog.net.network import ignore_exception
@@ -72,7 +72,7 @@ from raftlog.net.rpc_transactions import OpenTransactionsRequest
 
 if TYPE_CHECKING:
     from raftlog import aio
-    from raftlog.client.sync.producer import Producer
+    from raftlog.client.producer.sync_producer import Producer
 
 __all__ = [  # noqa: RUF022 - by subject
     # connections and metadata
@@ -80,7 +80,8 @@ __all__ = [  # noqa: RUF022 - by subject
     "RpcConnection", "PartitionView", "TopicView", "partition_of", "Backoff", "retry", "ignore_exception",
     "LOOKUP_TIMEOUT_S", "UNKNOWN_TOPIC_GRACE_S",
     # offsets and groups
-    "OffsetFinder", "PartitionName", "to_topic_partition", "to_ms", "GroupOffset", "GROUPS_TOPIC", "OFFSET_EARLIEST",
+    "OffsetFinder", "PartitionName", "to_topic_partition", "to_ms", "GroupOffset", "GROUPS_TOPIC",
+    "OFFSET_EARLIEST",
     "OFFSET_LATEST", "UNKNOWN_TERM",
     # reading frames
     "FetchPartition", "FetchRequest", "FetchResponse", "ArchivedVolumesRequest", "Fetcher",

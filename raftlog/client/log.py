@@ -9,7 +9,6 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack
 
-from raftlog.client.admin.blocking import AllMethods, BlockingMethods
 from raftlog.client.admin.descriptions import (
     BrokerDescription,
     ClusterDescription,
@@ -19,6 +18,7 @@ from raftlog.client.admin.descriptions import (
 )
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.queues import WORKERS
+from raftlog.client.admin.sync_methods import AllMethods, BlockingMethods
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.cluster.handle import leaving
 from raftlog.client.cluster.process_client import ProcessClient
@@ -32,23 +32,23 @@ from raftlog.client.settings import (
     documents_settings,
 )
 from raftlog.errors import Closed, ConfigError
-from raftlog.names import flatten_topic_names, validate_topic_name
+from raftlog.util.names import flatten_topic_names, validate_topic_name
 
 if TYPE_CHECKING:
+    from raftlog.client.consumer.sync_consumer import Consumer
+    from raftlog.client.consumer.sync_table import Table
     from raftlog.client.processing.outcome import Processing
     from raftlog.client.processing.work import Work
-    from raftlog.client.queue.blocking import Queue
+    from raftlog.client.producer.sync_producer import Producer
     from raftlog.client.queue.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
+    from raftlog.client.queue.sync_queue import Queue
     from raftlog.client.queue.task_admin import TaskAdmin, TaskDetails, Unfinished
-    from raftlog.client.runs.blocking import Run
-    from raftlog.client.sync.consumer import Consumer
-    from raftlog.client.sync.producer import Producer
-    from raftlog.client.sync.table import Table
+    from raftlog.client.runs.sync_run import Run
     from raftlog.config import QueueConfig
     from raftlog.record.types import Record
     from raftlog.record.value_types import ReadT, ValueT
     from raftlog.serde import Serde
-    from raftlog.units import Span
+    from raftlog.util.units import Span
 
 __all__ = [
     "Bootstrap",
@@ -134,7 +134,7 @@ class Log(BlockingMethods):
             ConfigError: Settings are unknown, out of range, or contradict each other.
         """
         # imported here because programs that only list topics need neither the record codec nor pydantic
-        from raftlog.client.sync.producer import Producer
+        from raftlog.client.producer.sync_producer import Producer
         from raftlog.config import ProducerConfig
 
         config = ProducerConfig.model_validate(settings)
@@ -164,7 +164,7 @@ class Log(BlockingMethods):
             ConfigError: Settings are unknown, out of range, or contradict each other.
             UnknownTopic, UnknownPartition: The topic or partition does not exist.
         """
-        from raftlog.client.sync.consumer import Consumer
+        from raftlog.client.consumer.sync_consumer import Consumer
         from raftlog.config import ConsumerConfig
 
         config = ConsumerConfig.model_validate(settings)
@@ -238,7 +238,7 @@ class Log(BlockingMethods):
 
     def _start_work(self, work: Work, fn: Callable[[Record], Any]) -> Processing:
         """Start one worker in this process."""
-        from raftlog.client.processing.thread_processing import ThreadProcessing
+        from raftlog.client.processing.sync_processing import ThreadProcessing
         from raftlog.client.queue.task_source import source_for
 
         client = self._connected()
@@ -274,7 +274,7 @@ class Log(BlockingMethods):
         return self._queue(topic, QueueConfig.model_validate(settings))
 
     def _queue(self, topic: str, config: QueueConfig) -> Queue:
-        from raftlog.client.queue.blocking import Queue
+        from raftlog.client.queue.sync_queue import Queue
 
         client = self._connected()
         self._call(client.cluster.topic(validate_topic_name(topic), timeout=CALL_TIMEOUT_S))
@@ -307,7 +307,7 @@ class Log(BlockingMethods):
             UnknownTopic: The topic does not exist.
             ConfigError: An argument has the wrong type.
         """
-        from raftlog.client.sync.table import Table
+        from raftlog.client.consumer.sync_table import Table
 
         table = Table(self, validate_topic_name(topic), value_deserializer, key_serde)
         self._call(self._connected().cluster.topic(topic, timeout=CALL_TIMEOUT_S))
@@ -341,7 +341,7 @@ class Log(BlockingMethods):
             PermissionDenied: The user is not allowed to create, read, write or delete the run's topic, or to
                 use its transactional id, which is ``raftlog.runs/`` followed by the run's name.
         """
-        from raftlog.client.runs.blocking import Run
+        from raftlog.client.runs.sync_run import Run
         from raftlog.serde import json
 
         client = self._connected()

@@ -14,7 +14,7 @@ from typing import Any, Generic, Literal, TypedDict, TypeVar
 
 from raftlog.record.types import TopicPartition
 from raftlog.record.value_types import Deserializes, ValueT
-from raftlog.units import Size, Span
+from raftlog.util.units import Size, Span
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -47,29 +47,30 @@ class ProducerSettings(TypedDict, total=False):
     """Settings, as in :class:`raftlog.config.ProducerConfig`:
 
     - semantics = None: The delivery semantics, which imply other settings. A setting that contradicts them is
-      refused.
-    - acks = 'all': all: a majority of the replicas acknowledges each record, and the producer is idempotent.
-      0: records are sent once, and not acknowledged.
-    - linger_ms = 5: How long a batch that is not full waits for more records. It does not wait if somebody
-      waits for its result, or for room in the buffer.
-    - batch_bytes = 262144: A batch is sent when it has reached this size, uncompressed. A larger record gets
-      its own batch. ``send_batch`` makes batches of up to 1 MiB, unless this is set.
-    - buffer_bytes = 67108864: Limit for the records that are not acknowledged yet, in all partitions
-      together. ``send`` blocks above it.
+      rejected.
+    - acks = 'all': With "all", a majority of the replicas acknowledges each record, and the producer is
+      idempotent. With 0, records are sent once and not acknowledged.
+    - linger_ms = 5: How long a batch that is not full waits for more records. The batch is sent immediately
+      if a caller is waiting for its result or for room in the buffer.
+    - batch_bytes = 262144: A batch is sent when it reaches this size before compression. A larger record gets
+      its own batch. Unless this is set, ``send_batch`` builds batches of up to 1 MiB.
+    - buffer_bytes = 67108864: The maximum total size of unacknowledged records, across all partitions.
+      ``send`` blocks when the limit is reached.
     - compression = 'lz4': How batches are compressed: lz4, zstd or none.
-    - delivery_timeout_ms = 120000: A record is acknowledged, or has failed, within this time after ``send``.
-    - request_timeout_ms = 10000: How long to wait for the response to one attempt.
-    - max_block_ms = 60000: How long ``send`` may wait for room in the buffer, or for a topic's metadata. Then
-      it raises BufferFull or the reason.
-    - max_in_flight = 5: Batches in flight per partition, whose order is kept at any value. At most 5, because
-      a partition remembers the last five of each producer.
-    - key_serializer = None: Makes bytes of keys: a function, or one of ``raftlog.serde``. None: keys are
-      bytes.
-    - value_serializer = None: The same for values.
+    - delivery_timeout_ms = 120000: A record is either acknowledged or fails within this time after ``send``.
+    - request_timeout_ms = 10000: How long to wait for the response to a single produce attempt.
+    - max_block_ms = 60000: How long ``send`` may wait for room in the buffer or for a topic's metadata. After
+      that it raises BufferFull, or the error that kept it from getting the metadata.
+    - max_in_flight = 5: The maximum number of batches in flight per partition. Order is preserved at any
+      value. The limit is 5 because a partition remembers only the last five batches of each producer.
+    - key_serializer = None: Converts keys to bytes. Pass a function or a serde from ``raftlog.serde``. By
+      default, keys must already be bytes.
+    - value_serializer = None: Converts values to bytes. Pass a function or a serde from ``raftlog.serde``. By
+      default, values must already be bytes.
     - transactional_id = None: Identifies a transactional producer across restarts. A new producer with the
       same id fences the old one.
-    - transaction_timeout_ms = 60000: The coordinator aborts a transaction that is open for longer. Its
-      producer gets TransactionTimedOut, and can begin the next one.
+    - transaction_timeout_ms = 60000: The coordinator aborts a transaction that stays open for longer than
+      this. The producer then gets TransactionTimedOut, and can begin the next transaction.
     """
 
     semantics: Literal["at-most-once", "at-least-once", "exactly-once"] | None
@@ -92,44 +93,47 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
     """Settings, as in :class:`raftlog.config.ConsumerConfig`:
 
     - semantics = None: The delivery semantics, which imply other settings. A setting that contradicts them is
-      refused.
+      rejected.
     - group = None: The consumer group, whose members share the topics' partitions.
-    - assign = None: Read only these partitions. Without ``group`` and ``assign`` a consumer reads all
+    - assign = None: Read only these partitions. A consumer with neither ``group`` nor ``assign`` reads all
       partitions.
-    - isolation = 'read_committed': read_uncommitted: also records of open and aborted transactions.
-    - auto_offset_reset = 'earliest': Where to begin in a partition without a committed offset, or whose
-      committed offset no longer exists, as after the topic was deleted and created again. none: raise
-      OffsetOutOfRange. A group that begins at the latest record commits that offset, and reads partitions
-      that are added later from their beginning.
-    - auto_commit = False: Commit what was processed, so that it is processed at least once. Records count as
-      processed when the program asks for the next ones, and when it closes the consumer. Positions are
-      committed every few seconds, and before a partition is given up. Without this setting only ``commit()``
-      does that.
-    - enable_auto_commit = False: ``poll`` commits the offsets of its records before it returns them, so they
-      are processed at most once. Most programs want ``auto_commit``.
+    - isolation = 'read_committed': The isolation level. With "read_uncommitted", the consumer also reads the
+      records of open and aborted transactions.
+    - auto_offset_reset = 'earliest': Where to start in a partition that has no committed offset, or whose
+      committed offset no longer exists (for example, after the topic was deleted and recreated). "none"
+      raises OffsetOutOfRange. A group that starts at the latest record commits that offset, and reads
+      partitions that are added later from their beginning.
+    - auto_commit = False: Commit offsets automatically after processing, which gives at-least-once semantics.
+      Records count as processed when the program polls for the next ones or closes the consumer. Offsets are
+      committed every few seconds, and before a partition is revoked. Without this setting, only ``commit()``
+      commits them.
+    - enable_auto_commit = False: Make ``poll`` commit the offsets of its records before it returns them,
+      which gives at-most-once semantics. Most programs want ``auto_commit`` instead.
     - session_timeout_ms = 30000: A member that sends no heartbeats for this long is removed from the group.
-      Heartbeats are sent in the background. When a process ends its connection breaks, and the member is
-      removed after a second; so this setting matters only if a process hangs or the network fails.
-    - rebalance_timeout_ms = 300000: A consumer gives up a partition that is to move to another member at its
-      next ``poll``, ``commit`` without offsets, or ``close``. If that takes longer than this, the partition
-      is taken from it.
-    - assignor = 'uniform': How the group's partitions are assigned. uniform: evenly, and then with the fewest
-      moves. sticky: with the fewest moves. The setting of the member that joined last counts.
-    - on_assigned = None: Called with a list of the partitions that the consumer gets, before it reads them,
-      so that it can seek there. Like the next two it is called by ``poll`` and similar methods, on their
-      thread, and they raise its exceptions.
-    - on_revoked = None: Called with the partitions that move to another member, so that the consumer can
-      commit their offsets before.
-    - on_lost = None: Called with partitions that the consumer has lost, and other members may read already.
-      Default: ``on_revoked``.
-    - value_deserializer = None: Reads values: a function, or one of ``raftlog.serde``. None: values are
-      bytes. Keys always are.
-    - max_poll_records = 500: The most records that ``poll`` returns, unless its argument says otherwise.
-    - fetch_bytes_max = 8388608: The most bytes of one fetch from a broker. A single batch may be larger.
-    - partition_fetch_bytes = 1048576: The most bytes of one partition in a fetch.
-    - prefetch_bytes = 33554432: Fetching pauses while more bytes are fetched and not yet returned by
-      ``poll``, in all partitions together.
-    - fetch_wait_ms = 500: How long a broker waits for new records before it answers a fetch with none.
+      Heartbeats are sent in the background. When a process exits, its connection breaks and the member is
+      removed after a second, so this setting matters only if a process hangs or the network fails.
+    - rebalance_timeout_ms = 300000: How long a consumer may take to release a partition that is moving to
+      another member. The consumer releases it in its next ``poll``, ``commit`` without offsets, or ``close``.
+      After this timeout, the partition is taken away from it.
+    - assignor = 'uniform': How the group's partitions are assigned. "uniform" balances them evenly first, and
+      then minimises moves. "sticky" minimises moves. The group uses the setting of the member that joined
+      last.
+    - on_assigned = None: Called with the list of newly assigned partitions before the consumer reads them, so
+      that it can seek in them. Like ``on_revoked`` and ``on_lost``, it runs inside ``poll`` and similar
+      methods, on the caller's thread, and its exceptions propagate from those methods.
+    - on_revoked = None: Called with the partitions that are about to move to another member, so that the
+      consumer can commit their offsets first.
+    - on_lost = None: Called with the partitions that the consumer has lost, which other members may already
+      be reading. Defaults to ``on_revoked``.
+    - value_deserializer = None: Converts values from bytes. Pass a function or a serde from
+      ``raftlog.serde``. By default, values are returned as bytes. Keys are always returned as bytes.
+    - max_poll_records = 500: The maximum number of records that ``poll`` returns, unless its argument
+      overrides this.
+    - fetch_bytes_max = 8388608: The maximum size of one fetch from a broker. A single batch may exceed it.
+    - partition_fetch_bytes = 1048576: The maximum number of bytes that a fetch returns for one partition.
+    - prefetch_bytes = 33554432: Fetching pauses while more than this many bytes, across all partitions, have
+      been fetched but not yet returned by ``poll``.
+    - fetch_wait_ms = 500: How long a broker waits for new records before it sends an empty fetch response.
     - request_timeout_ms = 10000: How long to wait for a response, in addition to ``fetch_wait_ms``.
     """
 
@@ -159,26 +163,27 @@ class ProcessSettings(TypedDict, total=False):
     """Settings, as in :class:`raftlog.config.ProcessConfig`:
 
     - semantics = 'exactly-once': The delivery semantics.
-    - retries = 3: How often the function is called again for a record for which it has raised an exception.
-      With "at-most-once" it is 0 unless it is set, because each call may have effects.
-    - on_error = 'dead-letters': What becomes of a record for which the function still raises, or whose
-      outputs are refused. dead-letters: it goes to that topic. raise: the worker stops there, and ``wait()``
-      raises ProcessingFailed.
-    - order = 'partition': partition: the workers share the partitions, and each partition's records are
-      processed in their order. none: they share the records, so there may be any number of workers. key: the
-      same, and one record of a key is processed at a time, in their order.
-    - dead_letters = None: The dead-letter topic, for records for which the function still raises. Default:
-      the source's name with ".dead" appended. It is created if it does not exist.
-    - batch_records = 500: The most records in a transaction.
-    - batch_bytes = 1048576: A batch with so many bytes of values does not wait for more records.
+    - retries = 3: How many times the function is retried for a record on which it raised an exception. With
+      "at-most-once" the default is 0, because each call may have side effects.
+    - on_error = 'dead-letters': What to do with a record on which the function still raises after all
+      retries, or whose outputs are rejected. With "dead-letters", the record goes to the dead-letter topic.
+      With "raise", the worker stops at that record, and ``wait()`` raises ProcessingFailed.
+    - order = 'partition': How the work is divided. With "partition", the workers divide the partitions, and
+      each partition's records are processed in order. With "none", they divide the records, so there can be
+      any number of workers. "key" is like "none", but records with the same key are processed one at a time,
+      in order.
+    - dead_letters = None: The dead-letter topic, for records on which the function still raises after all
+      retries. Defaults to the source's name with ".dead" appended. The topic is created if it does not exist.
+    - batch_records = 500: The maximum number of input records in one transaction.
+    - batch_bytes = 1048576: A batch stops waiting for more records once its values total this many bytes.
     - batch_ms = 5: How long a batch that is not full waits for more records.
-    - transaction_timeout_ms = 15000: A transaction is open only while its results are written. If a worker
-      dies meanwhile, readers of the topic wait for this long, unless a worker with the same
-      ``transactional_id`` replaces it.
-    - transactional_id = None: Identifies this worker, so that it can continue at once when it is started
-      again. Only one worker may have it at a time. Default: a new one at each start.
-    - consumer = {}: Further settings of the consumer.
-    - producer = {}: Further settings of the producer.
+    - transaction_timeout_ms = 15000: The transaction timeout. A transaction is open only while its results
+      are being written. If a worker dies during that time, readers of the topic wait for this long, unless a
+      worker with the same ``transactional_id`` replaces it.
+    - transactional_id = None: Identifies this worker, so that it can resume immediately after a restart. Only
+      one worker may use an id at a time. By default, a new id is generated at each start.
+    - consumer = {}: Additional settings for the consumer.
+    - producer = {}: Additional settings for the producer.
     - actor_options = {}: Options of the workers' Ray actors, such as ``num_cpus``, if there are several
       workers.
     - on_step = None: Called after each step of a batch: "polled", "transformed", "sent", "committed". For
@@ -204,22 +209,25 @@ class ProcessSettings(TypedDict, total=False):
 class QueueSettings(TypedDict, Generic[ValueT], total=False):
     """Settings, as in :class:`raftlog.config.QueueConfig`:
 
-    - group = 'workers': Each task goes to one worker of each group.
-    - serde = None: Makes bytes of tasks and results, and reads them: one of ``raftlog.serde``, or an object
-      with ``serialize`` and ``deserialize``. None: both are bytes.
-    - retries = 3: How often a task is tried again. After that it goes to the topic of dead letters.
-    - retry_delay = 1.0: Seconds until a task that has failed is tried again; each time twice as long, up to
-      an hour.
-    - time_limit = None: Seconds after which a task counts as failed and others get it. None: a worker has its
-      tasks for as long as it lives.
-    - dead_letters = None: The topic for tasks that fail for good. Default: the queue's name with ".dead"
-      appended. It is created if it does not exist.
-    - order = 'none': key: one task of a key at a time, in the order in which they were put there. priority:
-      those that were put with a higher one first. All workers of the group need the same setting.
-    - rate_limit = None: So many tasks begin in a second, at all workers together. All of them need the same
-      setting.
-    - key_rate_limit = None: The same for the tasks of each key. Other keys do not wait for them.
-    - results = 'keep': none: nobody asks what tasks have come to, so there is no topic of results.
+    - group = 'workers': The worker group. Each task is delivered to one worker in each group.
+    - serde = None: Converts tasks and results to and from bytes. Pass a serde from ``raftlog.serde``, or an
+      object with ``serialize`` and ``deserialize``. By default, tasks and results are bytes.
+    - retries = 3: How many times a failed task is retried before it goes to the dead-letter topic.
+    - retry_delay = 1.0: The delay in seconds before a failed task is retried. It doubles with each retry, up
+      to an hour.
+    - time_limit = None: The number of seconds after which a task counts as failed and is delivered to another
+      worker. By default, a worker keeps its tasks for as long as it is alive.
+    - dead_letters = None: The dead-letter topic, for tasks that fail permanently. Defaults to the queue's
+      name with ".dead" appended. The topic is created if it does not exist.
+    - order = 'none': The order in which tasks are delivered. With "key", tasks with the same key run one at a
+      time, in the order in which they were enqueued. With "priority", tasks with a higher priority go first.
+      All workers of the group must use the same setting.
+    - rate_limit = None: The maximum number of tasks that start per second, across all workers. All workers
+      must use the same setting.
+    - key_rate_limit = None: The maximum number of tasks that start per second for each key. A throttled key
+      does not delay other keys.
+    - results = 'keep': Whether the results of tasks are kept. With "none" they are discarded, and no results
+      topic is created.
     """
 
     group: str

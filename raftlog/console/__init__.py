@@ -37,14 +37,15 @@ To add a page called "Greetings":
 3. Add the module to the console's import layers in ``pyproject.toml``, and test it in ``tests/console`` with
    the ``browser`` fixture. For an example, see commit fc09ce0, which adds three pages.
 
-To let a page change the cluster, write an action in ``actions/``, add it to ``ACTIONS`` in ``action_routes.py``, and
-open its dialog with ``act`` from ``static/action.js``. ``tests/console/test_actions.py`` runs both the action
-and its equivalent shell command, and compares their effects.
+To let a page change the cluster, write an action in ``actions/``, add it to ``ACTIONS`` in
+``action_routes.py``, and open its dialog with ``act`` from ``static/action.js``.
+``tests/console/test_actions.py`` runs both the action and its equivalent shell command, and compares their
+effects.
 
 The modules form layers, and each imports only from the layers below it. From top to bottom: ``server``; the
-pages, ``action_routes`` and ``guard``; ``actions``; helpers shared by pages, such as ``listing`` and ``site``;
-``response_cache``, ``commands`` and ``sampler``; ``series``. The ``records`` page reads with ``record_scan`` and
-``record_follow``, which use ``record_rows`` to turn batches into rows.
+pages, ``action_routes`` and ``guard``; ``actions``; helpers shared by pages, such as ``listing`` and
+``site``; ``response_cache``, ``commands`` and ``sampler``; ``series``. The ``records`` page reads with
+``record_scan`` and ``record_follow``, which use ``record_rows`` to turn batches into rows.
 """
 
 from __future__ import annotations

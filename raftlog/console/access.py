@@ -18,7 +18,7 @@ from raftlog.security.acl_syntax import (
     describe_resource,
 )
 from raftlog.security.acls import ANY_HOST, Acl, Pattern
-from raftlog.units import format_size
+from raftlog.util.units import format_size
 
 if TYPE_CHECKING:
     from raftlog.client.admin.security import QuotaDescription, SecurityDescription

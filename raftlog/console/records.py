@@ -24,8 +24,8 @@ from raftlog.console.record_rows import DETAIL_BYTES, record_at, to_display_data
 from raftlog.console.record_scan import Scan
 from raftlog.console.site import SITE, Site, json_response
 from raftlog.errors import ConfigError, OffsetOutOfRange, RaftlogError
-from raftlog.names import validate_topic_name
 from raftlog.record.search import Filter, Pattern, encode_pattern, parse_pattern
+from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
     from raftlog.client.extension import PartitionView, TopicView

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, get_args, get_origin
 import msgspec
 
 from raftlog.config import Settings
-from raftlog.units import format_setting
+from raftlog.util.units import format_setting
 
 _NO_EFFECT_DESCRIPTION: Final = "A Kafka setting that raftlog stores and shows, but that has no effect."
 _UNKNOWN_DESCRIPTION: Final = "A setting from a newer release of raftlog."

@@ -12,7 +12,7 @@ from aiohttp import web
 from raftlog.console.commands import CommandBuilder
 from raftlog.console.response_cache import ResponseCache
 from raftlog.errors import ConfigError, ConnectionLost
-from raftlog.units import format_size
+from raftlog.util.units import format_size
 
 if TYPE_CHECKING:
     from raftlog import aio

@@ -16,7 +16,7 @@ from raftlog.console.listing import paginate
 from raftlog.console.sampler import Sample
 from raftlog.console.settings import setting_rows
 from raftlog.console.site import SITE, json_response
-from raftlog.units import format_setting
+from raftlog.util.units import format_setting
 
 routes = web.RouteTableDef()
 

@@ -214,8 +214,8 @@ def decide(
         observed: The observed state of nodes, brokers and leaders.
         now_ms: The current time, on the same clock as ``observed.away_since_ms``.
         policy: The limits and timeouts to apply.
-        work: The partition state cached by an :class:`~raftlog.controller.work_tracker.WorkTracker`. If None, all
-            partitions are scanned.
+        work: The partition state cached by an :class:`~raftlog.controller.work_tracker.WorkTracker`. If None,
+            all partitions are scanned.
 
     Returns:
         Actions that are safe to carry out in any order, only in part, or twice.

@@ -23,8 +23,9 @@ BROKERS_MAX: Final = 100
 TARGET_REPLICAS_PER_BROKER: Final = 2000
 TARGET_CPU_USAGE: Final = 0.6
 TARGET_DISK_USAGE: Final = 0.6
-"""The target maximum for the average disk usage of brokers. ``TARGET_REPLICAS_PER_BROKER`` and ``TARGET_CPU_USAGE`` do the same
-for replicas and CPU. The headroom lets the cluster absorb the loss of a third of its brokers.
+"""The target maximum for the average disk usage of brokers. ``TARGET_REPLICAS_PER_BROKER`` and
+``TARGET_CPU_USAGE`` do the same for replicas and CPU. The headroom lets the cluster absorb the loss of a
+third of its brokers.
 """
 _PERMANENT_NODES_MIN: Final = 3
 _VOTERS: Final = 5

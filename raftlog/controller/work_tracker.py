@@ -51,8 +51,8 @@ class WorkTracker:
         self._reports: dict[int, Sequence[LedPartitionRow]] = {}
         self._leader_reports: dict[int, LedPartitionRow] = {}
         self._are_reports_shared = False
-        """True if an observation holds a reference to ``_leader_reports``, which must then be copied before it is
-        modified.
+        """True if an observation holds a reference to ``_leader_reports``, which must then be copied before
+        it is modified.
         """
         self._dirty: set[_Key] = set()
         self._unconverged: dict[_Key, Partition] = {}

@@ -31,8 +31,8 @@ from raftlog.data.planning import SAMPLE_BYTES, sample_offsets, with_size_estima
 from raftlog.data.reading import Fetched, Sample, measure
 from raftlog.data.spans import Span, Where, resolve
 from raftlog.errors import ConfigError, CorruptBatch, DataNotFound, RaftlogError
-from raftlog.names import validate_topic_name
 from raftlog.record.frame import Buffer
+from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
     from raftlog.client.extension import ClusterClient

@@ -29,10 +29,10 @@ from raftlog.data.groups import committed_offsets
 from raftlog.data.reading import TABLE_BYTES, Sample, fetch, measure
 from raftlog.data.spans import Span, Where, resolve
 from raftlog.errors import ConfigError, OffsetOutOfRange
-from raftlog.names import validate_topic_name
 from raftlog.record.frame import Buffer
 from raftlog.record.gap import offsets_between
 from raftlog.record.types import TopicPartition
+from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
     from raftlog import Log
@@ -92,7 +92,8 @@ def find_spans(
         raise OffsetOutOfRange(
             f"{error.message}: records were removed before group {group!r} processed them",
             **error.details,
-            hint=f"to skip them without reading any record twice, call {_format_reset_calls(group, overtaken)}",
+            hint="to skip them without reading any record twice, "
+            f"call {_format_reset_calls(group, overtaken)}",
         ) from error
 
 

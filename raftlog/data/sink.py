@@ -64,9 +64,9 @@ from raftlog.errors import (
     StaleOffsets,
     TransactionAborted,
 )
-from raftlog.names import validate_topic_name
 from raftlog.schemas.keys import Keys
 from raftlog.schemas.schema_arguments import schema_of
+from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
     import pyarrow as pa

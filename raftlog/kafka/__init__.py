@@ -15,10 +15,10 @@ To support a new request, write a handler and add it to the table in :mod:`raftl
   fields that this version lacks. Use the field names of kio's newest version: ``throttle_time``, not
   ``throttle_time_ms``.
 - A handler reaches the brokers only through its :class:`raftlog.kafka.session.Session`. ``ask`` sends a
-  request to any broker, ``call`` sends one to this broker, and ``router.send_to_leader`` sends one to the leader of a
-  log. The session also exposes the metadata (``image``) and this broker's ``replicas``. Changes to topics,
-  users or the cluster go through :func:`raftlog.kafka.controller.change_metadata`. A long poll must end when
-  ``session.interrupted`` is done.
+  request to any broker, ``call`` sends one to this broker, and ``router.send_to_leader`` sends one to the
+  leader of a log. The session also exposes the metadata (``image``) and this broker's ``replicas``. Changes
+  to topics, users or the cluster go through :func:`raftlog.kafka.controller.change_metadata`. A long poll
+  must end when ``session.interrupted`` is done.
 - If a handler raises a RaftlogError, it becomes the response's ``error_code``. If the response has only
   per-topic or per-partition errors, the handler must catch the errors itself and convert them with
   :func:`raftlog.kafka.errors.error_code`.

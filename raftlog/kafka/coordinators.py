@@ -140,7 +140,8 @@ def transaction_error(
         error: the coordinator's error.
         version: the version of the request.
         fenced_since_version: the first version of the request that supports PRODUCER_FENCED.
-        abortable_since_version: the first version of the request that supports TRANSACTION_ABORTABLE (KIP-890).
+        abortable_since_version: the first version of the request that supports TRANSACTION_ABORTABLE
+            (KIP-890).
     """
     is_abort = isinstance(error, TransactionAborted)  # The abort did not come from the producer itself.
     if is_abort and version >= abortable_since_version:

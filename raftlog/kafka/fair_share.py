@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from raftlog.broker.partitions.deliveries import Deliveries
-from raftlog.broker.partitions.task_queues import TaskQueue
+from raftlog.broker.queues.deliveries import Deliveries
+from raftlog.broker.queues.task_queues import TaskQueue
 from raftlog.errors import RaftlogError
 from raftlog.record.runs import OFFSET_MAX
 

@@ -66,8 +66,8 @@ DESCRIPTIONS: Final[Mapping[str, str]] = {
     _OFFSET_RESET: "Where the group starts in a partition: earliest, latest, or by_duration:PnDTnHnMn.nS "
     "(that long ago).",
     _ISOLATION: "The group receives only committed records.",
-    _LOCK_DURATION: "How long a member holds the lock on a record before the record may be delivered to other "
-    "members.",
+    _LOCK_DURATION: "How long a member holds the lock on a record before the record may be delivered to "
+    "other members.",
     _SESSION: "A member that sends no heartbeat for this long is removed from the group.",
     _HEARTBEAT: "How often members send heartbeats.",
     _ATTEMPTS: "The maximum number of times that a record is delivered.",

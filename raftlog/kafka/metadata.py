@@ -23,10 +23,10 @@ from raftlog.kafka.encoding import I16, I32, NO_TAGS, length, text
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.permissions import authorized_operations, topic_denials
 from raftlog.kafka.session import Session
-from raftlog.names import validate_topic_name
 from raftlog.net.frames import Buffer
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.image import Topic
+from raftlog.util.names import validate_topic_name
 
 _NO_ID: Final = UUID(int=0)
 _NOT_REQUESTED: Final = -(2**31)
@@ -155,7 +155,8 @@ class _Writer:
     Attributes:
         alive: the ids of the brokers that are up.
         wants_operations: whether the request asks for the client's authorized operations on each topic.
-        cache_key: a cache key that covers the request options which affect the response, apart from the topics.
+        cache_key: a cache key that covers the request options which affect the response, apart from the
+            topics.
     """
 
     def __init__(self, session: Session, request: Any) -> None:

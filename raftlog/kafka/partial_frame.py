@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftlog.buffers import uninitialized_buffer
 from raftlog.net.frames import GROWTH_BYTES, INBOX_BYTES, Buffer
+from raftlog.util.buffers import uninitialized_buffer
 
 _DIRECT_BYTES: Final = INBOX_BYTES // 2
 """Once this many bytes of a large request have arrived, the rest is received directly into the request's

@@ -30,7 +30,6 @@ from raftlog.kafka.items import Row, failure, serve_each
 from raftlog.kafka.session import Session
 from raftlog.kafka.setting_texts import UNLIMITED_VALUES, setting_texts
 from raftlog.kafka_settings import Kind
-from raftlog.names import validate_topic_name
 from raftlog.net.frames import Buffer
 from raftlog.net.rpc_cluster import ConfigureTopicRequest
 from raftlog.security.acls import CLUSTER_NAME, Operation, Resource
@@ -38,6 +37,7 @@ from raftlog.security.reserve import HEAVY_USER_THRESHOLD, is_only_reserve_left
 from raftlog.state.image import Topic
 from raftlog.state.metadata import GROUPS_WITH_SETTINGS_MAX
 from raftlog.state.metadata_commands import ChangeGroupSettings
+from raftlog.util.names import validate_topic_name
 
 TOPIC: Final = 2
 BROKER: Final = 4

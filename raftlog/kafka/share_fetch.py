@@ -19,9 +19,9 @@ from typing import Any, Final, NamedTuple
 
 from kio.schema.errors import ErrorCode
 
-from raftlog.broker.partitions.deliveries import DeliveredTasks, Deliveries, DeliveryRules
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.broker.partitions.task_queues import TaskQueue
+from raftlog.broker.queues.deliveries import DeliveredTasks, Deliveries, DeliveryRules
+from raftlog.broker.queues.task_queues import TaskQueue
 from raftlog.broker.requests.fetch import FETCH_BYTES_MAX, WAIT_MS_MAX
 from raftlog.broker.requests.offsets import find_record
 from raftlog.broker.requests.queue_permissions import QueueRights

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from typing import Any, Final, TypeAlias
 
 from raftlog.broker.coordinators.group_offsets import refusal
-from raftlog.broker.partitions.task_queues import TaskQueue, TaskQueues
+from raftlog.broker.queues.task_queues import TaskQueue, TaskQueues
 from raftlog.errors import ProtocolError
 from raftlog.kafka.session import Session
 from raftlog.security.acls import Operation, Resource

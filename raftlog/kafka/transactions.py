@@ -41,7 +41,6 @@ from raftlog.kafka.partitions import find_topic_id, partition_error
 from raftlog.kafka.permissions import topic_denials
 from raftlog.kafka.producer_ids import allocate_producer_id
 from raftlog.kafka.session import Session
-from raftlog.names import ID_LENGTH_MAX
 from raftlog.net.rpc_transactions import (
     EndTransactionRequest,
     EnlistRequest,
@@ -50,6 +49,7 @@ from raftlog.net.rpc_transactions import (
 )
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.transactions import Identity, Target
+from raftlog.util.names import ID_LENGTH_MAX
 
 logger = logging.getLogger("raftlog.kafka")
 

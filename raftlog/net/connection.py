@@ -9,7 +9,6 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from raftlog.ensure import ensure
 from raftlog.errors import (
     ConfigError,
     ConnectionLost,
@@ -34,6 +33,7 @@ from raftlog.net.rpc import OneWay, Request
 from raftlog.net.stream import FrameStream, Limits, logger
 from raftlog.net.tls import ClientTls, is_encrypted
 from raftlog.security.credentials import ClientLogin, Credentials
+from raftlog.util.ensure import ensure
 
 R = TypeVar("R", bound=msgspec.Struct)
 Answered = Callable[[R | None, memoryview | None, RaftlogError | None], None]

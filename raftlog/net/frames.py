@@ -23,9 +23,9 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from raftlog.buffers import uninitialized_buffer
-from raftlog.ensure import ensure
 from raftlog.errors import ProtocolError
+from raftlog.util.buffers import uninitialized_buffer
+from raftlog.util.ensure import ensure
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 

@@ -1,6 +1,6 @@
 """RPCs with which the metadata leader creates an archive cut (a snapshot of the whole cluster).
 
-See ``raftlog.broker.hosting.cut_maker``. As in ``rpc``, new fields are added at the end.
+See ``raftlog.broker.archiving.cuts.cut_maker``. As in ``rpc``, new fields are added at the end.
 
 Each request carries the leader's term and the number of its attempt. Brokers reject requests of an earlier
 attempt.

@@ -13,7 +13,6 @@ from typing import Any, Final, Protocol, cast
 
 import msgspec
 
-from raftlog.ensure import ensure
 from raftlog.errors import (
     AuthenticationFailed,
     Busy,
@@ -48,6 +47,7 @@ from raftlog.net.tls import ServerTls, is_encrypted, is_private
 from raftlog.security.client_quotas import FETCHED, LOOP_TIME, PRODUCED, ClientQuotas
 from raftlog.security.login import OAUTHBEARER, Attempt, Authenticator
 from raftlog.security.users import TRUSTED, Client
+from raftlog.util.ensure import ensure
 
 _REPORT_S: Final = 10.0
 """The minimum interval between log lines about handshakes that were aborted to make room for new

@@ -169,8 +169,8 @@ class FrameStream(asyncio.BufferedProtocol):
         """Write one frame. ``size`` is the size of ``payload``, whose buffers must not be modified
         afterwards.
 
-        ``skip_batching`` means that the caller expects no other frame in this event loop iteration, so no write
-        batching is set up.
+        ``skip_batching`` means that the caller expects no other frame in this event loop iteration, so no
+        write batching is set up.
         """
         if self._corked:
             collected = self._collected

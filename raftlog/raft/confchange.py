@@ -15,9 +15,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftlog.ensure import ensure
 from raftlog.errors import ConfigError
 from raftlog.raft.types import ConfState
+from raftlog.util.ensure import ensure
 
 
 def enter(current: ConfState, voters: Iterable[int], learners: Iterable[int], version: int = 0) -> ConfState:

@@ -16,9 +16,9 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from raftlog.ensure import ensure
 from raftlog.raft.types import ConfState, Entry
 from raftlog.record.frame import Buffer, FrameKind
+from raftlog.util.ensure import ensure
 
 _decoder = msgspec.msgpack.Decoder(ConfState)
 

@@ -17,8 +17,8 @@ from __future__ import annotations
 
 from collections import deque
 
-from raftlog.ensure import ensure
 from raftlog.raft.types import Message
+from raftlog.util.ensure import ensure
 
 
 class Durability:

@@ -199,8 +199,8 @@ def _arm_campaign_timer(node: Node, wait_in_rank_delays: int) -> None:
     the voter's rank.
 
     Args:
-        wait_in_rank_delays: How long to wait for responses, in multiples of ``rank_delay_ms``. A vote takes two disk
-            syncs, and a pre-vote takes none.
+        wait_in_rank_delays: How long to wait for responses, in multiples of ``rank_delay_ms``. A vote takes
+            two disk syncs, and a pre-vote takes none.
     """
     if node.now_ms < node.fast_retry_until_ms:
         delay = node.config.rank_delay_ms

@@ -9,7 +9,6 @@ response may cover several appends.
 
 from __future__ import annotations
 
-from raftlog.ensure import ensure
 from raftlog.raft import amnesia, quiescence
 from raftlog.raft.log import UNKNOWN_CRC, LogDiverged
 from raftlog.raft.node import Node
@@ -22,6 +21,7 @@ from raftlog.raft.types import (
     Role,
     Snapshot,
 )
+from raftlog.util.ensure import ensure
 
 
 def handle_append(node: Node, message: AppendRequest) -> None:

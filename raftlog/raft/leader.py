@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from raftlog.ensure import ensure
 from raftlog.raft import heartbeats, quiescence, transfer
 from raftlog.raft.confchange import leave
 from raftlog.raft.confstack import encode_conf
@@ -19,6 +18,7 @@ from raftlog.raft.proposals import append_entry, track_members
 from raftlog.raft.quorum import is_voter, quorum_index
 from raftlog.raft.types import AppendRequest, AppendResponse, Entry, HeartbeatResponse, LoadRequest, Role
 from raftlog.record.frame import FrameKind
+from raftlog.util.ensure import ensure
 
 
 def become_leader(node: Node) -> None:

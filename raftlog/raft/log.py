@@ -17,9 +17,9 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 
-from raftlog.ensure import ensure
 from raftlog.raft.config import RecoveredLog
 from raftlog.raft.types import ENTRY_BYTES, Entry
+from raftlog.util.ensure import ensure
 
 UNKNOWN_CRC = -1
 

@@ -22,7 +22,6 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
-from raftlog.ensure import ensure
 from raftlog.raft.config import RaftConfig, RecoveredLog
 from raftlog.raft.confstack import ConfStack
 from raftlog.raft.durability import Durability
@@ -32,6 +31,7 @@ from raftlog.raft.progress import Progress
 from raftlog.raft.quorum import is_voter, voter_ids
 from raftlog.raft.types import LEADER, Entry, HardState, LoadRequest, Message, Role
 from raftlog.record.frame import CONF
+from raftlog.util.ensure import ensure
 
 NEVER: Final = 2**62
 """The deadline of a node that has no timer running."""
@@ -149,8 +149,9 @@ class Node:
         self.deadline_ms = NEVER
         self.leader_heard_ms = now_ms
         self.broker_heard_ms = 0
-        """When the host last heard from the broker of the leader or of the expected leader (``expected_winner``), as
-        far as it has reported. This time only delays votes and campaigns. Nothing else depends on it.
+        """When the host last heard from the broker of the leader or of the expected leader
+        (``expected_winner``), as far as it has reported. This time only delays votes and campaigns. Nothing
+        else depends on it.
         """
         self.quiet = False
         """True while the node is quiesced: it has no deadline and sends nothing (see ``quiescence``)."""

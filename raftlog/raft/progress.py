@@ -21,7 +21,7 @@ from collections import deque
 from enum import Enum
 from typing import Final
 
-from raftlog.ensure import ensure
+from raftlog.util.ensure import ensure
 
 
 class ProgressState(Enum):
@@ -162,8 +162,8 @@ class Progress:
     def rejected(self, index: int, match_hint: int) -> bool:
         """Record that the follower rejected the append whose ``prev_index`` was ``index``.
 
-        ``match_hint`` is the highest index at which the logs can still match. Returns False, and changes nothing,
-        if the rejection is stale because the message was sent before the last state transition.
+        ``match_hint`` is the highest index at which the logs can still match. Returns False, and changes
+        nothing, if the rejection is stale because the message was sent before the last state transition.
         """
         if self.state is ProgressState.REPLICATE:
             stale = index <= self.match  # The follower has acknowledged this index since.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftlog.ensure import ensure
 from raftlog.errors import Busy, NotLeader
 from raftlog.raft.confchange import enter
 from raftlog.raft.confstack import encode_conf
@@ -13,6 +12,7 @@ from raftlog.raft.progress import Progress
 from raftlog.raft.quorum import is_voter
 from raftlog.raft.types import LEADER, Entry
 from raftlog.record.frame import CONF, FRAME_HEADER_BYTES, Buffer
+from raftlog.util.ensure import ensure
 
 
 def require_leader(node: Node) -> None:

@@ -21,7 +21,6 @@ import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from raftlog.ensure import ensure
 from raftlog.raft import (
     amnesia,
     election,
@@ -61,6 +60,7 @@ from raftlog.raft.types import (
     VoteResponse,
 )
 from raftlog.record.frame import Buffer
+from raftlog.util.ensure import ensure
 
 
 def _never(_replica: int) -> int:

@@ -1,9 +1,9 @@
 """Converts Avro values to columns, and columns to Avro values.
 
 The fast path uses polars, which reads Avro files, in which values follow each other without any end marker.
-Each value is therefore followed by a sentinel number that no writer can predict (see :class:`_PolarsReader`). If a
-value is longer or shorter than its schema says, the sentinels reveal it, so row i is always value i. Values
-that polars cannot read are decoded one by one with fastavro.
+Each value is therefore followed by a sentinel number that no writer can predict (see :class:`_PolarsReader`).
+If a value is longer or shorter than its schema says, the sentinels reveal it, so row i is always value i.
+Values that polars cannot read are decoded one by one with fastavro.
 
 Each value names its own writer schema, which can be any schema in the registry. A bad schema invalidates only
 the rows of the values that name it.
@@ -297,7 +297,8 @@ def _steps(written: Avro, wanted: Avro) -> list[int | pa.Scalar]:
     missing there.
 
     Raises:
-        UnsupportedByPolars: The conversion needs more of Avro's resolution rules than simple type promotion and defaults.
+        UnsupportedByPolars: The conversion needs more of Avro's resolution rules than simple type promotion
+            and defaults.
     """
     there = {each["name"]: (number, each["type"]) for number, each in enumerate(written["fields"])}
     steps: list[int | pa.Scalar] = []

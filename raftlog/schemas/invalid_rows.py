@@ -10,7 +10,9 @@ from raftlog.record.arrow import Booleans, np, pa
 SMALL_RANGE_ROWS: Final = 64
 """Ranges of up to this many rows are not subdivided, because decoding them one by one is just as fast."""
 DENSE_ERROR_DISTANCE: Final = 4
-"""If two invalid rows are closer than this, the next :data:`SMALL_RANGE_ROWS` rows are marked without being searched."""
+"""If two invalid rows are closer than this, the next :data:`SMALL_RANGE_ROWS` rows are marked without being
+searched.
+"""
 PARTS: Final = 8
 
 Attempt: TypeAlias = Callable[[int, int], Any]

@@ -63,7 +63,9 @@ class _FloatWithDigits(float):
 
 
 def _parse_float_with_digits(text: str) -> float:
-    """Parse a JSON number. If a plain float would lose digits, return a ``_FloatWithDigits`` that keeps them."""
+    """Parse a JSON number. If a plain float would lose digits, return a ``_FloatWithDigits`` that
+    keeps them.
+    """
     number = _finite(text)
     if (len(text) <= _DIGITS_KEPT and abs(number) >= float_info.min) or _are_same(repr(number), text):
         return number

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftlog.ensure import ensure
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.arrow import Booleans, np, pa
 from raftlog.record.layout import read_varint, varint
@@ -16,6 +15,7 @@ from raftlog.schemas.framing import begin_with_zero
 from raftlog.schemas.invalid_rows import mark_rejected_rows
 from raftlog.schemas.registry import ID_BYTES
 from raftlog.schemas.value_schema import Decoded, ValueSchema, take_rows
+from raftlog.util.ensure import ensure
 
 try:
     import ptars

@@ -22,6 +22,8 @@ from raftlog.telemetry.visible import redact_address, redact_error
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
+else:
+    Message = Any  # protobuf is optional, and ``typing.get_type_hints`` needs this name
 
 T = TypeVar("T")
 
@@ -168,7 +170,8 @@ class Connection:
             else:
                 found[key] = (
                     f"schema {key} is not a version of subject {subject!r}, and other lookups in registry "
-                    f"{self._shown_url} are paused, because values have referred to {MISSES_MAX} schemas that "
+                    f"{self._shown_url} are paused, because values have referred to {MISSES_MAX} schemas "
+                    "that "
                     "it does not have"
                 )
         return found
@@ -236,7 +239,8 @@ class Connection:
             if status in _NOT_FOUND and (code // 100 == status or (may_lack_path and code == status)):
                 raise UnknownSchema(f"registry {self._shown_url} has no {what}") from None
             raise ConnectionLost(
-                f"registry {self._shown_url} failed to return {what}: {status} {self._redact(error.error_message)}"
+                f"registry {self._shown_url} failed to return {what}: {status} "
+                f"{self._redact(error.error_message)}"
             ) from None
         except Exception as error:  # noqa: BLE001  # of its HTTP library, which differs from release to release
             raise ConnectionLost(

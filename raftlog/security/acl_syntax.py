@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Final
 
 from raftlog.errors import ConfigError
-from raftlog.names import validate_topic_name
 from raftlog.security.acls import (
     ANY_HOST,
     ANY_NAME,
@@ -26,6 +25,7 @@ from raftlog.security.acls import (
 )
 from raftlog.security.users import ANONYMOUS, ANYONE, TRUSTED
 from raftlog.telemetry.visible import shell_word
+from raftlog.util.names import validate_topic_name
 
 EVERYBODY: Final = "everybody"
 """The keyword for the principal User:*, which a shell would expand as a file name pattern."""
@@ -159,7 +159,8 @@ def parse_operations(text: str, resource: Resource) -> list[Operation]:
         word = describe_operation(operation)
         if word not in applicable:
             raise ConfigError(
-                f"{word} does not apply to a {_KEYWORD_BY_RESOURCE[resource]}: the operations are {', '.join(applicable)}"
+                f"{word} does not apply to a {_KEYWORD_BY_RESOURCE[resource]}: the operations are "
+                f"{', '.join(applicable)}"
             )
     return found
 

@@ -108,8 +108,8 @@ class ClientQuotas:
     def fetch_bytes_max(self, client: Client, client_id: str, wanted: int) -> int:
         """Return the maximum size of a fetch response for a client that requests ``wanted`` bytes.
 
-        The limit is the rest of the client's burst allowance, but at least ``_FETCH_ALLOWANCE_MIN_S`` seconds' worth of its
-        quota.
+        The limit is the rest of the client's burst allowance, but at least ``_FETCH_ALLOWANCE_MIN_S``
+        seconds' worth of its quota.
         """
         bucket = self._find(client, client_id, FETCHED)
         if bucket is None:

@@ -23,10 +23,10 @@ from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResu
 from raftlog import Log, Queue, TaskStatus
 from raftlog.client.extension import FLUSH_GRACE_S, RUNNING
 from raftlog.errors import ConfigError, RequestTimeout, TaskCancelled, TaskFailed
-from raftlog.names import validate_topic_name
 from raftlog.serve.consumer import Consumer, Handler
 from raftlog.serve.messages import TASK_HEADER, decode, encode_call
 from raftlog.serve.settings import TaskQueueConfig
+from raftlog.util.names import validate_topic_name
 
 T = TypeVar("T")
 

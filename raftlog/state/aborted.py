@@ -20,8 +20,8 @@ import struct
 from bisect import bisect_left
 from typing import Final, NamedTuple
 
-from raftlog.ensure import ensure
 from raftlog.record.frame import Buffer
+from raftlog.util.ensure import ensure
 
 _RANGE: Final = struct.Struct(">qhqqq")
 

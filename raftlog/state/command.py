@@ -12,10 +12,10 @@ from typing import Any, ClassVar, Generic, TypeVar
 
 import msgspec
 
-from raftlog.ensure import ensure
 from raftlog.errors import NeedsUpgrade
 from raftlog.raft.types import Entry
 from raftlog.record.frame import Buffer, FrameKind
+from raftlog.util.ensure import ensure
 
 
 class ApplyHalted(AssertionError):

@@ -15,8 +15,8 @@ the group leader, which is one of the members, computes the assignment, and the 
 The group epoch serves as their generation.
 
 A group can switch protocols while it has members. As long as at least one member uses the KIP-848 protocol,
-the group is *mixed*: the coordinator also assigns the partitions of the classic members, and ``classic_members``
-stores the assignors and subscriptions that those members sent.
+the group is *mixed*: the coordinator also assigns the partitions of the classic members, and
+``classic_members`` stores the assignors and subscriptions that those members sent.
 
 A transaction's offsets stay in ``pending`` until its marker (:class:`EndOffsets`) commits or drops them.
 Ended transactions are remembered, so that requests that arrive after the marker have no effect. If a producer
@@ -466,9 +466,9 @@ class GroupsState:
 
     ``groups`` maps each group id to its Group, and ``classic`` maps it to its ClassicGroup, if any. Three
     more dicts are keyed by group id and omit groups that have nothing to store: ``offsets`` (by topic id and
-    partition), ``static`` (static members by instance id) and ``classic_members`` (the classic members of a mixed
-    group, by member id). ``pending`` and ``ended`` are keyed by producer id. The values in these dicts are
-    immutable.
+    partition), ``static`` (static members by instance id) and ``classic_members`` (the classic members of a
+    mixed group, by member id). ``pending`` and ``ended`` are keyed by producer id. The values in these dicts
+    are immutable.
     """
 
     codec: ClassVar[CommandCodec[Command]] = CODEC

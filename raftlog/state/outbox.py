@@ -2,7 +2,7 @@
 
 A result is committed in the same command that finishes its task. Each result has a fixed sequence number of
 one idempotent producer, the *writer*. The results topic can therefore drop the duplicate if two leaders send
-the same result (``raftlog/broker/partitions/result_writer.py``).
+the same result (``raftlog/broker/queues/result_writer.py``).
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ A queue is a group that consumes a partition's records individually. Each record
                           ▲ start          returned: {41: (2 attempts, due at …)}
 
 The partition's own log records what is finished, so a task and its acknowledgement cannot disagree. Which
-worker holds which task is kept only in the leader's memory (``raftlog/broker/partitions/deliveries.py``).
+worker holds which task is kept only in the leader's memory (``raftlog/broker/queues/deliveries.py``).
 
 A transaction can also finish tasks. Until its marker arrives, those tasks are *staged*: they cannot be
 delivered to another worker, and an abort returns them to their previous state.

@@ -9,7 +9,7 @@ state says so, wherever the log ends after a leader change, a power failure or a
 is followed by a different batch is ignored, and the next leader announces the occurrence again.
 
 The state machine does not decide when a schedule is due, because that depends on clocks and time zone tables
-(``raftlog/broker/partitions/occurrences.py``).
+(``raftlog/broker/queues/occurrences.py``).
 """
 
 from __future__ import annotations

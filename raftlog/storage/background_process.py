@@ -41,8 +41,8 @@ Work: TypeAlias = Callable[[Disk, bytes], Awaitable[bytes]]
 
 
 async def run_in_process(open_disk: Callable[[Path], Disk], root: Path, work: Work, request: bytes) -> bytes:
-    """Implement ``Disk.run_in_subprocess`` with a child process. The child imports both callables by name, so they
-    must be defined at module level.
+    """Implement ``Disk.run_in_subprocess`` with a child process. The child imports both callables by name, so
+    they must be defined at module level.
 
     Args:
         open_disk: Opens the directory ``root`` in the child process.

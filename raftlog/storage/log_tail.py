@@ -14,11 +14,11 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 
-from raftlog.ensure import ensure
 from raftlog.raft.types import ENTRY_BYTES, Entry
 from raftlog.record.frame import BATCH, Buffer
 from raftlog.storage.segments.index import NO_TIMESTAMP
 from raftlog.storage.segments.segment import batch_fields, is_marker
+from raftlog.util.ensure import ensure
 
 _JOIN_BYTES = 16 << 10
 """Encoded entries below this size are joined with their neighbours before they are returned, because a

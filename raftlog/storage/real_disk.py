@@ -27,8 +27,6 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Final, ParamSpec, TypeVar
 
-from raftlog.buffers import uninitialized_buffer
-from raftlog.ensure import ensure
 from raftlog.errors import DataDirError, StorageFailed
 from raftlog.record.frame import Buffer
 from raftlog.storage import system_calls
@@ -36,6 +34,8 @@ from raftlog.storage.background_process import run_in_process
 from raftlog.storage.disk import Disk, DiskFile, Write
 from raftlog.storage.volatile_note import VolatileNote
 from raftlog.telemetry.counters import Latency
+from raftlog.util.buffers import uninitialized_buffer
+from raftlog.util.ensure import ensure
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from raftlog.portable_calls import is_only_open_descriptor
+from raftlog.util.portable_calls import is_only_open_descriptor
 
 STEP_BYTES: Final = 1 << 20
 _PAUSE_FACTOR: Final = 2

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import msgspec
 
-from raftlog.ensure import ensure
 from raftlog.errors import OffsetOutOfRange, RaftlogError
 from raftlog.raft.types import ConfState, Entry, HardState, Snapshot
 from raftlog.record.frame import CONF, SEGMENT_END, Buffer
@@ -42,6 +41,7 @@ from raftlog.storage.segments.segment import (
 )
 from raftlog.storage.snapshot_file import LogSnapshot
 from raftlog.storage.volumes.replica_volumes import ReplicaVolumes
+from raftlog.util.ensure import ensure
 
 if TYPE_CHECKING:
     from raftlog.storage.store import BrokerStore

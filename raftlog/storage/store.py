@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
-from raftlog.ensure import ensure
 from raftlog.errors import Closed, DamagedData, RaftlogError, StorageFailed, StorageFull
 from raftlog.raft.types import Append, HardState
 from raftlog.record.frame import Buffer
@@ -40,6 +39,7 @@ from raftlog.storage.segments.segment import Checkpoint, Segment, replica_folder
 from raftlog.storage.snapshot_file import LogSnapshot, parse_snapshot, read_snapshot, snapshot_path
 from raftlog.storage.volumes.reader import VolumeReader
 from raftlog.storage.volumes.replica_volumes import ReplicaVolumes
+from raftlog.util.ensure import ensure
 
 _DISK_SPACE: Final = "disk space"
 OnFault: TypeAlias = Callable[[RaftlogError | None], None]

@@ -16,11 +16,11 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Final
 
-from raftlog import portable_calls
 from raftlog.errors import DataDirLocked, RaftlogError, StorageFailed, StorageFull
 from raftlog.record.frame import Buffer
 from raftlog.storage.disk import Write
 from raftlog.storage.removal import remove_file
+from raftlog.util import portable_calls
 
 FOLDER_MODE: Final = 0o700
 _FILE_MODE: Final = 0o600
@@ -46,8 +46,8 @@ def _sync_error(error: OSError, path: str) -> StorageFailed:
 
 @contextlib.contextmanager
 def _storage_errors(path: str, *, allow_missing: bool = True) -> Iterator[None]:
-    """Translate OSError into StorageFull or StorageFailed. If ``allow_missing`` is set, FileNotFoundError passes
-    through unchanged.
+    """Translate OSError into StorageFull or StorageFailed. If ``allow_missing`` is set, FileNotFoundError
+    passes through unchanged.
     """
     try:
         yield

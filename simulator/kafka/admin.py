@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from kio.schema.errors import ErrorCode
 
-from simulator.history import Place
+from simulator.checks.history import Place
 from simulator.kafka.client import BACKOFF_SECONDS, Disconnected, KafkaClient
 from simulator.kafka.consumer import KafkaConsumer
 

@@ -26,7 +26,7 @@ from kio.serial import entity_reader, entity_writer
 from raftlog.errors import ConnectionLost
 from raftlog.kafka.entities import API_KEYS, make_entity
 from raftlog.net.network import Network
-from simulator.history import Place
+from simulator.checks.history import Place
 from simulator.kafka.invariants import KafkaInvariants
 
 BACKOFF_SECONDS: Final = 0.1

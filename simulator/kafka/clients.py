@@ -19,8 +19,9 @@ from typing import Final
 
 from raftlog.record.batch import Compression
 from raftlog.state.groups import Key
-from simulator.checker_delivery import AT_LEAST_ONCE, AT_MOST_ONCE
-from simulator.history import History, Outcome, Place, Read, Send
+from simulator.checks.delivery_rules import AT_LEAST_ONCE, AT_MOST_ONCE
+from simulator.checks.history import History, Outcome, Place, Read, Send
+from simulator.environment.sim_cluster import SimCluster
 from simulator.kafka.admin import KafkaAdmin, WantedTopic
 from simulator.kafka.classic_member import ClassicMember
 from simulator.kafka.client import KINDS, Disconnected, KafkaClient
@@ -32,7 +33,6 @@ from simulator.kafka.producer import KafkaProducer, SendFailed, Settings
 from simulator.kafka.profile import KafkaProfile
 from simulator.kafka.transactional_clients import COPIERS, TransactionalClients
 from simulator.kafka.transactions import classic
-from simulator.sim_cluster import SimCluster
 
 WAVE_MAX: Final = 30
 """Values that are sent to a partition before the producer waits for all results."""

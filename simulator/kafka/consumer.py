@@ -21,7 +21,7 @@ from kio.schema.errors import ErrorCode
 from raftlog.record.batch import BATCH_HEADER_BYTES, BatchHeader
 from raftlog.record.codec import decode_batch
 from raftlog.record.control import decode_marker
-from simulator.history import Place
+from simulator.checks.history import Place
 from simulator.kafka.client import BACKOFF_SECONDS, Disconnected, KafkaClient
 
 EARLIEST: Final = -2

@@ -11,7 +11,7 @@ stored bytes           a fetched batch has the bytes of the committed entry at i
 sequences              a producer that has given up no record is never told of a gap before its next one
 generations            members of one generation are told of one leader; once one of them has joined, an
                        older generation cannot commit offsets, unless the group mixes protocols.
-                       :mod:`simulator.ownership` checks that generations only grow
+                       :mod:`simulator.checks.ownership` checks that generations only grow
 deleted records        the log starts where a client has asked for it, or later
 changed topics         at the end, a topic has the partitions and settings that were asked for
 ====================== =================================================================================
@@ -26,9 +26,9 @@ from typing import Final
 from crc32c import crc32c
 
 from raftlog.record.frame import FRAME_VERSION, Buffer, FrameKind
-from simulator.history import Place
-from simulator.invariants import InvariantChecker
-from simulator.observed_state import Group, LoggedEntry, Violation
+from simulator.checks.history import Place
+from simulator.checks.invariants import InvariantChecker
+from simulator.checks.observed_state import Group, LoggedEntry, Violation
 
 _OFFSET: Final = struct.Struct(">q")
 _BEFORE_BATCH: Final = struct.Struct(">IBBQQQ")

@@ -1,5 +1,6 @@
-"""Kafka clients of runs in which all brokers and disks are lost (:mod:`simulator.total_loss`): feeders that
-write transactions, and a group that copies records, each exactly once."""
+"""Kafka clients of runs in which all brokers and disks are lost (:mod:`simulator.faults.total_loss`): feeders
+that write transactions, and a group that copies records, each exactly once.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +11,16 @@ from random import Random
 from typing import Final, Protocol, TypeVar
 
 from raftlog.record.frame import Buffer
-from simulator.history import Place
-from simulator.invariants import InvariantChecker
+from simulator.checks.history import Place
+from simulator.checks.invariants import InvariantChecker
+from simulator.checks.observed_state import Violation
+from simulator.environment.sim_cluster import SimCluster
 from simulator.kafka.classic_member import ClassicMember
 from simulator.kafka.client import KINDS, Disconnected, KafkaClient
 from simulator.kafka.consumer import KafkaConsumer
 from simulator.kafka.group import Refused
 from simulator.kafka.invariants import KafkaInvariants
 from simulator.kafka.transactions import TransactionalProducer, TransactionFailed, classic
-from simulator.observed_state import Violation
-from simulator.sim_cluster import SimCluster
 
 GROUP: Final = "kafka workers"
 _TIMEOUT_S: Final = 5.0

@@ -24,7 +24,7 @@ from kio.schema.errors import ErrorCode
 
 from raftlog.record.batch import NO_PRODUCER, NO_SEQUENCE, Compression
 from raftlog.record.codec import encode_batch
-from simulator.history import Place
+from simulator.checks.history import Place
 from simulator.kafka.client import BACKOFF_SECONDS, Disconnected, KafkaClient
 
 IN_FLIGHT_MAX: Final = 5

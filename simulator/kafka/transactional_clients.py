@@ -10,7 +10,7 @@ from contextlib import suppress
 from random import Random
 from typing import Final
 
-from simulator.history import History, Outcome, Send, Transaction
+from simulator.checks.history import History, Outcome, Send, Transaction
 from simulator.kafka.classic_member import ClassicMember
 from simulator.kafka.client import Disconnected, KafkaClient
 from simulator.kafka.consumer import Fetched, KafkaConsumer

@@ -22,7 +22,7 @@ from typing import Any, Final
 from kio.schema.errors import ErrorCode
 
 from raftlog.record.codec import encode_batch
-from simulator.history import Place
+from simulator.checks.history import Place
 from simulator.kafka.client import BACKOFF_SECONDS, Disconnected, KafkaClient, Kind
 from simulator.kafka.group import GroupMember
 

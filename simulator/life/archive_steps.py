@@ -10,11 +10,11 @@ from raftlog import aio
 from raftlog.archive.cuts import CUTS
 from raftlog.archive.volumes import VOLUMES, volume_name
 from raftlog.errors import DamagedData
-from simulator.haste import FRESH_S, KEPT_S, LOOK_S
+from simulator.checks.observed_state import Violation
+from simulator.environment.short_intervals import FRESH_S, KEPT_S, LOOK_S
 from simulator.life.programs import ORDERS, SEGMENTS, Programs
 from simulator.life.site import Site
 from simulator.life.trouble import Trouble
-from simulator.observed_state import Violation
 
 _AHEAD_MS: Final = 2 * 3_600_000
 """Local time that was taken for UTC."""

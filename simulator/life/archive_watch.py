@@ -6,7 +6,7 @@ from zlib import crc32
 
 from raftlog.archive.cuts import _CUT_MAGIC, _VERSION, CUTS, TAILS, Cut
 from raftlog.storage.checked_file import decode_checked_as
-from simulator.bucket import SimStore
+from simulator.environment.bucket import SimStore
 
 
 class ArchiveWatch:

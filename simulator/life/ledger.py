@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from simulator.observed_state import Violation
+from simulator.checks.observed_state import Violation
 
 
 class Place(NamedTuple):

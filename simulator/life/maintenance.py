@@ -8,10 +8,10 @@ from typing import Final
 
 from raftlog.controller.reconcile import Node
 from raftlog.errors import DataDirError
+from simulator.checks.observed_state import Violation
+from simulator.environment.sim_cluster import broker_name
 from simulator.life.programs import Programs
 from simulator.life.site import Site
-from simulator.observed_state import Violation
-from simulator.sim_cluster import broker_name
 
 _HANDOVER_S: Final = 10.0
 """How long a broker on a restarting node waits for others to take over its leaderships."""

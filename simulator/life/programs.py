@@ -23,10 +23,10 @@ from typing import Any, Final
 from raftlog import aio
 from raftlog.errors import CorruptBatch, LogTruncated, OffsetOutOfRange, RaftlogError
 from raftlog.record.types import Record
+from simulator.checks.observed_state import Violation
+from simulator.environment.loop import NoProgress
 from simulator.life.ledger import Ledger, Place
 from simulator.life.site import Site
-from simulator.loop import NoProgress
-from simulator.observed_state import Violation
 
 ORDERS: Final = "orders"
 SCRATCH: Final = "scratch"

@@ -11,10 +11,10 @@ from raftlog import aio
 from raftlog.archive.cuts import RUNNING, Cut, cut_name
 from raftlog.archive.volumes import VOLUMES, volume_name
 from raftlog.errors import DamagedData
+from simulator.checks.observed_state import Violation
 from simulator.life.programs import EVENTS, PARTITIONS, PAYMENTS, SCRATCH, Programs
 from simulator.life.site import Site
 from simulator.life.trouble import Trouble
-from simulator.observed_state import Violation
 
 BROKERS_MAX: Final = 5
 _LOST: Final = re.compile(r"(\w+)\[(\d+)\] lacks the records at offsets (\d+) to (\d+)")

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Collection
 from typing import Final
 
-from simulator.haste import UPKEEP, hurried
+from simulator.environment.short_intervals import UPKEEP, hurried
 from simulator.life.archive_steps import ArchiveSteps
 from simulator.life.maintenance import Maintenance
 from simulator.life.profile import LifeProfile

@@ -17,9 +17,9 @@ from raftlog.actors.broker_processes import ClusterSpec, RayNode
 from raftlog.actors.cluster_plan import ClusterPlan, plan_cluster
 from raftlog.archive.cuts import TAKEOVER, Cut
 from raftlog.archive.ownership import find_cut, record_archive_move, take
-from raftlog.broker.bootstrap.archive_claim import ArchiveClaim, Claim
+from raftlog.broker.archiving.restore.archive_claim import ArchiveClaim, Claim
+from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, read_metadata_log
-from raftlog.broker.bootstrap.takeover import Takeover
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.config import BrokerConfig
@@ -29,16 +29,16 @@ from raftlog.net.rpc import MetadataCommandRequest
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import MoveArchive
 from raftlog.storage.identity import Identity, load_identity
-from simulator.archive_faults import ARCHIVE
-from simulator.bucket import SimBucket
-from simulator.disk import SimDisk
+from simulator.checks.observed_state import Violation
+from simulator.environment.bucket import SimBucket
+from simulator.environment.disk import SimDisk
+from simulator.environment.loop import START_TIME, NoProgress
+from simulator.environment.sim_cluster import SimCluster, broker_name
+from simulator.faults.archive import ARCHIVE
+from simulator.faults.reassignments import Reassignments
 from simulator.life.archive_watch import ArchiveWatch
 from simulator.life.profile import LifeProfile
-from simulator.loop import START_TIME, NoProgress
-from simulator.next_cluster import restore, shut_down
-from simulator.observed_state import Violation
-from simulator.reassignments import Reassignments
-from simulator.sim_cluster import SimCluster, broker_name
+from simulator.workloads.next_cluster import restore, shut_down
 
 T = TypeVar("T")
 

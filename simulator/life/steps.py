@@ -11,6 +11,8 @@ from typing import Final
 from raftlog import aio
 from raftlog.errors import UnknownTopic
 from raftlog.state.metadata import FEATURE_LEVEL_MAX
+from simulator.checks.observed_state import Violation
+from simulator.environment.sim_cluster import broker_name
 from simulator.life.programs import (
     EVENTS,
     FLUSH_INTERVAL_S,
@@ -23,8 +25,6 @@ from simulator.life.programs import (
 )
 from simulator.life.site import OPERATOR, PATIENCE_S, Site
 from simulator.life.trouble import LONGEST_S, Trouble
-from simulator.observed_state import Violation
-from simulator.sim_cluster import broker_name
 
 BROKERS_MAX: Final = 6
 PARTITIONS_MAX: Final = 6

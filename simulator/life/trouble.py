@@ -6,10 +6,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from simulator.environment.loop import ConditionTimeout
+from simulator.environment.sim_cluster import broker_name
 from simulator.life.programs import Programs
 from simulator.life.site import Site
-from simulator.loop import ConditionTimeout
-from simulator.sim_cluster import broker_name
 
 LONGEST_S: Final = 3.0
 

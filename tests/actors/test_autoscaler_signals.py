@@ -10,7 +10,7 @@ import pytest
 
 from raftlog.actors import node_drain, worker_groups
 from raftlog.controller.sizing import WorkerGroup
-from simulator.loop import SimLoop
+from simulator.environment.loop import SimLoop
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from raftlog.controller.controller import Controller
 from raftlog.controller.reconcile import StartBroker
 from raftlog.errors import RaftlogError, RequestTimeout, StorageFailed
 from raftlog.version import software_version
-from simulator.loop import SimLoop
+from simulator.environment.loop import SimLoop
 
 NODE = RayNode("node", "192.0.2.1", "")
 

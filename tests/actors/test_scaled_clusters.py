@@ -20,9 +20,9 @@ from raftlog.client.admin.topics import Admin
 from raftlog.config import BrokerConfig
 from raftlog.controller.reconcile import Policy
 from raftlog.storage.identity import Identity, find_identity
-from simulator.disk import SimDisk
-from simulator.reassignments import Reassignments
-from simulator.sim_cluster import SimCluster, broker_name
+from simulator.environment.disk import SimDisk
+from simulator.environment.sim_cluster import SimCluster, broker_name
+from simulator.faults.reassignments import Reassignments
 
 SPEC = ClusterSpec("sim", None, "/data")
 POLICY = Policy(replace_after_ms=3_000, brokers=0)

@@ -11,8 +11,8 @@ import pytest
 from raftlog.archive.cut_retention import KEPT_MS, KeptCuts
 from raftlog.archive.cuts import RUNNING, TAKEOVER, Cut, Tail, create_cut, cut_name, newest_cut, read_cut
 from raftlog.errors import ArchiveUnavailable
-from simulator.bucket import SimBucket
-from simulator.sim_cluster import SimCluster
+from simulator.environment.bucket import SimBucket
+from simulator.environment.sim_cluster import SimCluster
 
 
 class World:

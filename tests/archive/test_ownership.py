@@ -10,13 +10,13 @@ import pytest
 
 from raftlog.archive.cuts import RUNNING, TAKEOVER, Cut, Tail, create_cut, newest_cut
 from raftlog.archive.ownership import check_archive_unused, check_owner, find_cut, save, take
-from raftlog.broker.archiving.archive import Archive
+from raftlog.broker.archiving.access.archive import Archive
 from raftlog.errors import ArchiveInUse, ArchiveTaken, DataNotNew
 from raftlog.raft.types import ConfState
 from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec
-from simulator.bucket import SimBucket
-from simulator.sim_cluster import SimCluster
+from simulator.environment.bucket import SimBucket
+from simulator.environment.sim_cluster import SimCluster
 
 SPEC = ReplicaSpec(1, "orders", bytes(16), 0, ConfState((1,)))
 VOLUME = Volume(0, 1, 1, 1, 1, 0, bytes(32), 0, 1, 0, 1)

@@ -28,7 +28,7 @@ from raftlog.record.codec import decode_batch, encode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.state.image import Partition
 from raftlog.state.metadata_commands import AlterPartition, TakeControl
-from simulator.sim_cluster import PORT, SimCluster, broker_name
+from simulator.environment.sim_cluster import PORT, SimCluster, broker_name
 
 TOPIC = "orders"
 RAW = "raw"

@@ -14,7 +14,7 @@ from raftlog.client.producer.core import ProducerCore
 from raftlog.config import BrokerConfig, ConsumerConfig, ProducerConfig
 from raftlog.record.gap import offsets_between
 from raftlog.record.types import Record, TopicPartition
-from simulator.sim_cluster import SimCluster, broker_name
+from simulator.environment.sim_cluster import SimCluster, broker_name
 
 TOPIC = "t"
 SEGMENT_BYTES = 64 << 10

@@ -22,8 +22,8 @@ from raftlog.errors import (
 from raftlog.net.connection import RpcConnection
 from raftlog.record.control import Marker
 from raftlog.storage.config import StorageConfig
-from simulator.disk import CrashMode
-from simulator.sim_cluster import broker_name
+from simulator.environment.disk import CrashMode
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import World, batch, outcome, values_of
 from tests.broker.coordinators.coordination_kit import CoordinatedWorld, visible
 

@@ -11,7 +11,7 @@ from raftlog.client.admin.topics import Admin
 from raftlog.errors import Busy, RaftlogError, RequestTimeout
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import ProducePartition, ProduceRequest
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
 
 PARTITIONS = 20

@@ -8,7 +8,7 @@ import pytest
 
 from raftlog.archive.cuts import RUNNING, newest_cut
 from raftlog.record.gap import GAP_OFFSETS, offsets_between
-from tests.broker.bootstrap.test_archive_restore import Archived
+from tests.broker.archiving.test_archive_restore import Archived
 
 SAVED, LOST, NEW = 10, 20, 30
 FIRST = SAVED + GAP_OFFSETS

@@ -19,9 +19,9 @@ from raftlog.controller.reconcile import Policy
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import BrokerHeartbeat, MetadataRequest
 from raftlog.state.metadata import MetadataState
-from simulator import sim_cluster
-from simulator.reassignments import Reassignments
-from simulator.sim_cluster import SimCluster, broker_name
+from simulator.environment import sim_cluster
+from simulator.environment.sim_cluster import SimCluster, broker_name
+from simulator.faults.reassignments import Reassignments
 from tests.broker.broker_kit import TOPIC, World
 
 VOTERS = set(range(5))

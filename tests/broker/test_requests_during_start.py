@@ -23,7 +23,7 @@ from raftlog.raft.types import Entry
 from raftlog.state.partition import PartitionState
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.replica_log import ReplicaLog
-from simulator.sim_cluster import PORT, SimCluster, broker_name
+from simulator.environment.sim_cluster import PORT, SimCluster, broker_name
 from tests.broker.broker_kit import RAW, World, batch
 
 

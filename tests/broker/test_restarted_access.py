@@ -11,7 +11,7 @@ from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import FetchPartition, FetchRequest, MetadataRequest, ProducePartition, ProduceRequest
 from raftlog.security.acls import Operation, Resource
 from raftlog.security.users import Client
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import RAW, TOPIC, World, batch
 from tests.broker.users_kit import ANN, acl, dial_as, outcome, set_acls
 

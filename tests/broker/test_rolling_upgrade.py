@@ -24,9 +24,9 @@ from raftlog.state.command import CommandCodec, CommandStruct
 from raftlog.state.metadata import FEATURE_LEVEL_MAX, MetadataState
 from raftlog.state.metadata_commands import COMMANDS, AllocateProducerIds, CreateTopic
 from raftlog.state.partition import ExpireProducers, SetLogStart
-from simulator import observed_state
-from simulator.loop import current_node
-from simulator.sim_cluster import broker_name
+from simulator.checks import observed_state
+from simulator.environment.loop import current_node
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import Host
 from tests.broker.replication.test_reconfiguration import Writer, check_records
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftlog.storage.identity import find_identity
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import Host
 
 

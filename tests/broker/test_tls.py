@@ -13,7 +13,7 @@ from raftlog.errors import TlsRequired
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
 from raftlog.state.metadata_commands import SetSecurity
-from simulator.sim_cluster import PORT, broker_name
+from simulator.environment.sim_cluster import PORT, broker_name
 from tests.broker.broker_kit import TOPIC, World
 
 

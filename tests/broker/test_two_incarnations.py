@@ -7,7 +7,7 @@ import pytest
 from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.start import start_broker
 from raftlog.errors import StaleIncarnation
-from simulator.sim_cluster import PORT, broker_name
+from simulator.environment.sim_cluster import PORT, broker_name
 from tests.broker.host_kit import Host
 from tests.broker.replication.test_reconfiguration import Writer, check_records
 

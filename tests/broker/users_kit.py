@@ -11,7 +11,7 @@ from raftlog.net.rpc import Request, Struct, WireError
 from raftlog.security.acls import ANY_HOST, CLUSTER_NAME, Acl, Operation, Pattern, Permission, Resource
 from raftlog.security.users import Client
 from raftlog.state.metadata_commands import ChangeAcls
-from simulator.sim_cluster import SimCluster, broker_name
+from simulator.environment.sim_cluster import SimCluster, broker_name
 from tests.broker.broker_kit import RAW, World
 
 ANN = "User:ann"

@@ -18,7 +18,7 @@ from waiting import until
 from raftlog import aio
 from raftlog.archive.cuts import Cut, newest_cut
 from raftlog.archive.open_bucket import open_bucket
-from raftlog.broker.bootstrap.takeover import Takeover
+from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.cluster.start_options import StartOptions

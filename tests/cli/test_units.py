@@ -11,13 +11,14 @@ from typing import get_args, get_type_hints
 import pytest
 
 import raftlog
-from raftlog import aio, units
+from raftlog import aio
 from raftlog.cli.main import app
 from raftlog.config import Settings
 from raftlog.environment import Environment
 from raftlog.errors import ConfigError
 from raftlog.security.settings import SecurityConfig
 from raftlog.serve.settings import TaskQueueConfig
+from raftlog.util import units
 
 COUNTS = {
     *("acks", "brokers", "brokers_per_node", "count", "cut", "epoch", "kafka_port", "lag_max", "level"),

@@ -17,7 +17,7 @@ from waiting import PATIENCE_S, until
 from raftlog import serde
 from raftlog.cli import work
 from raftlog.cli.main import app
-from raftlog.client.queue.blocking import Queue
+from raftlog.client.queue.sync_queue import Queue
 from raftlog.config import QueueConfig
 from raftlog.testing.local_cluster import LocalCluster
 from tests.client.queue import deployments

@@ -36,8 +36,8 @@ from raftlog.net.network import Runtime
 from raftlog.net.server import Reply, RpcServer, ServerConnection
 from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind
-from simulator.loop import SimLoop
-from simulator.network import SimNetwork
+from simulator.environment.loop import SimLoop
+from simulator.environment.network import SimNetwork
 from tests.client.fake_partition import FakePartition
 
 T = TypeVar("T")

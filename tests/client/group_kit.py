@@ -14,7 +14,7 @@ from raftlog.client.cluster.coordinators import GROUPS_TOPIC
 from raftlog.errors import RaftlogError
 from raftlog.record.partitioner import murmur2
 from raftlog.record.types import Record, TopicPartition
-from simulator.sim_cluster import SimCluster
+from simulator.environment.sim_cluster import SimCluster
 
 T = TypeVar("T")
 

@@ -25,11 +25,11 @@ from waiting import PATIENCE_S
 import raftlog
 from raftlog import aio
 from raftlog.client import log as log_module
+from raftlog.client.consumer.sync_consumer import Consumer
 from raftlog.client.producer.delivery import Delivery
-from raftlog.client.queue.blocking import Queue
-from raftlog.client.runs.blocking import Run
-from raftlog.client.sync.consumer import Consumer
-from raftlog.client.sync.producer import Producer, Transaction
+from raftlog.client.producer.sync_producer import Producer, Transaction
+from raftlog.client.queue.sync_queue import Queue
+from raftlog.client.runs.sync_run import Run
 from raftlog.errors import (
     AuthenticationFailed,
     BufferFull,

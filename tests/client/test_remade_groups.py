@@ -8,7 +8,7 @@ import pytest
 
 from raftlog import aio
 from raftlog.errors import GroupNotEmpty, StaleMember, TransactionAborted, UnknownTopic, UnstableOffsets
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.client.transaction_kit import OTHER, TOPIC, TransactionWorld
 
 PLACE = (OTHER, 0)

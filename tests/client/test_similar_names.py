@@ -8,8 +8,8 @@ import pytest
 
 import raftlog
 from raftlog.errors import UnknownGroup, UnknownTopic
-from raftlog.names import did_you_mean
 from raftlog.testing import LocalCluster
+from raftlog.util.names import did_you_mean
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.metadata.internal_topics import partition_of
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.state.transactions import Phase
-from simulator.sim_cluster import SimCluster
+from simulator.environment.sim_cluster import SimCluster
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ import pytest
 from pydantic import AfterValidator, TypeAdapter
 
 import raftlog
-from raftlog.deprecation import warn_deprecated
+from raftlog.compat.deprecation import warn_deprecated
 
 
 def test_the_warning_names_the_line_of_the_user() -> None:
@@ -33,4 +33,4 @@ def test_also_for_a_setting() -> None:
 def test_there_is_no_other_way() -> None:
     other = re.compile(r"warn\([^)]*(Deprecation|Future)Warning|@[\w.]*deprecated|deprecated=True")
     sources = Path(raftlog.__file__).parent.rglob("*.py")
-    assert [path.name for path in sources if other.search(path.read_text())] == ["deprecation.py"]
+    assert [path.name for path in sources if other.search(path.read_text())] == ["compat/deprecation.py"]

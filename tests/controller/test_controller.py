@@ -21,8 +21,8 @@ from raftlog.controller.reconcile import Node, Policy, StartBroker
 from raftlog.errors import Busy, ConfigError, InvalidReplicationFactor, ProtocolError, UnknownTopic
 from raftlog.net.rpc_cluster import ImageRequest, ReportRequest
 from raftlog.state.image import Topic
-from simulator.reassignments import CONTROLLER, SECOND_CONTROLLER, Reassignments
-from simulator.sim_cluster import SimCluster
+from simulator.environment.sim_cluster import SimCluster
+from simulator.faults.reassignments import CONTROLLER, SECOND_CONTROLLER, Reassignments
 
 POLICY = Policy(replace_after_ms=3_000, brokers=0)
 

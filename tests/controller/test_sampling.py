@@ -16,8 +16,8 @@ from raftlog.state.image import Broker, Partition, Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.telemetry import catalogue as c
 from raftlog.telemetry.catalogue import CLUSTER_METRICS, Metric
-from simulator.reassignments import Reassignments
-from simulator.sim_cluster import SimCluster
+from simulator.environment.sim_cluster import SimCluster
+from simulator.faults.reassignments import Reassignments
 
 TOPIC_ID = b"t" * 16
 logger = logging.getLogger("raftlog.controller")

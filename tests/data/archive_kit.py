@@ -15,8 +15,8 @@ from raftlog.config import BrokerConfig
 from raftlog.data.archive_spans import find_archived
 from raftlog.data.reading import read_span, schema_of
 from raftlog.record.columns import SCHEMA
-from simulator.bucket import SimBucket, SimStore
-from simulator.sim_cluster import SimCluster, broker_name
+from simulator.environment.bucket import SimBucket, SimStore
+from simulator.environment.sim_cluster import SimCluster, broker_name
 
 SMALL: Any = {"segment_bytes": 64 << 10}
 """Settings of a topic of which some hundred records fill several volumes."""

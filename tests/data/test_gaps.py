@@ -18,7 +18,7 @@ from raftlog.record.frame import Buffer, FrameKind
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import TopicPartition
 from raftlog.storage.segments.segment import batch_fields
-from tests.broker.bootstrap.test_archive_restore import Archived
+from tests.broker.archiving.test_archive_restore import Archived
 from tests.broker.test_gaps import FIRST, SAVED, lose, send, wait_for_cut
 from tests.data.archive_kit import read_archive, spans_in, write_objects
 

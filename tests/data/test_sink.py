@@ -225,7 +225,7 @@ def test_of_two_drivers_only_one_commits(log: raftlog.Log, monkeypatch: pytest.M
 DRIVER = """
 import os, pickle, signal, sys
 import ray, raftlog
-from raftlog.client.sync.producer import Transaction
+from raftlog.client.producer.sync_producer import Transaction
 from raftlog.data import sink
 
 address, bootstrap, when = sys.argv[1], sys.argv[2], sys.argv[3]

@@ -12,8 +12,8 @@ from raftlog.controller.reconcile import Policy
 from raftlog.controller.sampling import cluster_samples
 from raftlog.telemetry.catalogue import LATENCY_BOUNDARIES_S, Kind
 from raftlog.telemetry.counters import Latency
-from simulator.reassignments import CONTROLLER, Reassignments
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
+from simulator.faults.reassignments import CONTROLLER, Reassignments
 from tests.broker.coordinators.coordination_kit import CoordinatedWorld
 
 SCRAPE_S = 15

@@ -19,7 +19,7 @@ from raftlog.net.handshake import LocalIdentity
 from raftlog.net.rpc import ProducePartition, ProduceRequest
 from raftlog.security.credentials import Credentials
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES
-from simulator.sim_cluster import PORT, broker_name
+from simulator.environment.sim_cluster import PORT, broker_name
 from tests.broker.broker_kit import RAW, TOPIC, batch
 from tests.deploy.alert_kit import SCRAPE_S, ScrapedWorld
 

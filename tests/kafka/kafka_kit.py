@@ -12,7 +12,7 @@ from kio.index import load_request_schema, load_response_schema
 from kio.serial import entity_reader, entity_writer
 
 from raftlog.kafka.entities import API_KEYS, make_entity
-from simulator.sim_cluster import SimCluster, broker_name
+from simulator.environment.sim_cluster import SimCluster, broker_name
 
 
 def encode(name: str, version: int, correlation: int = 7, *, client_id: str = "test", **values: Any) -> bytes:

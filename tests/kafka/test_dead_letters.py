@@ -13,9 +13,9 @@ from raftlog.kafka.batches import batches_in
 from raftlog.kafka.dead_letters import ACCEPTS_DEAD_LETTERS, DELIVERY_LIMIT_EXCEEDED, REJECTED, RETRY_MS
 from raftlog.record.codec import BatchBuilder, decode_batch
 from raftlog.record.types import Record
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
-from tests.broker.partitions.queue_kit import describe, put
+from tests.broker.queues.queue_kit import describe, put
 from tests.kafka.share_kit import ACCEPT, GROUP, REJECT, RELEASE, Member, set_group
 
 LETTERS = "dlq.orders"

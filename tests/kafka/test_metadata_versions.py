@@ -10,7 +10,7 @@ import pytest
 from raftlog.config import BrokerConfig
 from raftlog.kafka.apis import APIS
 from raftlog.kafka.entities import API_KEYS
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World
 from tests.kafka.kafka_kit import SimClient
 

@@ -23,7 +23,7 @@ from raftlog.security.client_quotas import (
 )
 from raftlog.security.quotas import QuotaKey
 from raftlog.state.metadata_commands import SetQuota
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import RAW, TOPIC, World, batch
 from tests.broker.users_kit import dial_as
 from tests.kafka.kafka_kit import SimClient

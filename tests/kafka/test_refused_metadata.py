@@ -12,7 +12,7 @@ from raftlog.config import BrokerConfig
 from raftlog.kafka.session import ERROR_RESPONSE_INTERVAL_S
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.metadata_commands import SetSecurity
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import RAW, TOPIC, World
 from tests.broker.users_kit import acl, set_acls
 from tests.kafka.kafka_kit import SimClient

@@ -11,7 +11,7 @@ import pytest
 from raftlog import aio
 from raftlog.config import BrokerConfig
 from tests.broker.broker_kit import TOPIC, World
-from tests.broker.partitions.queue_kit import put
+from tests.broker.queues.queue_kit import put
 from tests.kafka.kafka_kit import SimClient
 from tests.kafka.share_kit import ACCEPT, GROUP, Member, set_group
 

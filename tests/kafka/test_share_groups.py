@@ -10,15 +10,15 @@ from uuid import UUID
 
 import pytest
 
-from raftlog.broker.partitions.deliveries import Deliveries
+from raftlog.broker.queues.deliveries import Deliveries
 from raftlog.config import BrokerConfig
 from raftlog.errors import ConfigError, DamagedData
 from raftlog.kafka import share_fetch
 from raftlog.kafka.group_settings import check_setting
 from raftlog.state.metadata import MetadataState
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import World, batch
-from tests.broker.partitions.queue_kit import Worker, describe, put
+from tests.broker.queues.queue_kit import Worker, describe, put
 from tests.client.queue.queue_world import QueueWorld
 from tests.kafka.share_kit import ACCEPT, GAP, REJECT, RELEASE, RENEW, Member, read, set_group
 

@@ -15,7 +15,7 @@ from raftlog.net.rpc_queues import OPEN, AlterQueueRequest
 from raftlog.security.acls import Operation, Resource
 from raftlog.security.users import ANONYMOUS, Client
 from tests.broker.broker_kit import TOPIC, World
-from tests.broker.partitions.queue_kit import put
+from tests.broker.queues.queue_kit import put
 from tests.broker.users_kit import acl, set_acls
 from tests.kafka.share_kit import GROUP, REJECT, Member, read, set_group
 from tests.kafka.test_dead_letters import LETTERS, letters

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog import names
+from raftlog.util import names
 from tools.reference.figures import WrongFigure, update_figures
 
 
@@ -25,7 +25,7 @@ from tools.reference.figures import WrongFigure, update_figures
 )
 def test_a_figure_is_written_anew(monkeypatch, name, value, before, after):
     monkeypatch.setattr(names, name.split()[0], value, raising=False)
-    page = f"Of 7, {{}}<!-- = raftlog.names.{name} --> at most."
+    page = f"Of 7, {{}}<!-- = raftlog.util.names.{name} --> at most."
     assert update_figures(page.format(before)) == page.format(after)
 
 
@@ -43,12 +43,12 @@ def test_defaults_of_settings_and_arguments(wrong, right):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("3<!-- = raftlog.names.GONE -->", "no number"),
-        ("3<!-- = raftlog.names.ADDRESS -->", "no number"),
-        ("3 s<!-- = raftlog.names.ID_LENGTH_MAX -->", "no unit"),
+        ("3<!-- = raftlog.util.names.GONE -->", "no number"),
+        ("3<!-- = raftlog.util.names.ADDRESS -->", "no number"),
+        ("3 s<!-- = raftlog.util.names.ID_LENGTH_MAX -->", "no unit"),
         ("3 MiB<!-- = task_queues.SILENT_SESSION_MS -->", "is in ms"),
         ("3<!-- = task_queues.SILENT_SESSION_MS -->", "is in ms"),
-        ("three<!-- = raftlog.names.ID_LENGTH_MAX -->", "no figure"),
+        ("three<!-- = raftlog.util.names.ID_LENGTH_MAX -->", "no figure"),
     ],
 )
 def test_what_does_not_fit_is_refused(text, message):

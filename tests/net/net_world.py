@@ -14,8 +14,8 @@ from raftlog.net.network import Runtime
 from raftlog.net.rpc import Produced, ProducePartition, ProduceRequest, ProduceResponse, Request, Struct
 from raftlog.net.server import Reply, RpcServer, ServerConnection
 from raftlog.net.stream import Limits
-from simulator.loop import SimLoop
-from simulator.network import SimNetwork
+from simulator.environment.loop import SimLoop
+from simulator.environment.network import SimNetwork
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftlog.net.rpc import RaftMessages
 from raftlog.net.stream import Limits
-from simulator.transport import SimTransport
+from simulator.environment.transport import SimTransport
 from tests.net.net_world import RpcWorld, broker, produce, produced
 
 KIB = 1024

@@ -21,11 +21,11 @@ from typing import Any
 
 import uvloop
 
-from raftlog.broker.bootstrap import open_files
-from raftlog.broker.bootstrap.gc_tuning import raise_gc_thresholds
 from raftlog.broker.broker import BrokerPlace
 from raftlog.broker.coordinators import transaction_coordinator
 from raftlog.broker.start import start_broker
+from raftlog.broker.tuning import open_files
+from raftlog.broker.tuning.gc_tuning import raise_gc_thresholds
 from raftlog.config import BrokerConfig
 from raftlog.errors import ForeignDataDir, RaftlogError
 from raftlog.net.network import real_runtime

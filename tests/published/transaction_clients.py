@@ -9,7 +9,7 @@ import threading
 from contextlib import suppress
 from typing import NoReturn
 
-from raftlog.client.sync.producer import Producer, Transaction
+from raftlog.client.producer.sync_producer import Producer, Transaction
 from raftlog.errors import RaftlogError
 from tests.published.client import Client
 from tests.published.plain_clients import value_of

@@ -11,7 +11,7 @@ import pytest
 from raftlog.security.acls import ANY_NAME, CLUSTER_NAME, Operation, Resource
 from raftlog.security.audit import LINES_MAX, REPEAT_S, Audit
 from raftlog.security.users import Client
-from simulator.loop import SimLoop
+from simulator.environment.loop import SimLoop
 
 ANN = Client("User:ann", "10.0.0.7")
 

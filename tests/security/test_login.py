@@ -18,7 +18,7 @@ from raftlog.security.login import CHECK_S, Attempt, Authenticator, Login, decod
 from raftlog.security.scram import HASHES, ScramClient, make_verifier
 from raftlog.security.settings import SecurityConfig
 from raftlog.security.users import User
-from simulator.loop import SimLoop
+from simulator.environment.loop import SimLoop
 
 FEW = 4096
 

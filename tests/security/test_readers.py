@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from raftlog.broker.partitions import deliveries, task_queues
+from raftlog.broker.queues import deliveries, task_queues
 from raftlog.broker.requests import fetch, queue_permissions, queue_requests
 from raftlog.config import BrokerConfig
 from raftlog.errors import ConfigError, InvalidTransaction, PermissionDenied, ProducerFenced, UnknownReplica
@@ -27,9 +27,9 @@ from raftlog.net.rpc_security import AlterUserRequest
 from raftlog.record.runs import Runs
 from raftlog.security.acls import Operation, Pattern, Resource
 from raftlog.security.users import Verifier
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
-from tests.broker.partitions.queue_kit import put
+from tests.broker.queues.queue_kit import put
 from tests.broker.users_kit import acl, dial_as, outcome, set_acls
 
 GROUP = "ann-1"

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from simulator.anomalies import Kind
-from simulator.checker import check
-from simulator.history import History, Outcome, Send
+from simulator.checks.anomalies import Kind
+from simulator.checks.checker import check
+from simulator.checks.history import History, Outcome, Send
 
 VALUES = [b"a", b"b", b"c", b"d"]
 

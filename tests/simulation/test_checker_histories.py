@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 import pytest
 
-from simulator.anomalies import Kind
-from simulator.checker import check
-from simulator.checker_delivery import AT_LEAST_ONCE, AT_MOST_ONCE
-from simulator.checker_transactions import components
-from simulator.history import History, Outcome, Send, Transaction
+from simulator.checks.anomalies import Kind
+from simulator.checks.checker import check
+from simulator.checks.delivery_rules import AT_LEAST_ONCE, AT_MOST_ONCE
+from simulator.checks.history import History, Outcome, Send, Transaction
+from simulator.checks.transaction_rules import components
 
 IN, OUT = "in/0", "out/0"
 

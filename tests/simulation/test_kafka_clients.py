@@ -6,15 +6,15 @@ import pytest
 
 from raftlog.kafka import connection
 from simulator import simulate
-from simulator.history import Outcome
+from simulator.checks.history import Outcome
+from simulator.checks.observed_state import Violation
 from simulator.kafka.client import KINDS
 from simulator.kafka.profile import KafkaProfile
 from simulator.kafka.transactional_clients import COPIERS
-from simulator.observed_state import Violation
-from simulator.pipeline import IN
-from simulator.pipeline_profile import PipelineProfile
 from simulator.swarm import Profile
-from simulator.workload import Workload
+from simulator.workloads.pipeline import IN
+from simulator.workloads.pipeline_profile import PipelineProfile
+from simulator.workloads.workload import Workload
 
 
 def calm(kind: int = 0) -> Workload:

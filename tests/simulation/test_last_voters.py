@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from raftlog.raft import election
-from simulator.last_voters import LastVoters
-from simulator.loop import NoProgress
-from simulator.sim_cluster import SimCluster
+from simulator.environment.loop import NoProgress
+from simulator.environment.sim_cluster import SimCluster
+from simulator.faults.last_voters import LastVoters
 
 
 def take_to_the_limit(brokers: int, seed: int) -> None:

@@ -10,8 +10,8 @@ import pytest
 from raftlog.errors import ConnectionLost, RequestTimeout, StorageFull
 from raftlog.net.handshake import encode_error
 from raftlog.net.rpc import Produced, ProduceResponse
-from simulator.late_duplicates import may_come_late, settle_batches
-from simulator.loop import SimLoop
+from simulator.environment.loop import SimLoop
+from simulator.faults.late_duplicates import may_come_late, settle_batches
 
 CASES: dict[str, tuple[Callable[[Any], object], bool]] = {
     "on its way": (lambda answer: None, False),

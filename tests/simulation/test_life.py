@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from simulator.checks.observed_state import Violation
 from simulator.life.ledger import Entry, Ledger, Place
 from simulator.life.profile import ARCHIVE_STEPS, STEPS, LifeProfile, draw_life
-from simulator.observed_state import Violation
 from simulator.run import Result, Verdict, run_once, shrink
 from simulator.swarm import Profile
 

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from simulator.loop import (
+from simulator.environment.loop import (
     WALL_EPOCH_MS,
     ConditionTimeout,
     Deadlock,

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 import pytest
 
 from raftlog.errors import ConnectionLost
-from simulator.loop import SimLoop, UnhandledError
-from simulator.network import NodeNetwork, SimNetwork
-from simulator.transport import SimTransport
+from simulator.environment.loop import SimLoop, UnhandledError
+from simulator.environment.network import NodeNetwork, SimNetwork
+from simulator.environment.transport import SimTransport
 
 
 class Peer(asyncio.Protocol):

@@ -12,10 +12,10 @@ from raftlog.config import TopicConfig
 from raftlog.raft.types import ConfState, Entry
 from raftlog.record.frame import FrameKind
 from raftlog.state.partition import SetLogStart, encode_command
-from simulator.damage_map import DamageMap, Extent
-from simulator.observed_state import Group, Member, Violation, is_quorum, overlap
+from simulator.checks.observed_state import Group, Member, Violation, is_quorum, overlap
+from simulator.faults.damage_map import DamageMap, Extent
 from simulator.swarm import Profile
-from simulator.workload import Workload
+from simulator.workloads.workload import Workload
 
 
 @pytest.mark.parametrize(

@@ -12,10 +12,10 @@ import pytest
 from raftlog.broker.replication.liveness import BrokerLiveness
 from raftlog.client.admin.topics import Admin
 from raftlog.config import BrokerConfig
+from simulator.environment.sim_cluster import SimCluster, broker_name
 from simulator.run import Verdict, run_once
-from simulator.sim_cluster import SimCluster, broker_name
 from simulator.swarm import Profile, draw
-from simulator.workload import Workload
+from simulator.workloads.workload import Workload
 
 TOPIC = "many"
 PARTITIONS = 60

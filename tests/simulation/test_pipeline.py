@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 
 from raftlog.broker.coordinators import transaction_coordinator
-from raftlog.client.aio.consumer import Consumer
+from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.config import BrokerConfig
 from raftlog.state.groups import Key
 from raftlog.state.partition import PartitionState
-from simulator.checker_delivery import AT_LEAST_ONCE, AT_MOST_ONCE
-from simulator.history import Outcome
-from simulator.observed_state import Violation
-from simulator.offset_committers import OffsetCommitter
-from simulator.pipeline import GROUP, IN
-from simulator.pipeline_profile import PipelineProfile, draw_pipeline
+from simulator.checks.delivery_rules import AT_LEAST_ONCE, AT_MOST_ONCE
+from simulator.checks.history import Outcome
+from simulator.checks.observed_state import Violation
 from simulator.swarm import Profile
-from simulator.workload import Workload
+from simulator.workloads.offset_committers import OffsetCommitter
+from simulator.workloads.pipeline import GROUP, IN
+from simulator.workloads.pipeline_profile import PipelineProfile, draw_pipeline
+from simulator.workloads.workload import Workload
 
 
 def calm(**pipeline: int | bool) -> Workload:

@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 
 from raftlog.client.cluster import handle
-from simulator.history import Outcome
-from simulator.pipeline_profile import PipelineProfile
+from simulator.checks.history import Outcome
 from simulator.run import Verdict, run_once
 from simulator.swarm import Profile, draw
-from simulator.workload import Workload
+from simulator.workloads.pipeline_profile import PipelineProfile
+from simulator.workloads.workload import Workload
 
 
 @pytest.mark.parametrize("seed", [5, 11])

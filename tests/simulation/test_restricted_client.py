@@ -12,10 +12,10 @@ from raftlog.broker.requests.permissions import PERMISSIONS, Needs
 from raftlog.net import rpc
 from raftlog.net.catalogue import REQUESTS
 from raftlog.net.rpc_queues import DescribeQueuesRequest
-from simulator import restricted_client
-from simulator.pipeline_profile import PipelineProfile
 from simulator.run import Verdict, run_once
 from simulator.swarm import Profile
+from simulator.workloads import restricted_client
+from simulator.workloads.pipeline_profile import PipelineProfile
 
 PROFILE = Profile(3, fault_count=4, values=60, is_restricted=True, weights={"kill": 1.0, "isolate": 1.0})
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftlog.kafka import dead_letters
-from simulator.queue_workers import QueueProfile
 from simulator.run import Verdict, run_once
 from simulator.swarm import Profile
+from simulator.workloads.queue_workers import QueueProfile
 
 PROFILE = Profile(
     1,

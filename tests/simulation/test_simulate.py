@@ -15,14 +15,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from simulator import mutations, planted_bugs, run, simulate
-from simulator.mutation import Mutation
-from simulator.mutations import MUTATIONS, PatchFailed, check_applies, patched_source
-from simulator.pipeline_profile import CLIENT_FAULTS
-from simulator.planting import Failure
+from simulator import run, simulate
+from simulator.planted import catalogue, runner
+from simulator.planted.catalogue import MUTATIONS, PatchFailed, check_applies, patched_source
+from simulator.planted.mutation import Mutation
+from simulator.planted.planting import Failure
 from simulator.run import Result, Verdict, run_once, shrink
 from simulator.swarm import CLOCK_FAULTS, ELASTIC_FAULTS, FAULTS, ISOLATED_LEADER, Profile, draw
-from simulator.workload import Workload
+from simulator.workloads.pipeline_profile import CLIENT_FAULTS
+from simulator.workloads.workload import Workload
 
 
 def rich(profile: Profile, verdict: Verdict = Verdict.GOOD, text: str = "") -> Result:
@@ -207,9 +208,9 @@ def test_a_mutation_that_no_longer_applies_is_an_error(source: str) -> None:
 @pytest.fixture
 def notes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     """Where outcomes are noted, next to the sources."""
-    for package in planted_bugs.PACKAGES:
+    for package in runner.PACKAGES:
         (tmp_path / package).mkdir()
-    monkeypatch.setattr(planted_bugs, "NOTES", tmp_path / "notes")
+    monkeypatch.setattr(runner, "NOTES", tmp_path / "notes")
     return tmp_path / "notes"
 
 
@@ -217,13 +218,13 @@ def notes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 @pytest.mark.usefixtures("notes")
 def test_a_planted_bug_is_found_in_a_process_of_its_own(capsys: pytest.CaptureFixture[str]) -> None:
     """The same run passes without the bug."""
-    assert planted_bugs.run_all(2, "an entry is committed when one replica has it") == []
+    assert runner.run_all(2, "an entry is committed when one replica has it") == []
     assert "correctness: durable before acknowledged" in capsys.readouterr().out
 
 
 def test_a_name_that_no_planted_bug_has_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(PatchFailed, match="no planted bug"):
-        planted_bugs.run_all(1, "no such bug")
+        runner.run_all(1, "no such bug")
     with pytest.raises(SystemExit):
         simulate.main(["--like", "no such bug"])
     assert "there is no planted bug 'no such bug'" in capsys.readouterr().err
@@ -246,12 +247,12 @@ class Planted:
         self.interrupted = -1
         self.tried: dict[str, list[int]] = {"a": [], "b": []}
         self.ran: list[int] = []
-        planted_bugs.write_kept({})
+        runner.write_kept({})
         bugs = [Mutation(name, "raftlog.raft.quorum", "return count // 2 + 1", "return 1") for name in "ab"]
-        monkeypatch.setattr(mutations, "MUTATIONS", bugs)
-        monkeypatch.setattr(planted_bugs, "plant", self._plant)
-        monkeypatch.setattr(planted_bugs, "run_once", self._without)
-        monkeypatch.setattr(planted_bugs, "worker_pool", ThreadPoolExecutor)  # sees what is replaced here
+        monkeypatch.setattr(catalogue, "MUTATIONS", bugs)
+        monkeypatch.setattr(runner, "plant", self._plant)
+        monkeypatch.setattr(runner, "run_once", self._without)
+        monkeypatch.setattr(runner, "worker_pool", ThreadPoolExecutor)  # sees what is replaced here
 
     def _plant(self, mutation: Mutation, seed: int) -> Failure | None:
         if seed == self.interrupted:
@@ -266,7 +267,7 @@ class Planted:
 
 @pytest.fixture
 def planted(monkeypatch: pytest.MonkeyPatch, notes: Path) -> Planted:
-    monkeypatch.setattr(planted_bugs, "KEPT_SEEDS", notes.with_name("kept.json"))
+    monkeypatch.setattr(runner, "KEPT_SEEDS", notes.with_name("kept.json"))
     return Planted(monkeypatch)
 
 
@@ -284,7 +285,7 @@ def test_after_a_planted_bug_that_is_not_found_the_others_are_tried(
 def test_the_search_for_a_bug_ends(
     planted: Planted, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(planted_bugs, "SEARCH_S", 0.0)
+    monkeypatch.setattr(runner, "SEARCH_S", 0.0)
     assert simulate.main(["--mutations", "--seeds", "6"]) == 7
     assert planted.tried == {"a": [], "b": []}
     assert "0 of 2 planted bugs were found" in capsys.readouterr().out
@@ -295,7 +296,7 @@ def test_a_rare_bug_keeps_no_other_waiting(
 ) -> None:
     planted.found_by = {"a": {9}, "b": {1}}
     clock = SimpleNamespace(monotonic=lambda: 10.0 * sum(map(len, planted.tried.values())))
-    monkeypatch.setattr(planted_bugs, "time", clock)
+    monkeypatch.setattr(runner, "time", clock)
     assert simulate.main(["--mutations", "--seeds", "10"]) == 0
     said = capsys.readouterr().out
     assert said.index("b: crash") < said.index("a: crash")
@@ -306,7 +307,7 @@ def test_a_bug_whose_source_has_changed_does_not_keep_others_from_being_tried(
     planted: Planted, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     gone = Mutation("gone", "raftlog.raft.quorum", "was never there", "")
-    monkeypatch.setattr(mutations, "MUTATIONS", [gone, *mutations.MUTATIONS])
+    monkeypatch.setattr(catalogue, "MUTATIONS", [gone, *catalogue.MUTATIONS])
     assert simulate.main(["--mutations", "--seeds", "6"]) == 7
     said = capsys.readouterr().out
     assert "DOES NOT APPLY  'gone': found 0 times in raftlog.raft.quorum" in said
@@ -323,7 +324,7 @@ def test_a_seed_that_fails_without_the_planted_bug_proves_nothing(
     said = capsys.readouterr().out
     assert "seed   3    FAILS WITHOUT A BUG: crash: why" in said
     assert "repeat with: python -m simulator --like b --seed 3 --trace" in said
-    assert planted_bugs.read_kept() == {"a": 2, "b": 5}
+    assert runner.read_kept() == {"a": 2, "b": 5}
 
 
 def test_the_seed_that_found_a_bug_is_kept_and_tried_first(
@@ -332,7 +333,7 @@ def test_the_seed_that_found_a_bug_is_kept_and_tried_first(
     assert simulate.main(["--mutations", "--seeds", "6"]) == 0
     assert planted.tried["b"] == [2, 0, 1, 3, 4, 5], "first the one that shows a bug in the same runs"
     assert "--keep" in capsys.readouterr().out
-    assert planted_bugs.read_kept() == {}, "nobody has asked for it"
+    assert runner.read_kept() == {}, "nobody has asked for it"
     assert simulate.main(["--mutations", "--seeds", "6", "--keep"]) == 0
     planted.tried, planted.ran = {"a": [], "b": []}, []
     assert simulate.main(["--mutations", "--seeds", "4"]) == 0
@@ -344,7 +345,7 @@ def test_the_seed_that_found_a_bug_is_kept_and_tried_first(
 def test_when_the_code_has_changed_another_seed_is_found(
     planted: Planted, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    planted_bugs.write_kept({"a": 4, "b": 5})
+    runner.write_kept({"a": 4, "b": 5})
     assert simulate.main(["--mutations", "--seeds", "6"]) == 0
     assert "seed   2    a: crash: found (kept is 4: --keep)" in capsys.readouterr().out
     assert planted.tried["a"] == [4, 5, 0, 1, 2]
@@ -372,13 +373,13 @@ def test_after_a_change_of_the_source_it_begins_anew(planted: Planted, notes: Pa
 
 def test_kept_seeds_are_those_of_planted_bugs() -> None:
     """After a bug was renamed, ``python -m simulator --mutations --keep`` writes them down again."""
-    assert planted_bugs.read_kept().keys() <= {mutation.name for mutation in MUTATIONS}
+    assert runner.read_kept().keys() <= {mutation.name for mutation in MUTATIONS}
 
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda each: each.name)
 def test_the_controller_of_a_shaped_run_wants_the_brokers_there_are(mutation: Mutation) -> None:
     """Else it never rests, and the run without the bug fails too."""
-    profile = mutations.shaped(mutation, draw(2))
+    profile = catalogue.shaped(mutation, draw(2))
     assert profile.policy.brokers == profile.brokers
 
 

@@ -21,10 +21,10 @@ from raftlog.storage import store
 from raftlog.storage.journal import scan
 from raftlog.storage.journal.scan import JournalScan
 from raftlog.storage.store import BrokerStore
-from simulator.history import History
+from simulator.checks.history import History
 from simulator.run import Verdict, run_once
 from simulator.swarm import Profile, draw
-from simulator.workload import Workload
+from simulator.workloads.workload import Workload
 
 SEEDS = (1, 5, 6, pytest.param(8, marks=pytest.mark.slow), 9, 11, 15, 35, 46)
 """Short ones with all kinds of faults. `make simulate` runs 500, and checks that what they were to meet, they

@@ -15,8 +15,8 @@ from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.segments.segment import batch_fields
 from raftlog.storage.store import BrokerStore
-from simulator.disk import CrashMode, SimDisk
-from simulator.loop import SimLoop
+from simulator.environment.disk import CrashMode, SimDisk
+from simulator.environment.loop import SimLoop
 
 T = TypeVar("T")
 

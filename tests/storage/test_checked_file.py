@@ -11,7 +11,7 @@ from raftlog.storage.checked_file import CHECKED_HEADER_BYTES, decode_checked, e
 from raftlog.storage.identity import Identity, find_identity, load_identity, store_identity
 from raftlog.storage.manifest import Manifest, load_manifest, store_manifest
 from raftlog.storage.snapshot_file import LogSnapshot, read_snapshot, write_snapshot
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import DISK_ID, run, spec
 
 IDENTITY = Identity(

@@ -19,7 +19,7 @@ from raftlog.storage.disk import Write
 from raftlog.storage.journal.format import parse_journal_name
 from raftlog.storage.store import BrokerStore
 from raftlog.storage.verify import verify
-from simulator.disk import SECTOR_BYTES, CrashMode, Op, SimDisk, Step, replay
+from simulator.environment.disk import SECTOR_BYTES, CrashMode, Op, SimDisk, Step, replay
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, grow, run, spec
 
 State = tuple[tuple[int, int], tuple[int, ...]]

@@ -16,7 +16,7 @@ from raftlog.storage.journal.files import JournalFile, JournalFiles
 from raftlog.storage.journal.format import SYNC_MARK_BYTES
 from raftlog.storage.store import BrokerStore
 from raftlog.storage.verify import verify
-from simulator.disk import CrashMode, SimDisk
+from simulator.environment.disk import CrashMode, SimDisk
 from tests.storage.storage_kit import (
     DISK_ID,
     SMALL,

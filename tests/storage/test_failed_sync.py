@@ -17,8 +17,8 @@ from raftlog.raft.types import HardState
 from raftlog.storage.disk import Write
 from raftlog.storage.real_disk import RealDisk
 from raftlog.storage.store import BrokerStore
-from simulator.disk import CrashMode, SimDisk
-from simulator.page_cache import PAGE_BYTES
+from simulator.environment.disk import CrashMode, SimDisk
+from simulator.environment.page_cache import PAGE_BYTES
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, grow, run, spec, submit
 
 # -- the simulated disk does what Linux does -----------------------------------------------------------------

@@ -19,7 +19,7 @@ from raftlog.storage.manifest import load_manifest
 from raftlog.storage.real_disk import RealDisk
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.store import BrokerStore
-from simulator.disk import CrashMode, Op, SimDisk, replay
+from simulator.environment.disk import CrashMode, Op, SimDisk, replay
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, grow, run, spec, submit
 
 INTERVAL_MS = 200

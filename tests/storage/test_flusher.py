@@ -12,7 +12,7 @@ import pytest
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.disk import PART_BYTES, Write
 from raftlog.storage.store import BrokerStore
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import DISK_ID, Writer, append, run, spec
 
 FRAME_BYTES = 40 << 10

@@ -14,7 +14,7 @@ from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.snapshot_file import LogSnapshot
 from raftlog.storage.store import BrokerStore
 from raftlog.storage.verify import verify
-from simulator.disk import CrashMode, SimDisk, replay
+from simulator.environment.disk import CrashMode, SimDisk, replay
 from tests.storage.storage_kit import (
     DISK_ID,
     SMALL,

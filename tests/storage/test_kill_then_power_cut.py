@@ -10,7 +10,7 @@ import pytest
 
 from raftlog.errors import StorageFailed
 from raftlog.storage.store import BrokerStore
-from simulator.disk import CrashMode, SimDisk
+from simulator.environment.disk import CrashMode, SimDisk
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, grow, run, spec, submit
 
 

@@ -17,7 +17,7 @@ from raftlog.raft.types import AppendRequest, ConfState, Entry, HardState
 from raftlog.record.frame import BATCH, iter_frames
 from raftlog.storage.log_tail import LogTail, TailMemory
 from raftlog.storage.store import BrokerStore
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, batch, run, spec
 
 TERM = 1000

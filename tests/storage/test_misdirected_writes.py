@@ -10,7 +10,7 @@ from raftlog.errors import DamagedData
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES
 from raftlog.storage.store import BrokerStore
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import DISK_ID, SMALL, contents, grow, run, spec
 
 ENTRIES = 100

@@ -12,7 +12,7 @@ from raftlog.record.frame import FrameKind, iter_frames
 from raftlog.state.partition import PartitionState
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.store import BrokerStore
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import (
     DISK_ID,
     SMALL,

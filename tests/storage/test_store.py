@@ -17,7 +17,7 @@ from raftlog.storage.manifest import Manifest, store_manifest
 from raftlog.storage.snapshot_file import snapshot_path
 from raftlog.storage.store import BrokerStore
 from raftlog.storage.verify import verify
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import (
     DISK_ID,
     SMALL,

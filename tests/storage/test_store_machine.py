@@ -15,8 +15,8 @@ from raftlog.raft.types import Entry, HardState
 from raftlog.record.frame import FrameKind, iter_frames
 from raftlog.storage.store import BrokerStore
 from raftlog.storage.verify import verify
-from simulator.disk import CrashMode, SimDisk
-from simulator.loop import SimLoop
+from simulator.environment.disk import CrashMode, SimDisk
+from simulator.environment.loop import SimLoop
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, snapshot_at, spec
 
 SIZES = st.lists(st.sampled_from([70, 300, 1500, 2100, 5000]), min_size=1, max_size=4)

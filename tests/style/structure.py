@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -20,11 +20,13 @@ LAYERS: Final = (
     ("start", "metrics"),
     ("requests",),
     ("broker",),
+    ("archiving.cuts", "archiving.restore"),
     ("hosting",),
     ("coordinators", "bootstrap"),
-    ("metadata", "partitions"),
+    ("metadata",),
+    ("partitions", "queues", "archiving.volumes"),
     ("replication",),
-    ("archiving",),
+    ("archiving.access", "tuning"),
 )
 """The parts of ``broker/``, from the top down, as ``pyproject.toml`` has them."""
 
@@ -53,10 +55,15 @@ def files_that_name_the_broker() -> list[str]:
 
 
 def largest_circle() -> list[str]:
-    """The most modules of ``broker/`` that all import each other, directly or by way of others, types
-    included."""
+    """Return the largest set of modules that all import each other, counting imports for types.
+
+    Imports of the package's front page (``from raftlog import Log``) are left out, because that page names
+    every public class, and would connect all packages.
+    """
     graph = grimp.build_graph("raftlog", cache_dir=None)
-    modules = sorted(each for each in graph.modules if each.startswith("raftlog.broker."))
+    for imported in graph.find_modules_directly_imported_by("raftlog"):
+        graph.remove_import(importer="raftlog", imported=imported)
+    modules = sorted(graph.modules)
     below = {each: graph.find_upstream_modules(each) for each in modules}
     circles = [
         [other for other in modules if other == each or (other in below[each] and each in below[other])]
@@ -70,13 +77,18 @@ def imports_upwards() -> list[str]:
     level = {part: number for number, parts in enumerate(LAYERS) for part in parts}
     found = set()
     for file, tree in sources("broker"):
-        lower = Path(file).parts[1].removesuffix(".py")
+        lower = _layer_of(Path(file).with_suffix("").parts[1:])
         for node in ast.walk(tree):
             if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("raftlog.broker."):
-                upper = str(node.module).split(".")[2]
+                upper = _layer_of(str(node.module).split(".")[2:])
                 if level.get(upper, 99) < level.get(lower, -1):
                     found.add(f"{lower} -> {upper}")
     return sorted(found)
+
+
+def _layer_of(path: Sequence[str]) -> str:
+    """Return the entry of ``LAYERS`` for a module, given its path below ``broker/``."""
+    return ".".join(path[: 2 if path[0] == "archiving" else 1])
 
 
 def choices_between_brokers() -> list[str]:

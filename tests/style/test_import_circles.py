@@ -1,7 +1,6 @@
 """No module imports itself by way of others: ``python -m pytest tests/style/test_import_circles.py``.
 
-Elsewhere a part may name the class of its owner for its type alone, below ``if TYPE_CHECKING``. In a broker
-that counts, too: its parts name what they need, by protocols.
+Imports under ``if TYPE_CHECKING`` count too, apart from the few that are listed here.
 """
 
 from __future__ import annotations
@@ -9,6 +8,15 @@ from __future__ import annotations
 import grimp
 import pytest
 from grimp import ImportGraph
+
+KNOWN_CYCLES = (
+    ("actors.processors", "client.log"),
+    ("broker.coordinators.classic_groups", "broker.coordinators.group_replica"),
+    ("client.consumer.rebalance", "client.consumer.actions"),
+    ("kafka.connection", "kafka.listener"),
+    ("storage.replica_log", "storage.store"),
+)
+"""One import from each cycle. In each, a part names the class of its owner in annotations."""
 
 
 def circles(graph: ImportGraph) -> list[str]:
@@ -34,12 +42,12 @@ def test_there_are_none(package: str) -> None:
     assert circles(graph) == []
 
 
-def test_in_a_broker_types_count_too() -> None:
+def test_imports_for_types_close_only_the_known_cycles() -> None:
     graph = grimp.build_graph("raftlog", cache_dir=None)
-    found = [
-        each.replace("raftlog.broker.", "") for each in circles(graph) if each.startswith("raftlog.broker.")
-    ]
-    assert found == [  # two halves of one coordinator
-        "coordinators.classic_groups -> coordinators.group_replica",
-        "coordinators.group_replica -> coordinators.classic_groups",
-    ]
+    # The package's front page names every public class, and other modules import these classes from it.
+    for imported in graph.find_modules_directly_imported_by("raftlog"):
+        graph.remove_import(importer="raftlog", imported=imported)
+    for importer, imported in KNOWN_CYCLES:
+        assert graph.chain_exists(importer=f"raftlog.{imported}", imported=f"raftlog.{importer}")
+        graph.remove_import(importer=f"raftlog.{importer}", imported=f"raftlog.{imported}")
+    assert circles(graph) == []

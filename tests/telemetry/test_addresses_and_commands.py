@@ -20,12 +20,12 @@ from raftlog.client.admin.health import _queues
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.config import BrokerConfig, Environment
 from raftlog.errors import RaftlogError
-from raftlog.names import parse_servers
 from raftlog.schemas import Registry
 from raftlog.schemas.schema_arguments import schema_of
 from raftlog.security.settings import SecurityConfig
 from raftlog.serve.settings import TaskQueueConfig
 from raftlog.telemetry.visible import redact_address, redact_error, shell_command
+from raftlog.util.names import parse_servers
 
 PASSWORDS = ["se/cret", "12/cret", "se#cret", "se?cret", "se,cret", "se[cret", "s@e/cret", "cret/se"]
 

@@ -10,7 +10,7 @@ from raftlog.actors.broker_processes import ClusterSpec, RayNode
 from raftlog.actors.cluster_archive import now_ms
 from raftlog.actors.cluster_plan import plan_cluster
 from raftlog.archive.ownership import record_archive_move
-from raftlog.broker.bootstrap.archive_claim import ArchiveClaim, Claim
+from raftlog.broker.archiving.restore.archive_claim import ArchiveClaim, Claim
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, read_metadata_log
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.errors import RaftlogError

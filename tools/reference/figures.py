@@ -70,8 +70,8 @@ def update_figures(text: str) -> str:
 def figure(name: str, preferred_unit: str | None = None) -> str:
     """Format the value that ``name`` refers to, with a unit.
 
-    The unit is ``preferred_unit`` if the value is an integer in that unit, and otherwise a related unit. If ``preferred_unit`` is
-    None, the largest unit that gives an integer is used.
+    The unit is ``preferred_unit`` if the value is an integer in that unit, and otherwise a related unit. If
+    ``preferred_unit`` is None, the largest unit that gives an integer is used.
     """
     name, _, stated = name.partition(" in ")
     words = name.rpartition(".")[2].lower().split("_")
@@ -84,7 +84,8 @@ def figure(name: str, preferred_unit: str | None = None) -> str:
     )
     if family is None:
         raise WrongFigure(
-            f"{name} {f'is in {unit}' if unit else 'has no unit'}, but the page uses {preferred_unit or 'none'}"
+            f"{name} {f'is in {unit}' if unit else 'has no unit'}, but the page uses "
+            f"{preferred_unit or 'none'}"
         )
     choices = [*([] if preferred_unit is None else [preferred_unit]), *family]
     chosen = next((each for each in choices if number % family[each] == 0), choices[-1])

@@ -1,8 +1,11 @@
-"""The broker's side of the archive (:mod:`raftlog.archive`).
+"""The broker's side of the archive, whose format and object stores are in :mod:`raftlog.archive`.
 
-Start reading at ``archive.py``, through which a broker reads and writes volumes. ``chunks.py`` caches what
-was read.
+The archive holds *volumes* (immutable files of older records), *cuts* (consistent snapshots of the whole
+cluster) and *tails* (the newest log entries at the time of a cut). The subpackages belong to different layers
+of the broker:
 
-A *volume* is an immutable file with older records of a partition, and a *cut* is a snapshot of the whole
-cluster in the archive.
+- ``access``: reading and writing the archive's objects. Every other part of the broker may import it.
+- ``volumes``: copying a partition's volumes to the archive, and keeping them there.
+- ``cuts``: writing cuts while the cluster runs, and when it stops.
+- ``restore``: deciding what happens to the archive at a start, and restoring a cluster from a cut.
 """

@@ -34,7 +34,6 @@ from raftlog.broker.bootstrap.new_timeline import LogEnd, gap_entries, timeline_
 from raftlog.broker.partitions.replica_spec import replica_spec
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.config import TopicConfig
-from raftlog.ensure import ensure
 from raftlog.errors import RaftlogError, RecoveryRefused
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
@@ -57,6 +56,7 @@ from raftlog.storage.identity import Identity, store_identity
 from raftlog.storage.offline import OfflineStore, entries_above, read_offline
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.store import BrokerStore
+from raftlog.util.ensure import ensure
 
 Report = Callable[[str], None]
 _PROBE_TIMEOUT_S: Final = 2.0

@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from random import Random, SystemRandom
 
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import ConfigError, ForeignDataDir
-from raftlog.former_paths import pickled_under_original_path, register_original_path
 from raftlog.state.metadata import FIRST_REPLICA_ID
 from raftlog.storage.disk import Disk
 from raftlog.storage.identity import Identity, find_identity, store_identity

@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from random import Random, SystemRandom
 from typing import Final
 
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import ForeignDataDir, RaftlogError, RequestTimeout
-from raftlog.former_paths import pickled_under_original_path, register_original_path
 from raftlog.net.dialer import Dialer
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import Runtime

@@ -40,8 +40,8 @@ from typing import Final, TypeAlias
 from raftlog.broker.coordinators.consumer_protocol import CONSUMER, subscribed_topics
 from raftlog.broker.coordinators.group_coordinator import MEMBERS_MAX, SESSION_TIMEOUT_MAX_MS
 from raftlog.broker.coordinators.group_offsets import GroupRefusal, refusal
-from raftlog.names import ID_LENGTH_MAX
 from raftlog.state.groups import ClassicGroup, ClassicMember, GroupsState, PutClassicGroup
+from raftlog.util.names import ID_LENGTH_MAX
 
 FIRST_JOIN_MS: Final = 100
 """How long a previously empty group waits for more members after each one joins.

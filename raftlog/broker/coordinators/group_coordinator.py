@@ -56,8 +56,8 @@ The replica that uses this module follows these rules:
   when everything in ``staged`` is applied, because a response must not report what a crash could still undo.
 - ``group_offsets`` makes the decisions about offsets. Its ``fetch``, like ``describe`` here, only reads. Both
   get the applied state, after ``confirm_leadership()``.
-- If a heartbeat's decision has no ``has_update``, the response may be delayed for ``wait_ms``. The heartbeat is
-  decided again when the topics change, or when a ChangeGroup of the group is applied and
+- If a heartbeat's decision has no ``has_update``, the response may be delayed for ``wait_ms``. The heartbeat
+  is decided again when the topics change, or when a ChangeGroup of the group is applied and
   :meth:`GroupCoordinator.is_up_to_date` is false for the member. The delayed response is sent when the time
   is up or the member sends a newer request.
 - On becoming leader, the replica creates a new coordinator and calls ``restart_sessions``. That gives every

@@ -12,7 +12,6 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from raftlog.broker.coordinators.consumer_protocol import CONSUMER, subscribed_topics
 from raftlog.errors import ConfigError, GroupNotEmpty, RaftlogError, StaleMember, UnstableOffsets
-from raftlog.names import ID_LENGTH_MAX
 from raftlog.net.rpc import (
     LEAVE_EPOCH,
     NO_MEMBER,
@@ -42,6 +41,7 @@ from raftlog.state.groups import (
     StageOffsets,
 )
 from raftlog.state.transactions import Identity
+from raftlog.util.names import ID_LENGTH_MAX
 
 OFFSET_METADATA_MAX: Final = 4_096
 EMPTY: Final = Empty()

@@ -1,7 +1,7 @@
 """Builds up the changes to a KIP-848 group, whose coordinator assigns the partitions, during one decision.
 
-Such a group may also have members that use the classic protocol (``mixed_groups.py``). When the last KIP-848 member
-leaves, they continue as a classic group.
+Such a group may also have members that use the classic protocol (``mixed_groups.py``). When the last KIP-848
+member leaves, they continue as a classic group.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The membership and partition assignment of Kafka share groups (KIP-932).
 
 A share group is a task queue, and its members are workers. The partition leaders track which records each
-worker holds and has finished (``raftlog/broker/partitions/deliveries.py``). The coordinator therefore keeps
+worker holds and has finished (``raftlog/broker/queues/deliveries.py``). The coordinator therefore keeps
 the members only in memory, and nothing is lost if it fails. Members that the new coordinator does not know
 simply rejoin.
 
@@ -39,8 +39,8 @@ class ShareMember:
 
     Attributes:
         epoch: The group epoch at which the member was last told its assignment.
-        previous_epoch: The member's previous epoch, which is still accepted because the last response may have been
-            lost.
+        previous_epoch: The member's previous epoch, which is still accepted because the last response may
+            have been lost.
         ends_ms: When the member's session expires.
     """
 

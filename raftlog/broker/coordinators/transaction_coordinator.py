@@ -84,7 +84,6 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
-from raftlog.ensure import ensure
 from raftlog.errors import (
     ConcurrentTransactions,
     ConfigError,
@@ -95,7 +94,6 @@ from raftlog.errors import (
     TransactionTimedOut,
     UnknownTransactionalId,
 )
-from raftlog.names import ID_LENGTH_MAX
 from raftlog.record.control import ANY_TRANSACTION_NUMBER, Marker
 from raftlog.state.transactions import (
     Cause,
@@ -110,6 +108,8 @@ from raftlog.state.transactions import (
     Transaction,
     TransactionsState,
 )
+from raftlog.util.ensure import ensure
+from raftlog.util.names import ID_LENGTH_MAX
 
 EPOCH_MAX: Final = 32_766
 """The highest epoch that a producer gets before it is given a new producer id.

@@ -37,7 +37,6 @@ from raftlog.broker.coordinators.transaction_coordinator import (
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, internal_topic, partition_of
 from raftlog.broker.partitions.record_replica import ignore_result
 from raftlog.broker.replication.replica import Done
-from raftlog.ensure import ensure
 from raftlog.errors import (
     Busy,
     ConcurrentTransactions,
@@ -74,6 +73,7 @@ from raftlog.state.transactions import (
     TransactionsState,
     encode_command,
 )
+from raftlog.util.ensure import ensure
 
 logger = logging.getLogger("raftlog.broker")
 
@@ -242,7 +242,9 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         )
 
     def find_number(self, request: FindTransactionNumberRequest, done: Done) -> None:
-        """Find the number of a Kafka client's open transaction, and call ``done(OpenTransactionNumber, None)``."""
+        """Find the number of a Kafka client's open transaction, and call
+        ``done(OpenTransactionNumber, None)``.
+        """
         image = self.host.metadata.image
         _check_participants(image, request.partitions, request.groups)
         identity = Identity(request.producer_id, request.epoch)

@@ -3,13 +3,10 @@
 Begin with ``replica_manager.py``, which creates, opens and deletes replicas according to the metadata, and
 lists them in the table of ``replica_table.py``. ``replica_repair.py`` repairs damaged replicas from peers,
 and ``housekeeping.py`` lets each replica drop the data that it no longer needs. ``dead_letter_counts.py``
-counts the dead letters in the partitions that the broker leads. ``cut_maker.py`` and ``cut_participant.py`` save the
-cluster in its archive.
+counts the dead letters in the partitions that the broker leads.
 
 Terms used in this package:
 
-- A *cut* is a consistent snapshot of the whole cluster in the archive.
-- A *tail* is an archived log segment, with the entries that a cut needs and that are not in a volume yet.
 - A *volume* is an immutable file of compacted or archived records.
 - The *journal* is the broker's write-ahead log (WAL).
 - A leader's *staged* state includes its uncommitted entries. It exists only while the leader is serving.

@@ -15,10 +15,9 @@ from typing import Final
 
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, internal_topic, partition_of
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.broker.partitions.task_finder import TaskFinder
+from raftlog.broker.queues.task_finder import TaskFinder
 from raftlog.broker.replication.leader_router import LeaderRouter
 from raftlog.errors import RaftlogError
-from raftlog.names import name_with_suffix
 from raftlog.net.rpc import OffsetFetchRequest
 from raftlog.record.gap import offsets_between
 from raftlog.record.runs import Runs
@@ -26,6 +25,7 @@ from raftlog.record.task_records import DEAD_LETTER_SUFFIX, dead_letter_admin_gr
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.state.queues import QueueState
+from raftlog.util.names import name_with_suffix
 
 _READS_MAX: Final = 16
 _RANGES_MAX: Final = 100_000

@@ -11,8 +11,9 @@ a broker that has not confirmed it   may acknowledge records
 ==================================== =========================================================================
 responds                             until it has applied the deletion, which it reports itself
 is not running                       no longer: after a start it accepts no records until it has caught up
-is silent                            for ``_ASSUME_DEAD_AFTER_S``. Ray kills the processes of a node that it cannot reach
-                                     for a minute, and a process that was frozen that long catches up first
+is silent                            for ``_ASSUME_DEAD_AFTER_S``. Ray kills the processes of a node that it
+                                     cannot reach for a minute, and a process that was frozen that long
+                                     catches up first
 ==================================== =========================================================================
 
 Only the leader of the metadata group waits for other brokers. Any deletion that it does not remember happened

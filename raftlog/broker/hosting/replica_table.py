@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
+from raftlog.broker.archiving.volumes.volume_upkeep import VolumeUpkeep
 from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.broker.coordinators.transaction_markers import ParticipantReplica
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.metadata.metadata_replica import MetadataReplica
 from raftlog.broker.partitions.assigned_replica import AssignedReplica
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.broker.partitions.volume_upkeep import VolumeUpkeep
 from raftlog.broker.replication.replica import Replica
 from raftlog.errors import IncompatibleVersion, InvalidTopic, UnknownReplica
 from raftlog.raft.types import VoteRequest

@@ -109,8 +109,8 @@ class _ZoneQueues:
             queue.sort()
         self._choice_count = len(brokers)
         self._shared_partitions: dict[int, dict[int, int]] = {broker.id: {} for broker in brokers}
-        """``_shared_partitions[a][b]`` is the number of new partitions that have replicas on both broker a and
-        broker b.
+        """``_shared_partitions[a][b]`` is the number of new partitions that have replicas on both broker a
+        and broker b.
         """
 
     def take(self, count: int) -> list[int]:

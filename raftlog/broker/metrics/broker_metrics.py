@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
+from raftlog.broker.archiving.volumes.archive_upkeep import missing_objects
 from raftlog.broker.broker import Broker
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
-from raftlog.broker.hosting.archive_upkeep import missing_objects
 from raftlog.broker.metrics.group_lag import GroupLag
 from raftlog.broker.partitions.assigned_replica import AssignedReplica
 from raftlog.broker.partitions.partition_replica import PartitionReplica

@@ -20,8 +20,8 @@ volumes is lost, the next leader compacts its own data. A replica that is new, o
 fetches the leader's volumes before it restarts its log after them. A replica therefore never votes for
 records that it cannot read, and a learner that has caught up with the log also has the volumes.
 
-Queue compaction (``queue_compaction.py``) removes finished tasks from any topic in the same way. In that case the
-leader switches to the new volumes only after ``SetVolumes`` is committed, because the log order decides
+Queue compaction (``queue_compaction.py``) removes finished tasks from any topic in the same way. In that case
+the leader switches to the new volumes only after ``SetVolumes`` is committed, because the log order decides
 whether a queue was opened before or after the removal.
 """
 
@@ -37,15 +37,15 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from raftlog.broker.partitions.queue_compaction import (
+from raftlog.broker.partitions.record_replica import RecordReplica
+from raftlog.broker.partitions.retention import Retention, StoredVolume
+from raftlog.broker.partitions.volume_transfer import VOLUME_CHUNK_BYTES, VolumeTransfer
+from raftlog.broker.queues.queue_compaction import (
     QUEUE_COMPACTION_LEVEL,
     QueueCompaction,
     RemovableTasks,
     Rewrite,
 )
-from raftlog.broker.partitions.record_replica import RecordReplica
-from raftlog.broker.partitions.retention import Retention, StoredVolume
-from raftlog.broker.partitions.volume_transfer import VOLUME_CHUNK_BYTES, VolumeTransfer
 from raftlog.config import TopicConfig
 from raftlog.errors import (
     ArchiveRefused,

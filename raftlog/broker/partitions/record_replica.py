@@ -10,12 +10,12 @@ from raftlog.broker.partitions.assigned_replica import AssignedReplica
 from raftlog.broker.partitions.host import PartitionHost
 from raftlog.broker.replication.replica import Done
 from raftlog.config import TopicConfig
-from raftlog.ensure import ensure
 from raftlog.errors import RaftlogError
 from raftlog.record.frame import COMMAND, SEGMENT_END, Buffer
 from raftlog.record.volume import Volume
 from raftlog.state.partition import Command, PartitionState, encode_command
 from raftlog.storage.volumes.replica_volumes import VolumeFrames
+from raftlog.util.ensure import ensure
 
 _VOLUMES_PER_RESPONSE_MAX: Final = 5000
 """Maximum number of volume files listed in one response."""

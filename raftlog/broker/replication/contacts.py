@@ -62,8 +62,8 @@ class Contacts:
         is_hub: True if this broker relays updates to all others. The hub is the metadata leader or, while
             there is none, every voter.
         unreachable: The brokers that this one cannot reach, or None if it is not a metadata voter.
-        unreachable_from_hub: On a voter other than the hub, the brokers that this one can reach but the hub cannot. This
-            broker relays their updates.
+        unreachable_from_hub: On a voter other than the hub, the brokers that this one can reach but the hub
+            cannot. This broker relays their updates.
         revision: Increases whenever ``heartbeat_rates`` changes.
     """
 
@@ -102,8 +102,8 @@ class Contacts:
     ) -> None:
         """Start deriving the contacts from this replica of the metadata group.
 
-        ``relay_updates`` is called when this broker starts relaying the updates of other brokers. It gets their
-        ids, or None for all brokers.
+        ``relay_updates`` is called when this broker starts relaying the updates of other brokers. It gets
+        their ids, or None for all brokers.
         """
         self._metadata, self._relay_updates, self._leader_seen_ms = metadata, relay_updates, now_ms
         self._update_needed_rates()

@@ -105,8 +105,8 @@ class LeaderRouter:
             log: The (topic id, partition) of the log.
             request: A request that only a leader executes.
             payload: The request's payload.
-            retry_for_s: No attempt starts later than this number of seconds from now. With 0, there is only one
-                attempt.
+            retry_for_s: No attempt starts later than this number of seconds from now. With 0, there is only
+                one attempt.
             timeout: The seconds to wait for a response from another broker. The default is the remainder of
                 ``retry_for_s``.
             should_retry: Returns whether to retry after the given error.
@@ -137,7 +137,8 @@ class LeaderRouter:
     def choose_broker(self, log: Target) -> int:
         """Return the broker to which the next request for a log's leader should go.
 
-        This is for callers that have their own retry loop. They must report each error to :meth:`report_failure`.
+        This is for callers that have their own retry loop. They must report each error to
+        :meth:`report_failure`.
 
         Raises:
             UnknownReplica: This broker does not know the log yet, or no longer knows it.
@@ -191,8 +192,8 @@ class LeaderRouter:
     async def send_for_payload(
         self, broker_id: int, request: Request[R], *, timeout: float
     ) -> tuple[R, Buffer]:
-        """Send a request to one broker like :meth:`send_to_broker`, and also return the response's payload, which
-        may be large.
+        """Send a request to one broker like :meth:`send_to_broker`, and also return the response's payload,
+        which may be large.
         """
         return await self._exchange(broker_id, request, b"", timeout, bulk=True)
 

@@ -95,8 +95,8 @@ class _PeerState:
         there is none.
         """
         self.unacknowledged_for_ms = 0
-        """How long the peer has been processing its input without acknowledging the heartbeat ``oldest_unacknowledged_ms``. A
-        high value means that this broker's messages do not reach it.
+        """How long the peer has been processing its input without acknowledging the heartbeat
+        ``oldest_unacknowledged_ms``. A high value means that this broker's messages do not reach it.
         """
         self.answered_peer_time_ms = 0
         """This broker has answered everything that the peer sent up to this time, by the peer's clock."""
@@ -200,7 +200,9 @@ class BrokerLiveness:
         round.
         """
         self._revision = -1
-        """The revision of the contacts from which the heartbeat schedule ``_recipients_by_round`` was built."""
+        """The revision of the contacts from which the heartbeat schedule ``_recipients_by_round``
+        was built.
+        """
         self._contact_since_ms: dict[int, int] = {}
         """Maps a broker id to the time since which this broker has been exchanging heartbeats with it."""
         self._reported_unreachable: frozenset[int] | None = None

@@ -11,8 +11,8 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from raftlog.broker.archiving.volumes.archive_upkeep import missing_objects
 from raftlog.broker.broker import Broker
-from raftlog.broker.hosting.archive_upkeep import missing_objects
 from raftlog.broker.metadata.metadata_service import check_topic
 from raftlog.broker.metadata.topic_rows import TopicRowCache
 from raftlog.broker.partitions.partition_replica import PartitionReplica

@@ -69,6 +69,7 @@ class QueueRights:
         if own >= HEAVY_USER_THRESHOLD:
             raise ConfigError(
                 f"{replica.name} has {len(groups)} of at most {QUEUES_MAX} queues, and {own} belong to "
-                f"{self.principal}: the remaining ones are reserved for users with fewer than {HEAVY_USER_THRESHOLD}",
+                f"{self.principal}: the remaining ones are reserved for users with fewer than "
+                f"{HEAVY_USER_THRESHOLD}",
                 hint="delete some queues",
             )

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from raftlog.broker.broker import Broker
 from raftlog.broker.hosting.dead_letter_counts import dead_letter_topic_of
-from raftlog.broker.partitions import custom_task_ids
-from raftlog.broker.partitions.deliveries import Deliveries
 from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.queues import custom_task_ids
+from raftlog.broker.queues.deliveries import Deliveries
 from raftlog.broker.replication.replica import Done
 from raftlog.broker.replication.wire_error import wire_error
 from raftlog.broker.requests import truncation_check
@@ -32,7 +32,6 @@ from raftlog.errors import (
     TaskLost,
     UnknownReplica,
 )
-from raftlog.names import ID_LENGTH_MAX, name_with_suffix
 from raftlog.net.rpc import FetchPartition
 from raftlog.net.rpc_cluster import OFFSET_END
 from raftlog.net.rpc_queues import (
@@ -73,6 +72,7 @@ from raftlog.state.image import Topic
 from raftlog.state.partition import KeepProducers
 from raftlog.state.queues import QUEUES_MAX, Command, DeleteQueue, OpenQueue, QueueState, SettleWithResults
 from raftlog.state.transactions import Identity
+from raftlog.util.names import ID_LENGTH_MAX, name_with_suffix
 
 _WORKER_CHARS_MAX: Final = 100
 _DELAY_MS_MAX: Final = 10 * 365 * 86_400_000

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.broker.partitions.scheduler import Scheduler
+from raftlog.broker.queues.scheduler import Scheduler
 from raftlog.broker.requests.replies import answer, answer_with
 from raftlog.errors import ConfigError, RaftlogError
 from raftlog.net.rpc import Empty, Struct

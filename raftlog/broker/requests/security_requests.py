@@ -160,7 +160,8 @@ def describe_change(request: Change, response: Any) -> str:
         owner = " and ".join(
             f"{kind} {name!r}" if name else f"each {kind}" for kind, name in names.items() if name is not None
         )
-        return f"the quota of {owner}: {_join_limited(f'{name}={limit}' for name, limit in request.limits.items())}"
+        limits = _join_limited(f"{name}={limit}" for name, limit in request.limits.items())
+        return f"the quota of {owner}: {limits}"
     removed = [f"removed '{describe_acl(acl)}'" for chosen in response.removed for acl in chosen]
     added = [f"added '{describe_acl(acl)}'" for acl in request.added]
     return f"ACLs: {_join_limited(removed + added)}"

@@ -9,9 +9,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raftlog import units
-from raftlog.growing_struct import GrowingStruct
+from raftlog.compat.growing_struct import GrowingStruct
 from raftlog.telemetry.visible import visible
+from raftlog.util import units
 
 ROWS_MAX: Final = 50
 CELL_CHARS_MAX: Final = 60

@@ -50,7 +50,6 @@ from raftlog.errors import (
     UnknownGroup,
     UnstableOffsets,
 )
-from raftlog.names import validate_topic_name
 from raftlog.net.rpc import (
     LEAVE_EPOCH,
     NO_MEMBER,
@@ -68,6 +67,7 @@ from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.gap import offsets_between
 from raftlog.record.types import TopicPartition
+from raftlog.util.names import validate_topic_name
 
 log = logging.getLogger("raftlog.client")
 

@@ -34,7 +34,7 @@ from raftlog.client.cluster.process_client import HasProcessClient
 from raftlog.errors import RaftlogError
 from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
 from raftlog.telemetry.visible import shell_command, visible
-from raftlog.units import format_rounded_duration, format_rounded_size
+from raftlog.util.units import format_rounded_duration, format_rounded_size
 
 LAG_MAX: Final = 100_000
 """A consumer group is reported as a problem if its lag, summed over all partitions, exceeds this many
@@ -255,7 +255,8 @@ def _power_loss_problems(topics: Sequence[TopicDescription], cluster: str) -> It
         "power",
         "failing",
         f"{_listed(stuck)} cannot be written or read: {POWER_LOSS_CAUSE}",
-        f"{unclean_election_command(asked[0], _cluster_option(cluster))} lets {'it' if len(stuck) == 1 else 'them'} continue with "
+        f"{unclean_election_command(asked[0], _cluster_option(cluster))} lets "
+        f"{'it' if len(stuck) == 1 else 'them'} continue with "
         "the remaining records" + (f"; do the same for {_listed(asked[1:])}" if asked[1:] else "")
         if asked
         else "wait half a minute; the topic settings let these partitions continue with the remaining "
@@ -304,7 +305,8 @@ def _missing(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Probl
                     "attention",
                     f"{topic.name}[{each.index}] has lost the records at offset {_listed(ranges)}, and "
                     "no other replica has them",
-                    f"{skip} reads the remaining records, and {unclean_election_command(topic.name, _cluster_option(cluster))} lets "
+                    f"{skip} reads the remaining records, and "
+                    f"{unclean_election_command(topic.name, _cluster_option(cluster))} lets "
                     "all consumers skip the lost ones",
                 )
 
@@ -426,7 +428,10 @@ def archive_problems(cluster: ClusterDescription) -> Iterator[Problem]:
         return
     lacking_s = unsaved_s(cluster)
     if lacking_s is not None and lacking_s > UNSAVED_MAX_S:
-        what = f"the archive lacks the records acknowledged in the last {format_rounded_duration(lacking_s)}{_takeover_warning(cluster)}"
+        what = (
+            f"the archive lacks the records acknowledged in the last {format_rounded_duration(lacking_s)}"
+            f"{_takeover_warning(cluster)}"
+        )
         severity: Severity = "failing" if lacking_s > UNSAVED_FAILING_S else "attention"
         yield Problem(
             "archive",
@@ -498,7 +503,8 @@ def _controller(cluster: ClusterDescription) -> Iterator[Problem]:
         yield Problem(
             "controller",
             "attention",
-            f"the metadata actor has been silent for {format_rounded_duration(silent_s)}, so brokers that fail are "
+            f"the metadata actor has been silent for {format_rounded_duration(silent_s)}, so brokers that "
+            "fail are "
             "neither restarted nor replaced",
             f"check Ray's head node; {start} starts the actor if it is gone",
         )
@@ -676,7 +682,10 @@ def _restore_brokers_advice(cluster: ClusterDescription, holders: Sequence[int])
     away = [each for each in holders if each not in known or known[each].state == "lost"]
     if not away:
         return "wait a few seconds for an election; if no leader is elected, check the brokers' logs"
-    return f"bring back {_brokers(away)} (start {_nodes_phrase(away)}, then `raftlog start`), {_recovery_advice(cluster)}"
+    return (
+        f"bring back {_brokers(away)} (start {_nodes_phrase(away)}, then `raftlog start`), "
+        f"{_recovery_advice(cluster)}"
+    )
 
 
 def _recovery_advice(cluster: ClusterDescription) -> str:

@@ -1,7 +1,7 @@
 """Base classes for the mixins that provide administrative methods.
 
 ``raftlog.aio.Log`` inherits the mixins' async methods. The blocking methods of ``raftlog.Log`` are generated
-wrappers around them (``blocking.py``).
+wrappers around them (``sync_methods.py``).
 """
 
 from __future__ import annotations

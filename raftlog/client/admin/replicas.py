@@ -24,7 +24,7 @@ from raftlog.net.rpc import (
     ReplicaRow,
 )
 from raftlog.record.gap import offsets_between
-from raftlog.units import format_rounded_duration, format_rounded_size
+from raftlog.util.units import format_rounded_duration, format_rounded_size
 
 ReplicaState: TypeAlias = Literal[
     "leader", "in sync", "catching up", "stalled", "unreachable", "out of service", "no leader"

@@ -24,7 +24,6 @@ from raftlog.errors import (
     NeedsUpgrade,
     UnknownTopic,
 )
-from raftlog.names import validate_topic_name
 from raftlog.net.rpc_schedules import (
     DeleteScheduleRequest,
     DescribeSchedulesRequest,
@@ -33,7 +32,8 @@ from raftlog.net.rpc_schedules import (
 )
 from raftlog.record.schedule import PARTITION, Schedule
 from raftlog.record.types import Headers
-from raftlog.units import Span, number_in
+from raftlog.util.names import validate_topic_name
+from raftlog.util.units import Span, number_in
 
 Missed: TypeAlias = Literal["skip", "once", "all"]
 

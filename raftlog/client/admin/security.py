@@ -34,10 +34,13 @@ from raftlog.security.acls import (
 )
 from raftlog.security.scram import make_verifiers
 from raftlog.security.users import ANONYMOUS, Client
-from raftlog.units import number_in
+from raftlog.util.units import number_in
 
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig
+else:
+    # ``inspect.signature`` evaluates the annotations of a Struct. The real class would import pydantic.
+    SecurityConfig = Any
 
 logger = logging.getLogger("raftlog.client")
 
@@ -98,7 +101,8 @@ def find_consequences(
         dropped and new_settings.super_users
     ):  # the user may have meant to add a super user, not to replace the list
         texts.append(
-            f"{', '.join(dropped)} will lose super user status, leaving only {', '.join(new_settings.super_users)}"
+            f"{', '.join(dropped)} will lose super user status, leaving only "
+            f"{', '.join(new_settings.super_users)}"
         )
 
     def can_alter_cluster(acls: Iterable[Acl], settings: SecurityConfig) -> bool:
@@ -337,8 +341,8 @@ async def _call_non_idempotent(
 ) -> None:
     """Send a non-idempotent request, with retries.
 
-    The error ``already_done_error`` is ignored if an earlier attempt, whose response was lost, may have made the
-    change.
+    The error ``already_done_error`` is ignored if an earlier attempt, whose response was lost, may have made
+    the change.
     """
     check_timeout(timeout)
     attempts = UncertainAttempts()

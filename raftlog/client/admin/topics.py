@@ -46,7 +46,6 @@ from raftlog.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from raftlog.names import validate_topic_name
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import (
     OFFSET_LATEST,
@@ -68,6 +67,7 @@ from raftlog.net.rpc_cluster import (
     DrainRequest,
 )
 from raftlog.record.types import TopicPartition
+from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
     from raftlog.config import TopicConfig

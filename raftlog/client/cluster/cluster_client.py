@@ -39,11 +39,11 @@ from raftlog.errors import (
     UnknownTopic,
     from_wire,
 )
-from raftlog.names import validate_topic_name
 from raftlog.net.connection import RpcConnection
 from raftlog.net.network import Runtime
 from raftlog.net.rpc import MetadataRequest, MetadataResponse, PartitionRow, Request, TopicRow
 from raftlog.record.frame import Buffer
+from raftlog.util.names import validate_topic_name
 
 __all__ = ["Bootstrap", "ClusterClient"]
 

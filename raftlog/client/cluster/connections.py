@@ -16,6 +16,7 @@ import msgspec
 
 from raftlog.client.cluster import forks
 from raftlog.client.cluster.retry import is_retriable
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import (
     Closed,
     ConnectionLost,
@@ -24,7 +25,6 @@ from raftlog.errors import (
     RequestTimeout,
     UntrustedCertificate,
 )
-from raftlog.former_paths import pickled_under_original_path, register_original_path
 from raftlog.net.connection import RpcConnection
 from raftlog.net.dialer import Dialer
 from raftlog.net.direct import DirectNetwork, DirectTransport

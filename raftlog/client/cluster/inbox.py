@@ -94,7 +94,8 @@ class Inbox:
         self.put(latch.release)
         if not acquire_within(latch, DRAIN_TIMEOUT_S):
             raise RequestTimeout(
-                f"raftlog's event loop has not responded for {DRAIN_TIMEOUT_S:g} s: a callback may be blocking it"
+                f"raftlog's event loop has not responded for {DRAIN_TIMEOUT_S:g} s: a callback may be "
+                "blocking it"
             )
 
     def check_may_block(self) -> None:

@@ -128,7 +128,8 @@ class LeaderlessDiagnosis:
                 why = _without_voters(statuses)
             elif lost_power(view.replicas, faults.get((view.topic, view.index), {})):
                 why = (
-                    f"{POWER_LOSS_CAUSE}; {unclean_election_command(view.topic, self._cluster)} lets it continue with the remaining "
+                    f"{POWER_LOSS_CAUSE}; {unclean_election_command(view.topic, self._cluster)} lets it "
+                    "continue with the remaining "
                     "records"
                 )
             if why and why != self.why(view):

@@ -13,7 +13,7 @@ from math import inf
 from typing import Final
 
 from raftlog.errors import RaftlogError
-from raftlog.names import did_you_mean
+from raftlog.util.names import did_you_mean
 
 LIST_TIMEOUT_S: Final = 2.0
 """The timeout for listing candidate names. It is short because the names only improve an error message."""
@@ -27,7 +27,9 @@ Lister = Callable[[], Awaitable[list[str]]]
 
 
 class Suggestions:
-    """Builds "did you mean" hints for one client, in the format of :func:`raftlog.names.did_you_mean`."""
+    """Builds "did you mean" hints for one client, in the format of
+    :func:`raftlog.util.names.did_you_mean`.
+    """
 
     def __init__(self) -> None:
         self._topics: list[str] = []

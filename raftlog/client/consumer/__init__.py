@@ -1,6 +1,6 @@
 """The consumer's core: fetching, positions, group membership, rebalances and commits.
 
-The user-facing ``sync.consumer`` and ``aio.consumer`` are built on this package.
+The user-facing classes are in ``sync_consumer``, ``aio_consumer``, ``sync_table`` and ``aio_table``.
 
 Start reading at ``core``, which returns records to the user, and ``assignment``, which explains positions and
 what happens when a call is interrupted. ``assigned_partition`` and ``fetcher`` fetch the records, and

@@ -41,10 +41,10 @@ from raftlog.errors import (
     RequestTimeout,
     UnknownTopic,
 )
-from raftlog.names import validate_topic_name
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.codec import decode_batch
 from raftlog.record.types import Record, TopicPartition
+from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
     from raftlog.client.consumer.columns import ArrowTableBuilder
@@ -545,7 +545,8 @@ class ConsumerCore:
                 yield from self._switch_to_recreated_topics()
             if deadline.over():
                 raise RequestTimeout(
-                    f"{assignment_state.find(place).view}: cannot look up the position, because the leader has not "
+                    f"{assignment_state.find(place).view}: cannot look up the position, because the leader "
+                    "has not "
                     f"answered within {LOOKUP_TIMEOUT_S:g} s"
                 )
             yield Wait(partial(self.when_arrived, seen), deadline.left())

@@ -30,7 +30,7 @@ from raftlog.net.rpc import (
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.types import TopicPartition
-from raftlog.units import LIKELY_MS_MIN, timestamp_unit_warning
+from raftlog.util.units import LIKELY_MS_MIN, timestamp_unit_warning
 
 log = logging.getLogger("raftlog.client")
 

@@ -31,9 +31,9 @@ from raftlog.client.consumer.offsets import (
 )
 from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, RaftlogError, RequestTimeout
-from raftlog.names import validate_topic_name
 from raftlog.net.rpc import GroupOffset
 from raftlog.record.types import TopicPartition
+from raftlog.util.names import validate_topic_name
 
 log = logging.getLogger("raftlog.client")
 

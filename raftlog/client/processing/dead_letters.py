@@ -19,12 +19,12 @@ from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient, raise_if_denied
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.processing.work import Output
-from raftlog.client.producer.core import DEFAULT_MESSAGE_BYTES_MAX
+from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.errors import InvalidRecord, RaftlogError, RecordTooLarge
-from raftlog.names import name_with_suffix
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.task_records import DEAD_LETTER_SUFFIX, DUE_HEADER, ID_HEADER
 from raftlog.record.types import Record
+from raftlog.util.names import name_with_suffix
 
 log = logging.getLogger("raftlog.client")
 

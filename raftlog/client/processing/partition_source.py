@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack
 
-from raftlog.client.aio.consumer import Consumer
-from raftlog.client.aio.producer import Producer
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.processing.source import POLL_S, RejectedOutput
 from raftlog.client.processing.transformer import Item, Transformer
 from raftlog.client.processing.work import Work
+from raftlog.client.producer.aio_producer import Producer
 from raftlog.record.types import Record, TopicPartition
 
 

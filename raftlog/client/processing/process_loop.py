@@ -27,7 +27,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
 from typing import Any, TypeAlias
 
-from raftlog.client.aio.producer import Producer, Transaction
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
@@ -35,9 +34,10 @@ from raftlog.client.processing.dead_letters import DeadLetterTopics
 from raftlog.client.processing.source import RejectedOutput, Source, is_unrelated_to_record
 from raftlog.client.processing.transformer import LOGGED_DEAD_LETTERS_MAX, Call, Item, Transformer
 from raftlog.client.processing.work import ProcessStats, Work
+from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.config import ProcessConfig
 from raftlog.errors import Closed, CommitInDoubt, ConfigError, DeliveryFailed, RaftlogError, UnknownTopic
-from raftlog.names import validate_topic_name
+from raftlog.util.names import validate_topic_name
 
 log = logging.getLogger("raftlog.client")
 

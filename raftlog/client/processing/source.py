@@ -10,10 +10,10 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
-from raftlog.client.aio.producer import Producer
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.processing.transformer import Item, RecordT, Transformer
 from raftlog.client.processing.work import Work
+from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import PermissionDenied, RaftlogError
 
 POLL_S: Final = 0.25

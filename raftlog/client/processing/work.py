@@ -7,8 +7,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.config import ConsumerConfig, ProcessConfig, ProducerConfig
-from raftlog.former_paths import pickled_under_original_path, register_original_path
 from raftlog.record.types import Headers
 
 

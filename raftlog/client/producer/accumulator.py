@@ -16,20 +16,18 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from raftlog.client.cluster.inbox import Inbox
 from raftlog.client.cluster.waiting import Call, Waiters
 from raftlog.client.producer.batches import Gate, PartitionQueue, ProducerBatch
 from raftlog.client.producer.delivery import NO_OFFSET, Completion, Delivery, when_all_done
 from raftlog.client.producer.headers import Pairs
-from raftlog.ensure import ensure
+from raftlog.client.producer.routes import Route
 from raftlog.errors import Closed, InvalidTransaction, RaftlogError
 from raftlog.record.batch import UnsealedBatch
 from raftlog.record.codec import BatchBuilder
-
-if TYPE_CHECKING:
-    from raftlog.client.producer.core import Route
+from raftlog.util.ensure import ensure
 
 RECORD_OVERHEAD: Final = 24
 """The bytes that a record takes in a batch in addition to its key, value and headers."""

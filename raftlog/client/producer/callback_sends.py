@@ -9,20 +9,38 @@ from __future__ import annotations
 import copy
 from collections.abc import Awaitable, Callable, Iterator, Sized
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from raftlog.client.cluster.waiting import wait_until
+from raftlog.client.producer.accumulator import Accumulator
+from raftlog.client.producer.batches import ProducerBatch
 from raftlog.client.producer.delivery import NO_OFFSET, BatchDelivery, Completion, Delivery
+from raftlog.client.producer.routes import EncodedBatch, Pending
 from raftlog.errors import RaftlogError, UnknownTopic
-
-if TYPE_CHECKING:
-    from raftlog.client.producer.batches import ProducerBatch
-    from raftlog.client.producer.core import EncodedBatch, Pending, ProducerCore
 
 Work: TypeAlias = Callable[[Completion], Awaitable[None]]
 """A coroutine function that buffers the records of a deferred send. If it is cancelled, it is called again
 and resumes.
 """
+
+
+class Core(Protocol):
+    """The part of ``ProducerCore`` that deferred sends use."""
+
+    @property
+    def accumulator(self) -> Accumulator: ...
+    @property
+    def max_block_s(self) -> float: ...
+
+    async def load_topic(self, name: str, timeout: float) -> None: ...
+    def resume(self, pending: Pending) -> Delivery | Pending: ...
+    def split(
+        self, topic: str, values: Any, keys: Any, partition: int | None, timestamp_ms: int | None
+    ) -> Iterator[EncodedBatch]: ...
+    def buffer_batch(self, encoded: EncodedBatch) -> ProducerBatch | None: ...
+    def complete_deferred(
+        self, placeholder: Completion, error: BaseException | None, offset: int = NO_OFFSET
+    ) -> None: ...
 
 
 class DeferredSends:
@@ -33,7 +51,7 @@ class DeferredSends:
         keep_running: See :meth:`raftlog.client.cluster.cluster_client.ClusterClient.keep_running`.
     """
 
-    def __init__(self, core: ProducerCore, keep_running: Callable[[Callable[[], Any]], None]) -> None:
+    def __init__(self, core: Core, keep_running: Callable[[Callable[[], Any]], None]) -> None:
         self._core = core
         self._keep_running = keep_running
         self._waiting: dict[str, list[tuple[Work, Completion]]] = {}
@@ -105,7 +123,7 @@ class DeferredSends:
 class _Batches:
     """The progress of one deferred ``send_batch`` call."""
 
-    def __init__(self, core: ProducerCore, topic: str, arguments: tuple[Any, ...]) -> None:
+    def __init__(self, core: Core, topic: str, arguments: tuple[Any, ...]) -> None:
         self._core = core
         self._topic = topic
         self._arguments = arguments

@@ -14,11 +14,10 @@ import logging
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
-from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
+from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.handle import listed
-from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.cluster.waiting import Deadline, wait_until
 from raftlog.client.producer.accumulator import RECORD_OVERHEAD, closed
 from raftlog.client.producer.batches import PartitionQueue, ProducerBatch
@@ -33,10 +32,10 @@ from raftlog.client.producer.headers import (
     size_of,
 )
 from raftlog.client.producer.producer_identity import IdempotentIdentity, IdentitySource
+from raftlog.client.producer.routes import EncodedBatch, Pending, Route
 from raftlog.client.producer.sender import Sender
 from raftlog.client.producer.transaction_manager import TransactionManager
-from raftlog.config import ProducerConfig, TopicConfig, is_compacted
-from raftlog.ensure import ensure
+from raftlog.config import ProducerConfig
 from raftlog.errors import (
     BufferFull,
     ConfigError,
@@ -44,19 +43,19 @@ from raftlog.errors import (
     InvalidRecord,
     InvalidTopic,
     RaftlogError,
-    RecordTooLarge,
     RequestTimeout,
     SerializationError,
     UnknownTopic,
 )
-from raftlog.names import validate_topic_name
 from raftlog.record.batch import BATCH_BYTES_LIMIT, BATCH_HEADER_BYTES, UnsealedBatch, compression_named
 from raftlog.record.codec import check_timestamp
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.record_keys import check_keys, missing_key_error
 from raftlog.record.rows import ListRows, Rows, as_bytes, split_if_unsized
 from raftlog.serde import Serializer
-from raftlog.units import LIKELY_MS_MAX, LIKELY_MS_MIN, format_rounded_size, timestamp_unit_warning
+from raftlog.util.ensure import ensure
+from raftlog.util.names import validate_topic_name
+from raftlog.util.units import LIKELY_MS_MAX, LIKELY_MS_MIN, format_rounded_size, timestamp_unit_warning
 
 if TYPE_CHECKING:
     from raftlog.record.arrow import Column
@@ -69,106 +68,6 @@ BULK_BYTES: Final = 1024 * 1024
 batches suit bulk sends: no caller waits for an individual record, and one such batch costs brokers half as
 much as four smaller ones.
 """
-DEFAULT_MESSAGE_BYTES_MAX: Final[int] = TopicConfig.model_fields["max_message_bytes"].default
-
-
-class Route:
-    """The producer's state for one topic: its size limits, its partitioner and its partitions' queues."""
-
-    __slots__ = (
-        "__weakref__",
-        "_bulk_bytes",
-        "_config",
-        "bulk_bytes",
-        "bytes_max",
-        "first",
-        "needs_keys",
-        "partitioner",
-        "queues",
-        "record_bytes_max",
-        "topic",
-    )
-
-    def __init__(
-        self, topic: TopicView, partitioner: DefaultPartitioner, config: ProducerConfig, bulk_bytes: int
-    ) -> None:
-        self.topic = topic
-        self.first = topic.partitions[0]
-        """The topic's first partition. Checking it is enough to detect that the topic was deleted."""
-        self.partitioner = partitioner
-        self.queues: dict[int, PartitionQueue] = {}
-        self._config = config
-        self._bulk_bytes = bulk_bytes
-        self.config_changed()
-        topic.config_users.add(self)
-
-    def config_changed(self) -> None:
-        """Update the size limits, and whether records need keys, from the topic's settings."""
-        self.needs_keys = is_compacted(self.topic.config)
-        topic_max = int(self.topic.config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES_MAX))
-        self.bytes_max = min(topic_max, self._config.buffer_bytes)
-        self.record_bytes_max = self.bytes_max - BATCH_HEADER_BYTES
-        self.bulk_bytes = min(self._bulk_bytes, self.bytes_max)
-        for queue in list(self.queues.values()):
-            queue.batch_bytes = min(self._config.batch_bytes, self.bytes_max)
-            queue.bulk_bytes = self.bulk_bytes
-
-    def queue(self, index: int) -> PartitionQueue:
-        """Return the queue of a partition. Thread-safe.
-
-        Raises:
-            UnknownPartition: The partition does not exist.
-        """
-        view = partition_of(self.topic, index)
-        queue = self.queues.get(view.index)
-        if queue is None:
-            queue = PartitionQueue(
-                view,
-                self.topic,
-                self.partitioner,
-                min(self._config.batch_bytes, self.bytes_max),
-                self.bulk_bytes,
-                self._config.max_in_flight,
-            )
-            queue = self.queues.setdefault(view.index, queue)
-        return queue
-
-    def next_queue(self) -> PartitionQueue:
-        """Return the queue for a record without a key. The choice moves on once that partition's batch is
-        full.
-        """
-        return self.queue(self.partitioner.partition(None, len(self.topic.partitions)))
-
-    def too_large(self, size: int) -> RecordTooLarge:
-        """Build the error for an oversized record or batch of ``size`` bytes."""
-        if self.bytes_max == self._config.buffer_bytes:
-            return RecordTooLarge(
-                f"a record of {size} bytes for topic {self.topic.name!r} is larger than this producer's "
-                f"buffer_bytes={self.bytes_max}",
-                limit=self.bytes_max,
-                hint="create the producer with a larger buffer_bytes",
-            )
-        return too_large(size, self.bytes_max, self.topic.name)
-
-
-class EncodedBatch(NamedTuple):
-    """A batch that ``send_batch`` has encoded but not yet buffered."""
-
-    queue: PartitionQueue
-    batch: UnsealedBatch
-
-
-class Pending:
-    """A record that could not be buffered yet, because its topic is not loaded (``needs_topic``) or the
-    buffer is full.
-    """
-
-    __slots__ = ("arguments", "needs_topic", "topic")
-
-    def __init__(self, topic: str, needs_topic: bool, arguments: tuple[Any, ...]) -> None:
-        self.topic = topic
-        self.needs_topic = needs_topic
-        self.arguments = arguments
 
 
 class ProducerCore:
@@ -651,7 +550,8 @@ class ProducerCore:
         """Build the error for a ``send`` that timed out waiting for buffer space."""
         return BufferFull(
             f"the producer's buffer had no room within {self.max_block_s:g} s: "
-            f"{format_rounded_size(self.accumulator.used)} of records are not acknowledged yet{self.sender.delay_reason()}"
+            f"{format_rounded_size(self.accumulator.used)} of records are not acknowledged "
+            f"yet{self.sender.delay_reason()}"
         )
 
     def not_delivered(self, count: int, timeout: float | None) -> RequestTimeout:
@@ -677,12 +577,3 @@ def warn_of_dropped(producer: object, core: ProducerCore) -> None:
 def is_column(given: Any) -> bool:
     """Return whether the value is an Arrow or numpy array, without importing either library."""
     return type(given).__module__.partition(".")[0] in ("pyarrow", "numpy")
-
-
-def too_large(size: int, bytes_max: int, topic: str) -> RecordTooLarge:
-    """Build the error for a record that exceeds the topic's ``max_message_bytes``."""
-    return RecordTooLarge(
-        f"a record of {size} bytes, before compression, is larger than max_message_bytes={bytes_max} of "
-        f"topic {topic!r}",
-        limit=bytes_max,
-    )

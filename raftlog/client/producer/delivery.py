@@ -24,9 +24,9 @@ import msgspec
 from raftlog.client.cluster.handle import not_picklable
 from raftlog.client.cluster.inbox import Inbox, check_may_block
 from raftlog.client.cluster.waiting import Call, block_until
-from raftlog.ensure import ensure
 from raftlog.errors import NotRunning, RequestTimeout
 from raftlog.record.types import BatchRange, RecordMetadata
+from raftlog.util.ensure import ensure
 
 if TYPE_CHECKING:
     from ray import ObjectRef

@@ -29,8 +29,8 @@ from operator import attrgetter
 from typing import Final, Generic, Protocol, TypeVar
 
 from raftlog.client.cluster.producer_id_pool import Identity
-from raftlog.ensure import ensure
 from raftlog.errors import DuplicateSequence, OutOfOrderSequence, RaftlogError, UnknownProducer
+from raftlog.util.ensure import ensure
 
 WINDOW_SIZE: Final = 5
 """The maximum number of batches in flight per partition. A leader remembers this many batches of each

@@ -8,8 +8,9 @@ from functools import partial
 from typing import Any, Protocol
 
 from raftlog.client.cluster.waiting import Deadline, wait_until
-from raftlog.client.producer.core import Pending, ProducerCore
+from raftlog.client.producer.core import ProducerCore
 from raftlog.client.producer.headers import check_headers
+from raftlog.client.producer.routes import Pending
 from raftlog.errors import TaskLost
 
 

@@ -39,7 +39,6 @@ from raftlog.client.producer.delivery import when_all_done
 from raftlog.client.producer.producer_identity import Obtained
 from raftlog.client.producer.sender import Sender
 from raftlog.client.producer.transaction_states import TRANSITIONS, State
-from raftlog.ensure import ensure
 from raftlog.errors import (
     Closed,
     CommitInDoubt,
@@ -58,6 +57,7 @@ from raftlog.net.rpc_queues import SettledTasks, SettleTasksRequest
 from raftlog.net.rpc_transactions import EndTransactionRequest, EnlistRequest, InitTransactionsRequest
 from raftlog.record.runs import PackedRuns
 from raftlog.record.types import TopicPartition
+from raftlog.util.ensure import ensure
 
 log = logging.getLogger("raftlog.client")
 

@@ -5,11 +5,11 @@ be retried, or failed permanently. A task that fails permanently is copied to a 
 *worker* is the process, and a *receiver* is one of its threads or asyncio tasks that processes tasks.
 
 Start with ``core``, which is bound to one event loop and connects the other modules. ``worker`` fetches tasks
-for each receiver (``receiver``), ``reports`` tells the brokers which tasks have started, ``outcomes`` tells them
-how tasks ended, and ``results`` looks up what tasks returned.
+for each receiver (``receiver``), ``start_reports`` tells the brokers which tasks have started, ``outcomes``
+tells them how tasks ended, and ``results`` looks up what tasks returned.
 
-``blocking`` and ``aio_queue`` are the public handles. Their ``work`` methods are implemented in
-``work_threads`` and ``work_aio``, which share ``running``. ``task_admin`` and ``dead_letter_admin`` implement
+``sync_queue`` and ``aio_queue`` are the public handles. Their ``work`` methods are implemented in
+``sync_work`` and ``aio_work``, which share ``running``. ``task_admin`` and ``dead_letter_admin`` implement
 the operator commands, and both read tasks through ``browsing``. For the broker side, see
-``raftlog/broker/partitions/deliveries.py``.
+``raftlog/broker/queues/deliveries.py``.
 """

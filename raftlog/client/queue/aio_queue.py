@@ -9,20 +9,20 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Generic, Self
 
-from raftlog.client.aio.producer import Producer
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.handle import Handle, leaving
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.consumer.offsets import check_count, check_timeout
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.client.queue.aio_work import AioWork
 from raftlog.client.queue.core import MIN_OPEN_TIMEOUT_S, PUT_SETTINGS, QueueCore, task_id_of, task_ids_of
 from raftlog.client.queue.receiver import TaskReceiver
 from raftlog.client.queue.running import STOP_S, THREADS, check_work
 from raftlog.client.queue.task import Task, TaskDescription, TaskStatus
-from raftlog.client.queue.work_aio import AioWork
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, ConnectionLost, RequestTimeout
 from raftlog.record.value_types import MaybeNone, ValueT
-from raftlog.units import Span
+from raftlog.util.units import Span
 
 MIN_TAKE_TIMEOUT_S: Final = 0.2
 """Minimum timeout of ``take``, so that the partition leaders have time to respond."""

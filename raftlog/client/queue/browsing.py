@@ -13,7 +13,6 @@ from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.client.queue.task import TaskId
 from raftlog.errors import InvalidTopic, OffsetOutOfRange
-from raftlog.names import validate_topic_name
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.net.rpc_queues import (
     FINISHED,
@@ -29,6 +28,7 @@ from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.runs import Runs
 from raftlog.record.task_records import ID_HEADER
 from raftlog.record.types import Record
+from raftlog.util.names import validate_topic_name
 
 PAGE_RECORDS: Final = 2_000
 _READ_BYTES: Final = 1 << 20

@@ -67,7 +67,6 @@ from raftlog.errors import (
     UnknownTopic,
     UseAfterFork,
 )
-from raftlog.names import validate_topic_name
 from raftlog.net.network import ignore_exception
 from raftlog.net.rpc_queues import (
     FINISHED,
@@ -82,7 +81,8 @@ from raftlog.record.rows import as_bytes
 from raftlog.record.runs import Runs
 from raftlog.record.task_records import CANCELLED, DONE, DUE_HEADER, FAILED, PRIORITY_HEADER, PRIORITY_MAX
 from raftlog.record.types import BatchRange, Record, RecordMetadata
-from raftlog.units import Span, seconds_of
+from raftlog.util.names import validate_topic_name
+from raftlog.util.units import Span, seconds_of
 
 log = logging.getLogger("raftlog.client")
 
@@ -130,8 +130,8 @@ class QueueCore:
         self._collect_count = 0
         """The number of times that :meth:`collect` has run."""
         self._collect_scheduled_at = -1
-        """The value of ``_collect_count`` when a collection was last scheduled on the event loop. It is set after
-        scheduling, so if a thread is interrupted in between, the next thread schedules one again.
+        """The value of ``_collect_count`` when a collection was last scheduled on the event loop. It is set
+        after scheduling, so if a thread is interrupted in between, the next thread schedules one again.
         """
         self._dropped: deque[HeldTask] = deque()
         self._opening: asyncio.Task[TopicView] | None = None

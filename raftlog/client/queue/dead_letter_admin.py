@@ -21,12 +21,12 @@ import msgspec
 
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
-from raftlog.client.aio.producer import Producer
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.consumer.offsets import OffsetFinder, check_count
 from raftlog.client.processing.dead_letters import dead_letter_headers, dead_letter_topic_for, exists, revived
 from raftlog.client.processing.work import Output
+from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.producer.delivery import Delivery
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
 from raftlog.client.queue.browsing import Page, QueuePartition, current_topic, id_of, record_at
@@ -44,7 +44,6 @@ from raftlog.errors import (
     UnknownTask,
     UnknownTopic,
 )
-from raftlog.names import validate_topic_name
 from raftlog.net.rpc import OFFSET_LATEST
 from raftlog.net.rpc_queues import (
     NO_WORKER,
@@ -55,6 +54,7 @@ from raftlog.net.rpc_queues import (
 from raftlog.record.runs import Runs
 from raftlog.record.task_records import dead_letter_admin_group
 from raftlog.record.types import Headers, Record
+from raftlog.util.names import validate_topic_name
 
 Letters: TypeAlias = Literal["all"] | Iterable[str]
 

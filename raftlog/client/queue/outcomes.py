@@ -16,12 +16,12 @@ from functools import partial
 from itertools import accumulate, islice
 from typing import Any, Final, Protocol
 
-from raftlog.client.aio.producer import Producer, Transaction
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.processing.dead_letters import DeadLetterTopics
 from raftlog.client.processing.work import Output
+from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
 from raftlog.client.queue.task import HeldTask, Task
 from raftlog.client.queue.worker import Worker

@@ -26,7 +26,9 @@ it started, any of them may have caused the crash, so each is redelivered alone,
 
 
 Mark = Callable[[Task], bool]
-"""Notifies the leader that a task is starting. See :meth:`raftlog.client.queue.marks.MarkSender.begin`."""
+"""Notifies the leader that a task is starting. See
+:meth:`raftlog.client.queue.start_marks.MarkSender.begin`.
+"""
 
 
 class TaskChunk:
@@ -202,8 +204,8 @@ class TaskReceiver:
 
     @property
     def marks(self) -> bool:
-        """Whether the receiver announces each task with :meth:`TaskChunk.announce_start`, rather than starting a whole
-        chunk at once.
+        """Whether the receiver announces each task with :meth:`TaskChunk.announce_start`, rather than
+        starting a whole chunk at once.
         """
         return self._seconds_per_task >= 0 and self._chunk_s == CHUNK_S
 

@@ -16,16 +16,15 @@ from typing import Any, Final, NamedTuple
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.topics import Admin
-from raftlog.client.aio.consumer import Consumer
 from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
+from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.client.processing.dead_letters import exists, replication_factor_like
 from raftlog.client.processing.work import Output
 from raftlog.client.queue.task import TaskId
 from raftlog.config import DAY_MS, ConsumerConfig
 from raftlog.errors import OffsetOutOfRange, RaftlogError, TaskCancelled, TaskFailed, UnknownTask
-from raftlog.names import name_with_suffix
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.net.rpc_queues import FINISHED
 from raftlog.record.codec import decode_batch
@@ -41,6 +40,7 @@ from raftlog.record.task_records import (
     result_key,
 )
 from raftlog.record.types import Record, TopicPartition
+from raftlog.util.names import name_with_suffix
 
 EXPIRED: Final = b"expired"
 """The state of a task that ended long enough ago that retention may have deleted its result."""

@@ -1,6 +1,6 @@
 """Tracks the tasks that ``queue.work`` is running, decides whether another may start, and settles each one.
 
-Each thread (``work_threads``) or asyncio task (``work_aio``) iterates over the queue and processes one task
+Each thread (``sync_work``) or asyncio task (``aio_work``) iterates over the queue and processes one task
 at a time. Prefetched tasks therefore stay with the worker, which can release them when appropriate.
 
 If a task crashes its process, every task running alongside it loses an attempt too, and they would be
@@ -26,7 +26,7 @@ from raftlog.client.queue.core import QueueCore
 from raftlog.client.queue.receiver import TaskReceiver
 from raftlog.client.queue.task import Task
 from raftlog.errors import Closed, ConfigError, RequestTimeout
-from raftlog.units import Span, seconds_of
+from raftlog.util.units import Span, seconds_of
 
 log = logging.getLogger("raftlog.client")
 
@@ -110,8 +110,8 @@ class RunningTasks:
     # -- conditions to wait for ------------------------------------------------------------------------------
 
     def when(self, condition: Callable[[], bool], callback: Call) -> Call:
-        """Register ``callback`` to be called when the condition ``condition`` may have become true, and return a
-        function that unregisters it. See :data:`~raftlog.client.cluster.waiting.Register`.
+        """Register ``callback`` to be called when the condition ``condition`` may have become true, and
+        return a function that unregisters it. See :data:`~raftlog.client.cluster.waiting.Register`.
         """
         unregister = self._changed.add(callback)
         if condition():

@@ -18,7 +18,7 @@ from raftlog.net.rpc_queues import NOTE_CHARS_MAX
 from raftlog.record.task_records import ID_HEADER, priority_of
 from raftlog.record.types import Record
 from raftlog.record.value_types import RecordT
-from raftlog.units import Span
+from raftlog.util.units import Span
 
 _ID: Final = re.compile(r"([0-9]{1,9})-([0-9]{1,18})-(-?[0-9]{1,19})")
 
@@ -138,7 +138,9 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
     Infinite once the start has been reported.
     """
     _entered_by: int = 0
-    """The thread or asyncio task that entered ``with task`` (see :func:`current_execution_id`), or 0 if none has."""
+    """The thread or asyncio task that entered ``with task`` (see :func:`current_execution_id`), or 0 if none
+    has.
+    """
     _progress: tuple[float, str] | None = None
 
     @property

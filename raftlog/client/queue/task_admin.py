@@ -10,11 +10,11 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from raftlog.client.admin.queues import QueueAdmin
-from raftlog.client.aio.producer import Producer
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import check_count
 from raftlog.client.processing.dead_letters import revived
+from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.queue.browsing import QueuePartition, current_topic, id_of, record_at
 from raftlog.client.queue.core import PUT_SETTINGS, QueueCore, task_id_of
 from raftlog.client.queue.dead_letter_admin import DeadLetterAdmin, LetterOutcome

@@ -14,7 +14,6 @@ from itertools import chain
 from typing import Any
 
 from raftlog.client.admin.queues import QueueAdmin
-from raftlog.client.aio.producer import Producer
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.cluster.waiting import wait_until
@@ -23,6 +22,7 @@ from raftlog.client.processing.partition_source import PartitionSource
 from raftlog.client.processing.source import POLL_S, RejectedOutput, Source, is_unrelated_to_record
 from raftlog.client.processing.transformer import Item, Transformer
 from raftlog.client.processing.work import Work
+from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.queue.core import QueueCore
 from raftlog.client.queue.receiver import PREFETCH_S, TaskReceiver
 from raftlog.client.queue.task import Task

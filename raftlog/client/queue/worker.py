@@ -1,9 +1,9 @@
 """Fetches tasks from a topic's partition leaders and hands them to the threads that process them.
 
-Each thread or asyncio task has a receiver (:class:`TaskReceiver`), which gets tasks in chunks. A chunk holds about
-10 ms of work, estimated from the durations of recent tasks, and about 50 ms of work is fetched per request.
-If a task takes longer than expected, the tasks queued behind it are released. Short tasks therefore need few
-requests, and a long task does not hold up others while another process is idle.
+Each thread or asyncio task has a receiver (:class:`TaskReceiver`), which gets tasks in chunks. A chunk holds
+about 10 ms of work, estimated from the durations of recent tasks, and about 50 ms of work is fetched per
+request. If a task takes longer than expected, the tasks queued behind it are released. Short tasks therefore
+need few requests, and a long task does not hold up others while another process is idle.
 
 While any leader reports that it has more tasks, the worker asks one leader at a time. Otherwise it keeps a
 long poll open at every leader, and immediately releases any surplus tasks. A worker that holds tasks from a
@@ -25,10 +25,10 @@ from weakref import ref
 from raftlog.client.cluster.cluster_client import OVERDUE_RESPONSE_S, ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.retry import BACKOFF
-from raftlog.client.queue.marks import MarkSender
 from raftlog.client.queue.open_tasks import BACKLOG_CHECK_INTERVAL_S
 from raftlog.client.queue.receiver import CHUNK_MAX, TaskChunk, TaskReceiver
-from raftlog.client.queue.reports import SAFE_START_WINDOW_S, TaskReporter
+from raftlog.client.queue.start_marks import MarkSender
+from raftlog.client.queue.start_reports import SAFE_START_WINDOW_S, TaskReporter
 from raftlog.client.queue.task import Task
 from raftlog.config import QueueConfig
 from raftlog.errors import (

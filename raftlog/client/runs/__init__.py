@@ -4,7 +4,7 @@ Each run has its own topic (``topics``), so topic permissions control access to 
 deletes them. The result of each finished step is a record in that topic (``records``). Results are written
 with the run's transactional id, so opening a run fences the program that had it open before.
 
-Start with ``core``, which reads and writes results. ``blocking`` and ``aio_run`` are the public handles, and
+Start with ``core``, which reads and writes results. ``sync_run`` and ``aio_run`` are the public handles, and
 call the step functions. ``shared_topic`` migrates results from the topic that earlier releases used.
 """
 

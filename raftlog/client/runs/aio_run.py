@@ -12,7 +12,7 @@ from raftlog.client.cluster.handle import Handle, leaving
 from raftlog.client.runs.core import RunCore
 from raftlog.record.value_types import PlainT, Undeclared, ValueT
 from raftlog.serde import Serde
-from raftlog.units import Span
+from raftlog.util.units import Span
 
 P = ParamSpec("P")
 

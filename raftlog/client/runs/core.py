@@ -26,10 +26,10 @@ from raftlog.errors import (
     RecordTooLarge,
     SerializationError,
 )
-from raftlog.names import did_you_mean
 from raftlog.record.rows import as_bytes
 from raftlog.serde import Serde, json
-from raftlog.units import Span, number_in
+from raftlog.util.names import did_you_mean
+from raftlog.util.units import Span, number_in
 
 log = logging.getLogger("raftlog.client")
 

@@ -18,9 +18,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
-from raftlog.client.aio.consumer import Consumer
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.waiting import Deadline
+from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.config import ConsumerConfig
 from raftlog.errors import RequestTimeout
 from raftlog.record.types import Headers, Record, TopicPartition

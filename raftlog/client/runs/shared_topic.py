@@ -10,8 +10,8 @@ import zlib
 from typing import Final
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
-from raftlog.client.aio.producer import Transaction
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.producer.aio_producer import Transaction
 from raftlog.client.runs.records import StoredResult, apply_result, read
 from raftlog.errors import PermissionDenied
 from raftlog.record.types import Record, TopicPartition

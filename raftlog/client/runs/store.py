@@ -17,10 +17,10 @@ from typing import Final, TypeAlias
 import msgspec
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
-from raftlog.client.aio.producer import Producer, Transaction
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.cluster.waiting import Deadline
+from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.client.runs import shared_topic, topics
 from raftlog.client.runs.records import HeadRecord, RunContents, StoredResult, read
 from raftlog.config import ProducerConfig

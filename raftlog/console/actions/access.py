@@ -22,7 +22,7 @@ from raftlog.security.acl_syntax import (
 from raftlog.security.acls import ANY_HOST, ANY_NAME, Acl, Pattern, Permission, Resource
 from raftlog.security.quotas import changed_limits
 from raftlog.security.users import ANONYMOUS, ANYONE, TRUSTED
-from raftlog.units import number_in
+from raftlog.util.units import number_in
 
 if TYPE_CHECKING:
     from raftlog.client.admin.security import SecurityDescription

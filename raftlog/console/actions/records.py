@@ -13,8 +13,8 @@ from raftlog.console.commands import piped
 from raftlog.console.listing import parse_number
 from raftlog.console.record_rows import find_rows, record_at
 from raftlog.errors import ConfigError, OffsetOutOfRange
-from raftlog.names import validate_topic_name
 from raftlog.record.search import Filter, encode_pattern
+from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
     from raftlog.client.extension import TopicView

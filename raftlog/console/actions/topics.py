@@ -13,8 +13,8 @@ from raftlog.config import TopicConfig
 from raftlog.console.actions.action import Action, Plan, format_count
 from raftlog.console.listing import parse_number
 from raftlog.errors import ConfigError, RaftlogError, TopicExists, UnknownTopic
-from raftlog.names import validate_topic_name
-from raftlog.units import format_setting
+from raftlog.util.names import validate_topic_name
+from raftlog.util.units import format_setting
 
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import TopicDescription
@@ -174,7 +174,8 @@ class DeleteTopic(Action, frozen=True):
 
     async def plan(self, site: Site) -> Plan:
         found, sample = await site.log.describe_topic(self.topic), await site.latest_sample()
-        says = f"This deletes the topic and its {format_count(sum(p.records for p in found.partitions), 'record')}."
+        records = format_count(sum(each.records for each in found.partitions), "record")
+        says = f"This deletes the topic and its {records}."
         readers = [each.group for each in sample.readers.get(self.topic, [])]
         readers += [each.group for each in sample.queues_by_topic.get(self.topic, [])]
         if readers:

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from raftlog.console.actions.action import Action, Plan
 from raftlog.console.listing import parse_number
-from raftlog.names import validate_topic_name
+from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
     from raftlog.console.site import Site

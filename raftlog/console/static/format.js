@@ -26,7 +26,7 @@ export const counted = (number, what) => `${amount(number)} ${what}${number === 
 
 /**
  * Formats a number in the largest unit that fits, with one decimal below 10. Must match `about_size` and
- * `about_span` in raftlog/units.py.
+ * `about_span` in raftlog/util/units.py.
  */
 function about(number, units) {
   for (const [at, [unit, size]] of units.entries()) {

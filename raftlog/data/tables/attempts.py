@@ -53,8 +53,8 @@ class Attempts:
             attempt: The function to call.
             what: A description of the operation, for log messages.
             seconds: How long to keep retrying.
-            permanent_errors: The exception types that are permanent, and are raised at once. raftlog's own errors are
-                retried only if they are marked as retriable.
+            permanent_errors: The exception types that are permanent, and are raised at once. raftlog's own
+                errors are retried only if they are marked as retriable.
 
         Raises:
             GaveUp: The function was still failing when the time ran out.

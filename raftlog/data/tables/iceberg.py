@@ -187,7 +187,9 @@ class IcebergTable:
         return table
 
     def positions(self, step: Step) -> Positions:
-        """Return the table's stored offsets for the pipeline of ``step``. See :meth:`OffsetStore.positions`."""
+        """Return the table's stored offsets for the pipeline of ``step``. See
+        :meth:`OffsetStore.positions`.
+        """
 
         def attempt() -> Positions:
             table = self._find()

@@ -25,8 +25,8 @@ from pyiceberg.avro.file import MAGIC, AvroFile
 from pyiceberg.serializers import FromInputFile
 
 from raftlog.data.tables.positions import Positions
-from raftlog.ensure import ensure
 from raftlog.errors import ConfigError
+from raftlog.util.ensure import ensure
 
 if TYPE_CHECKING:
     from pyiceberg.io import FileIO

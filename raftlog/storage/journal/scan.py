@@ -38,7 +38,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from raftlog.ensure import ensure
 from raftlog.errors import DamagedData, ForeignDataDir
 from raftlog.raft.types import HardState
 from raftlog.storage.disk import Disk
@@ -59,6 +58,7 @@ from raftlog.storage.journal.format import (
     parse_journal_name,
     scan_records,
 )
+from raftlog.util.ensure import ensure
 
 
 @dataclass(slots=True)

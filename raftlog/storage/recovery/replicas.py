@@ -172,7 +172,8 @@ async def recover_replica(
     """Recover one replica from its segments, snapshots and replayed journal records.
 
     Args:
-        verified_segments: The segments already verified. See :func:`~raftlog.storage.recovery.segments.load_segments`.
+        verified_segments: The segments already verified. See
+            :func:`~raftlog.storage.recovery.segments.load_segments`.
 
     Raises:
         BrokenLog, BrokenSnapshot: Segments or snapshots are damaged, and peers may be able to repair them.

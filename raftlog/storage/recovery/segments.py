@@ -49,8 +49,8 @@ async def load_segments(
     from truncated entries or from a removed prefix.
 
     Args:
-        verified_segments: The log's first segments, which an earlier call found to be full and undamaged. They are not
-            read again, and this call appends any further such segments to the list.
+        verified_segments: The log's first segments, which an earlier call found to be full and undamaged.
+            They are not read again, and this call appends any further such segments to the list.
 
     Raises:
         BrokenLog: A file that the checkpoint covers is missing or damaged.

@@ -8,8 +8,8 @@ kept for them.
 A running replica may also have damaged segments and snapshots. Reads of those parts fail, but everything else
 keeps working.
 
-Entries that no replica has any more are *skipped* (``skip_lost_entries``). The log continues after them, and readers
-are told what is missing.
+Entries that no replica has any more are *skipped* (``skip_lost_entries``). The log continues after them, and
+readers are told what is missing.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ class DamageRegistry:
 
     Attributes:
         unrecovered: The replicas that are too damaged to run, by id.
-        restarted_from_snapshot: The ids of the replicas whose logs were restarted after a peer's snapshot. They may lack
-            volume files.
+        restarted_from_snapshot: The ids of the replicas whose logs were restarted after a peer's snapshot.
+            They may lack volume files.
         missing: The permanently lost ranges that each log skips, by replica id.
         on_damage_found: Called with a running replica's id when damage is found in one of its files.
     """

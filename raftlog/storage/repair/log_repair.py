@@ -15,13 +15,13 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Final
 
-from raftlog.ensure import ensure
 from raftlog.errors import CorruptFrame
 from raftlog.record.frame import FRAME_BYTES_MAX, Buffer, FrameHeader, FrameKind, frame_length, parse_frame
 from raftlog.storage.disk import Disk, DiskFile, Write
 from raftlog.storage.repair.intact_frames import READ_BYTES, valid_run
 from raftlog.storage.segments.damage import Anchor, BrokenLog
 from raftlog.storage.segments.segment import Segment, batch_fields, replica_folder
+from raftlog.util.ensure import ensure
 
 _RUN_BYTES: Final = 4 << 20
 """The number of bytes to write and sync at a time."""

@@ -14,7 +14,6 @@ from typing import Final, TypeAlias
 
 from crc32c import crc32c
 
-from raftlog.ensure import ensure
 from raftlog.errors import DamagedData
 from raftlog.raft.types import Entry
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameKind
@@ -23,6 +22,7 @@ from raftlog.storage.disk import Disk, DiskFile
 from raftlog.storage.segments.index import SparseIndex, read_index
 from raftlog.storage.segments.scan import scan_frames
 from raftlog.storage.segments.segment import Segment, batch_base_offset, batch_fields
+from raftlog.util.ensure import ensure
 
 _HEADER: Final = struct.Struct(">IIIB9xQ8x")
 """The frame header fields that the reader needs: length, CRC, the previous frame's CRC, kind and index."""

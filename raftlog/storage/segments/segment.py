@@ -20,7 +20,6 @@ from typing import Final, NamedTuple
 import msgspec
 from crc32c import crc32c
 
-from raftlog.ensure import ensure
 from raftlog.errors import DamagedData
 from raftlog.raft.types import ConfState, Entry, HardState
 from raftlog.record.batch import ATTRIBUTES_AT, CONTROL
@@ -29,6 +28,7 @@ from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.disk import Disk, DiskFile
 from raftlog.storage.segments.index import NO_TIMESTAMP, SegmentSummary, SparseIndex
 from raftlog.storage.segments.missing import MissingRecords
+from raftlog.util.ensure import ensure
 
 _HEADER = struct.Struct(">8sHxxQ16sQQQI")
 _U32 = struct.Struct(">I")

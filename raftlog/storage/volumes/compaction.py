@@ -99,8 +99,8 @@ async def compact(
     """Compact a partition in a separate, throttled process with the lowest priority.
 
     Args:
-        volumes: The partition's current volume files or, with ``keep_all_versions``, a consecutive range of them.
-            Those for which :func:`must_be_read` returns True must be on this disk.
+        volumes: The partition's current volume files or, with ``keep_all_versions``, a consecutive range of
+            them. Those for which :func:`must_be_read` returns True must be on this disk.
         segments: The sealed segments that follow the volumes, which must not extend past the last stable
             offset. Entries that ``volumes`` already cover are skipped.
         aborted: The aborted transactions that overlap the segments, as returned by
@@ -182,8 +182,8 @@ async def copy_to_memory(
 
 
 def must_be_read(part: Volume | SealedSegment, finished: Runs) -> bool:
-    """Return whether :func:`compact` with ``keep_all_versions`` has to read this input. It skips inputs that are
-    lost or hold only finished tasks.
+    """Return whether :func:`compact` with ``keep_all_versions`` has to read this input. It skips inputs that
+    are lost or hold only finished tasks.
     """
     if isinstance(part, Volume) and part.is_lost:
         return False

@@ -12,7 +12,6 @@ from typing import Final
 
 import msgspec
 
-from raftlog.ensure import ensure
 from raftlog.errors import CorruptFrame, DamagedData
 from raftlog.record.frame import (
     BATCH,
@@ -27,6 +26,7 @@ from raftlog.storage.disk import Disk
 from raftlog.storage.segments.index import read_index
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment
 from raftlog.storage.volumes.reader import damaged_frames, open_volume
+from raftlog.util.ensure import ensure
 
 READ_BYTES: Final = 1 << 20
 

@@ -7,9 +7,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from raftlog.ensure import ensure
 from raftlog.record.frame import Buffer
 from raftlog.storage.disk import Disk, DiskFile, Write
+from raftlog.util.ensure import ensure
 
 _UNLIMITED_BYTES: Final = 1 << 62
 

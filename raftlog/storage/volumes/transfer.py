@@ -6,12 +6,12 @@ import asyncio
 from hashlib import sha256
 from typing import Final
 
-from raftlog.ensure import ensure
 from raftlog.errors import DamagedData
 from raftlog.record.frame import Buffer
 from raftlog.record.volume import Volume
 from raftlog.storage.disk import PART_BYTES, Disk, DiskFile, Write
 from raftlog.storage.volumes.volume_file import SYNC_BYTES, UNFINISHED, volume_path
+from raftlog.util.ensure import ensure
 
 _PAUSE_S: Final = 0.002
 """The pause between writing two chunks of the same received buffer."""

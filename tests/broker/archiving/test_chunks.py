@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from raftlog.broker.archiving import chunks
-from raftlog.broker.archiving.chunks import PREFETCH_CHUNKS, ArchivedFile, ChunkCache
+from raftlog.broker.archiving.access import chunks
+from raftlog.broker.archiving.access.chunks import PREFETCH_CHUNKS, ArchivedFile, ChunkCache
 
 CHUNK = 64
 

@@ -9,7 +9,7 @@ from raftlog.broker.bootstrap.forced_recovery import examine, force_recovery
 from raftlog.broker.bootstrap.loss_assessment import DataLoss, LossAssessment
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.raft.types import Role
-from simulator.disk import CrashMode
+from simulator.environment.disk import CrashMode
 from tests.broker.host_kit import Host
 
 INTERVAL_MS = 200

@@ -12,7 +12,7 @@ from raftlog.broker.bootstrap.forced_recovery import examine, force_recovery
 from raftlog.broker.bootstrap.loss_assessment import DataLoss, LossAssessment
 from raftlog.record.gap import offsets_between
 from raftlog.storage.disk import Disk
-from simulator.disk import CrashMode
+from simulator.environment.disk import CrashMode
 from tests.broker.host_kit import Host
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ from raftlog.broker.bootstrap.founding import FoundingPlan, choose_plan, found, 
 from raftlog.broker.bootstrap.joining import JoiningPlan
 from raftlog.errors import ForeignDataDir
 from raftlog.storage.identity import IDENTITY_PATH, Identity, find_identity
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 
 PLAN = FoundingPlan.new("shop", range(3), random.Random(1))
 

@@ -19,9 +19,9 @@ from raftlog.raft.types import Role
 from raftlog.state.metadata_commands import AllocateProducerIds, RemoveBroker
 from raftlog.storage.identity import find_identity
 from raftlog.storage.manifest import MANIFEST_PATH
-from simulator.disk import SimDisk
-from simulator.reassignments import Reassignments
-from simulator.sim_cluster import PORT, broker_name
+from simulator.environment.disk import SimDisk
+from simulator.environment.sim_cluster import PORT, broker_name
+from simulator.faults.reassignments import Reassignments
 from tests.broker.host_kit import TOPIC
 from tests.broker.replication.test_reconfiguration import Moving, Writer, check_records
 

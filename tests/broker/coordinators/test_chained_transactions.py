@@ -21,7 +21,7 @@ from raftlog.net.rpc import (
 from raftlog.net.rpc_transactions import ProducerIdentity
 from raftlog.record.control import Marker
 from raftlog.state.transactions import Cause, Identity, Phase, PutTransaction, TransactionsState
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import batch
 from tests.broker.coordinators.coordination_kit import GROUP, CoordinatedWorld, restart
 from tests.broker.coordinators.single_coordinator import P0, P1, P2, Coordinated

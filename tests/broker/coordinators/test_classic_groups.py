@@ -22,7 +22,7 @@ from raftlog.broker.coordinators.group_offsets import GroupRefusal
 from raftlog.config import BrokerConfig
 from raftlog.errors import GroupNotEmpty, NeedsUpgrade, NotLeader
 from raftlog.net.rpc import DeleteOffsetsRequest, DescribeGroupsRequest, GroupOffset, GroupRow
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC
 from tests.broker.coordinators.coordination_kit import GROUP, CoordinatedWorld
 from tests.broker.coordinators.test_classic_group_coordinator import subscription

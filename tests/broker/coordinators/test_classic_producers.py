@@ -29,7 +29,7 @@ from raftlog.net.rpc_transactions import (
     WriteMarkersRequest,
 )
 from raftlog.state.transactions import Identity
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import batch
 from tests.broker.coordinators.coordination_kit import GROUP, TXN, CoordinatedWorld, restart
 

@@ -19,7 +19,6 @@ from raftlog.errors import (
     UnknownGroup,
     UnstableOffsets,
 )
-from raftlog.names import ID_LENGTH_MAX
 from raftlog.net.rpc import (
     LEAVE_EPOCH,
     NO_MEMBER,
@@ -31,6 +30,7 @@ from raftlog.net.rpc import (
 )
 from raftlog.record.control import Marker
 from raftlog.state.groups import Command, DeleteGroup, ExpireProducers, Key, RemoveOffsets
+from raftlog.util.names import ID_LENGTH_MAX
 from tests.broker.coordinators.group_world import GROUP, SESSION_MS, Consumer, World, topic_id
 
 T, U = topic_id("t"), topic_id("u")

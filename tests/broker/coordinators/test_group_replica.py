@@ -39,8 +39,8 @@ from raftlog.net.rpc import (
     ProduceRequest,
 )
 from raftlog.net.rpc_transactions import InitTransactionsRequest, WriteMarkersRequest
-from simulator.disk import CrashMode
-from simulator.sim_cluster import broker_name
+from simulator.environment.disk import CrashMode
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import RAW, TIMEOUT_S, TOPIC, World, batch, create_request, outcome
 from tests.broker.coordinators.coordination_kit import GROUP, CoordinatedWorld
 

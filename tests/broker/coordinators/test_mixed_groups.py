@@ -25,7 +25,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import GroupNotEmpty, StaleMember
 from raftlog.net.rpc import LEAVE_EPOCH, GroupHeartbeatResponse
 from raftlog.state.groups import keys_of
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC
 from tests.broker.coordinators.coordination_kit import GROUP
 from tests.broker.coordinators.test_classic_group_coordinator import subscription

@@ -31,7 +31,7 @@ from raftlog.net.rpc_transactions import (
     ProducerIdentity,
 )
 from raftlog.record.control import Marker
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import batch, outcome
 from tests.broker.coordinators.coordination_kit import TXN, CoordinatedWorld, begun, check_committed, restart
 

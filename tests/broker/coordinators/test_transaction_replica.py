@@ -35,7 +35,7 @@ from raftlog.net.rpc_transactions import (
     WriteMarkersRequest,
 )
 from raftlog.storage.replica_log import ReplicaLog
-from simulator.disk import CrashMode
+from simulator.environment.disk import CrashMode
 from tests.broker.broker_kit import RAW, TIMEOUT_S, batch, outcome
 from tests.broker.coordinators.coordination_kit import (
     GROUP,

@@ -27,8 +27,8 @@ from raftlog.net.rpc_transactions import (
     InitTransactionsRequest,
     ProducerIdentity,
 )
-from simulator.disk import CrashMode
-from simulator.sim_cluster import PORT, broker_name
+from simulator.environment.disk import CrashMode
+from simulator.environment.sim_cluster import PORT, broker_name
 from tests.broker.broker_kit import RAW, batch
 from tests.broker.coordinators.coordination_kit import CoordinatedWorld
 

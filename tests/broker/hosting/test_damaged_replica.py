@@ -9,7 +9,7 @@ from raftlog.errors import DamagedData, UnknownReplica
 from raftlog.net.rpc import DeleteTopicRequest
 from raftlog.net.rpc_repair import LogFramesRequest, LogFramesResponse
 from raftlog.storage.segments.damage import BrokenLog
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
 
 

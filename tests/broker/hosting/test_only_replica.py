@@ -21,7 +21,7 @@ from raftlog.storage.journal.format import (
 )
 from raftlog.storage.journal.scan import scan_journal
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES
-from simulator.disk import CrashMode
+from simulator.environment.disk import CrashMode
 from tests.broker.bootstrap.test_forced_recovery import recover
 from tests.broker.host_kit import TOPIC, Host
 from tests.broker.hosting.test_replica_repair import (

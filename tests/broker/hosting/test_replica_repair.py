@@ -16,7 +16,7 @@ from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES
 from raftlog.storage.snapshot_file import snapshot_path
 from raftlog.storage.verify import VerifyReport, verify
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import Host
 from tests.broker.replication.test_disk_health import status
 

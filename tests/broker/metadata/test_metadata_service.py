@@ -47,7 +47,7 @@ from raftlog.state.metadata_commands import (
     SetFeatureLevel,
     TakeControl,
 )
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch, create_request, outcome
 
 

@@ -14,10 +14,10 @@ from raftlog.state.metadata_commands import SetDraining
 from raftlog.telemetry import catalogue as c
 from raftlog.telemetry.catalogue import BROKER_METRICS, Metric, Sample
 from raftlog.telemetry.counters import Latency
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
 from tests.broker.coordinators.coordination_kit import GROUP, CoordinatedWorld, begun
-from tests.broker.partitions.queue_kit import Worker, put
+from tests.broker.queues.queue_kit import Worker, put
 
 
 class Watched:

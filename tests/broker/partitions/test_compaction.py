@@ -15,7 +15,7 @@ from raftlog.config import DAY_MS, ConsumerConfig, ProducerConfig
 from raftlog.record.types import Record
 from raftlog.storage.segments.segment import Segment
 from raftlog.storage.volumes.volume_file import volume_path
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import TOPIC
 from tests.broker.replication.test_reconfiguration import Moving
 

@@ -11,7 +11,7 @@ from raftlog.errors import ConnectionLost
 from raftlog.net.rpc_repair import VolumeBytesResponse, VolumesRequest, VolumesResponse
 from raftlog.storage.volumes.check import check_volume
 from raftlog.storage.volumes.volume_file import volume_path
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import run
 from tests.storage.volumes.volume_kit import Partition
 

@@ -14,7 +14,7 @@ from raftlog.net.rpc_repair import LogFramesRequest, LogFramesResponse
 from raftlog.raft.types import Role
 from raftlog.record.frame import FrameKind
 from raftlog.storage.manifest import load_manifest, store_manifest
-from simulator.sim_cluster import PORT, broker_name
+from simulator.environment.sim_cluster import PORT, broker_name
 from tests.broker.host_kit import TOPIC, Host
 
 

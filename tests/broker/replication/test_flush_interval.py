@@ -15,9 +15,9 @@ from raftlog.net.rpc import BrokerStatusRequest, ReplicaRow
 from raftlog.raft.raw_node import RawNode
 from raftlog.raft.types import Role
 from raftlog.storage.manifest import load_manifest
-from simulator.disk import CrashMode
-from simulator.observed_state import Violation
-from simulator.sim_cluster import PORT, broker_name
+from simulator.checks.observed_state import Violation
+from simulator.environment.disk import CrashMode
+from simulator.environment.sim_cluster import PORT, broker_name
 from tests.broker.host_kit import TOPIC, Host
 
 INTERVAL_MS = 2000

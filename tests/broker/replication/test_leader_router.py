@@ -20,8 +20,8 @@ from raftlog.errors import (
 )
 from raftlog.net.rpc import Empty, MetadataRequest
 from raftlog.state.image import Partition, Topic
-from simulator.loop import SimLoop
-from simulator.sim_cluster import broker_name
+from simulator.environment.loop import SimLoop
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import World
 
 LOG = b"t" * 16, 0

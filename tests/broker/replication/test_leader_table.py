@@ -7,7 +7,7 @@ import asyncio
 from raftlog.broker.replication.leader_table import LeaderTable
 from raftlog.config import BrokerConfig
 from raftlog.net.rpc import Addresses
-from simulator.loop import SimLoop
+from simulator.environment.loop import SimLoop
 from tests.broker.broker_kit import World
 
 ONE, TWO = b"1" * 16, b"2" * 16

@@ -18,7 +18,7 @@ from raftlog.errors import ConnectionLost, StorageFailed
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import BrokerHeartbeat
 from raftlog.raft.types import Role
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
 
 PARTITIONS = 6

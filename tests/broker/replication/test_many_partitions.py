@@ -10,7 +10,7 @@ from raftlog.client.admin.topics import Admin
 from raftlog.client.producer.core import ProducerCore
 from raftlog.config import ProducerConfig
 from raftlog.net.server import ServerConnection
-from simulator import network
+from simulator.environment import network
 from tests.broker.host_kit import Host
 
 pytestmark = pytest.mark.slow

@@ -17,8 +17,8 @@ from raftlog.net.network import Runtime
 from raftlog.net.rpc import Addresses, RaftMessages
 from raftlog.net.server import Reply, RpcServer, ServerConnection
 from raftlog.raft.types import AppendResponse, Heartbeat
-from simulator.loop import SimLoop
-from simulator.network import SimNetwork
+from simulator.environment.loop import SimLoop
+from simulator.environment.network import SimNetwork
 
 PORT = 9000
 SECRET = b"s" * 32

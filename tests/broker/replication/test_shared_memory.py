@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftlog.config import BrokerConfig
 from raftlog.storage.config import StorageConfig
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import World, batch
 
 

@@ -13,7 +13,7 @@ from raftlog.broker.hosting import housekeeping
 from raftlog.broker.replication import snapshot_transfer
 from raftlog.client.producer.core import ProducerCore
 from raftlog.config import ProducerConfig
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import SEGMENT_BYTES, TOPIC, Host
 
 pytestmark = pytest.mark.slow

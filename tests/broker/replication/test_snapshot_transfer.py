@@ -14,7 +14,7 @@ from raftlog.net import server
 from raftlog.net.rpc_repair import VolumesRequest
 from raftlog.raft.types import InstallSnapshot, InstallSnapshotResponse, Message
 from raftlog.record.frame import FrameKind
-from simulator.disk import CrashMode
+from simulator.environment.disk import CrashMode
 from tests.broker.host_kit import Host
 
 

@@ -11,8 +11,8 @@ from raftlog.client.admin.topics import Admin
 from raftlog.client.producer.core import ProducerCore
 from raftlog.config import ProducerConfig
 from raftlog.errors import DeliveryTimeout, RequestTimeout
-from simulator.disk import CrashMode
-from simulator.sim_cluster import broker_name
+from simulator.environment.disk import CrashMode
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import TOPIC, Host
 
 

@@ -7,7 +7,7 @@ from msgspec import structs
 
 from raftlog.client.cluster.metadata_cache import MetadataCache, PartitionView
 from raftlog.net.rpc import MetadataRequest, MetadataResponse
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World
 
 

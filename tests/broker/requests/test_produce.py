@@ -31,7 +31,7 @@ from raftlog.raft.types import AppendRequest
 from raftlog.record.batch import Compression
 from raftlog.record.codec import decode_batch, encode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch, outcome
 
 

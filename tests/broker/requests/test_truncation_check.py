@@ -15,7 +15,7 @@ from raftlog.errors import LogTruncated, OffsetOutOfRange
 from raftlog.net.rpc import FetchPartition
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import Record, TopicPartition
-from simulator.disk import CrashMode
+from simulator.environment.disk import CrashMode
 from tests.broker.host_kit import TOPIC, Host
 
 INTERVAL_MS = 2000

@@ -8,7 +8,7 @@ import pytest
 
 from raftlog.client.admin import topics
 from raftlog.client.admin.topics import Admin
-from simulator.sim_cluster import SimCluster
+from simulator.environment.sim_cluster import SimCluster
 
 
 def test_the_more_partitions_the_longer_a_broker_may_take(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.net.rpc import BrokerStatusRequest
 from raftlog.net.rpc_cluster import ReportRequest
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
 
 

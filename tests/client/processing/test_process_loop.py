@@ -22,11 +22,11 @@ from raftlog.errors import (
     RequestTimeout,
     UnknownTopic,
 )
-from raftlog.names import validate_topic_name
 from raftlog.net.rpc import ProducePartition, ProduceRequest
 from raftlog.record.batch import BATCH_BYTES_LIMIT, Compression
 from raftlog.record.codec import NO_TIMESTAMP, encode_batch
 from raftlog.record.types import Record
+from raftlog.util.names import validate_topic_name
 from tests.client.transaction_kit import OTHER, PARTITIONS, TOPIC, TransactionWorld
 
 GROUP = "workers"

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 from raftlog import aio
-from raftlog.client.aio.consumer import Consumer
+from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.queue.aio_queue import Queue
 from raftlog.record.types import Record
 from tests.broker.broker_kit import TOPIC, World

@@ -21,10 +21,10 @@ from waiting import PATIENCE_S, until
 
 from raftlog.client.cluster.waiting import Register, block_until
 from raftlog.client.log import Log
-from raftlog.client.queue import blocking
-from raftlog.client.queue.blocking import Queue
+from raftlog.client.queue import sync_queue
 from raftlog.client.queue.core import QueueCore
 from raftlog.client.queue.receiver import TaskChunk, TaskReceiver
+from raftlog.client.queue.sync_queue import Queue
 from raftlog.client.queue.task import Task
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout, UseAfterFork
@@ -254,7 +254,7 @@ def test_a_worker_that_waits_for_a_processor_takes_many_tasks_at_once(
         threading.Event().wait(0.06)
         return names_match
 
-    monkeypatch.setattr(blocking, "block_until", wait_longer)
+    monkeypatch.setattr(sync_queue, "block_until", wait_longer)
     with log.queue("busy") as queue:
         queue.put_many([b""] * 1_000)
         for number, task in enumerate(queue, 1):

@@ -16,9 +16,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftlog import aio
-from raftlog.broker.partitions import task_queues
+from raftlog.broker.queues import task_queues
 from raftlog.client.queue import receiver
-from raftlog.client.queue.marks import MarkSender
+from raftlog.client.queue.start_marks import MarkSender
 from raftlog.net.rpc_queues import NO_TASK, TakeTasksRequest, TaskMarks
 from raftlog.security.users import Client
 from raftlog.testing import LocalCluster

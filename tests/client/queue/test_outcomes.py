@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftlog import TaskStatus
-from raftlog.broker.partitions import custom_task_ids, result_writer
+from raftlog.broker.queues import custom_task_ids, result_writer
 from raftlog.broker.requests.queue_permissions import QueueRights
 from raftlog.client.queue.outcomes import SMALL_RESULT_BYTES, TransactionalFinisher
 from raftlog.config import BrokerConfig

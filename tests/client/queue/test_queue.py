@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftlog import serde
-from raftlog.broker.partitions import result_writer
+from raftlog.broker.queues import result_writer
 from raftlog.broker.requests.queue_permissions import QueueRights
 from raftlog.client.queue import core, outcomes
 from raftlog.client.queue.task import Task
@@ -27,7 +27,7 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from raftlog.record.runs import Runs
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.client.queue.queue_world import TOPIC, QueueWorld, work
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftlog import aio
 from raftlog.errors import GroupNotEmpty, TaskLost, TransactionAborted, UnknownTask, UnknownTopic
-from simulator.sim_cluster import broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.client.queue.queue_world import TOPIC, QueueWorld, work
 
 

@@ -18,8 +18,8 @@ from raftlog.net.server import _REQUEST_DECODERS
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.metadata import MetadataState
 from raftlog.state.schedules import AnnounceOccurrence
-from simulator.sim_cluster import broker_name
-from tests.broker.bootstrap.archive_kit import Site, close_clusters  # noqa: F401
+from simulator.environment.sim_cluster import broker_name
+from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F401
 from tests.broker.users_kit import acl, dial_as, set_acls
 from tests.client.queue.queue_world import TOPIC, QueueWorld, work
 

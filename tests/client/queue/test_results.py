@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftlog.client.aio.consumer import Consumer
+from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.queue import results
 from raftlog.client.queue.state_queries import TaskStateQueries
 from raftlog.client.queue.task import TaskId

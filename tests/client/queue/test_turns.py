@@ -8,8 +8,8 @@ from itertools import pairwise
 
 import pytest
 
-from raftlog.broker.partitions import deliveries
-from raftlog.broker.partitions.key_order import KeyOrder
+from raftlog.broker.queues import deliveries
+from raftlog.broker.queues.key_order import KeyOrder
 from raftlog.client.queue.worker import Worker
 from raftlog.errors import ConfigError
 from tests.client.queue.queue_world import TOPIC, QueueWorld

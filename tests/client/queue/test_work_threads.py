@@ -14,7 +14,7 @@ from waiting import PATIENCE_S, until
 from raftlog import aio
 from raftlog.client.log import Log
 from raftlog.client.queue.running import RunningTasks
-from raftlog.client.queue.work_threads import WorkThreads
+from raftlog.client.queue.sync_work import WorkThreads
 from raftlog.errors import UnknownTopic
 from raftlog.testing.local_cluster import LocalCluster
 

@@ -15,7 +15,7 @@ from raftlog.console.server import Console
 from raftlog.errors import ConfigError
 from raftlog.security.acl_syntax import OPERATIONS, describe_acl, parse_operations, parse_resource
 from raftlog.testing import LocalCluster
-from raftlog.units import format_rounded_duration, format_rounded_size
+from raftlog.util.units import format_rounded_duration, format_rounded_size
 from tests.console.browser.pages import Pages
 from tests.console.console_kit import make_dead_letters
 

@@ -11,7 +11,7 @@ from raftlog.raft.types import HardState
 from raftlog.storage.journal.scan import scan_journal
 from raftlog.storage.manifest import load_manifest
 from raftlog.storage.store import BrokerStore
-from simulator.disk import CrashMode, SimDisk
+from simulator.environment.disk import CrashMode, SimDisk
 from tests.storage.storage_kit import DISK_ID, Writer, append, grow, run, spec, submit
 from tests.storage.test_flush_interval import CALM
 

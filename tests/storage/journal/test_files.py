@@ -13,7 +13,7 @@ from raftlog.storage.journal.journal import Journal
 from raftlog.storage.journal.replay import ReplicaReplay
 from raftlog.storage.store import BrokerStore
 from raftlog.storage.verify import verify
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, grow, reopen, run, spec
 
 

@@ -8,7 +8,7 @@ from raftlog.storage.real_disk import RealDisk
 from raftlog.storage.segments.damage import BrokenLog
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES
 from raftlog.storage.store import BrokerStore
-from simulator.disk import CrashMode, SimDisk
+from simulator.environment.disk import CrashMode, SimDisk
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, grow, spec
 
 ENTRIES = 150

@@ -19,7 +19,7 @@ from raftlog.storage.segments.damage import BrokenLog
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, replica_folder, segment_path
 from raftlog.storage.store import BrokerStore
 from raftlog.storage.verify import verify
-from simulator.disk import CrashMode, SimDisk
+from simulator.environment.disk import CrashMode, SimDisk
 from tests.storage.repair.repair_kit import (
     ENTRIES,
     crashed,

@@ -11,7 +11,7 @@ from raftlog.storage.segments.damage import BrokenSnapshot
 from raftlog.storage.snapshot_file import snapshot_path
 from raftlog.storage.store import BrokerStore
 from raftlog.storage.verify import Outcome, verify
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.storage.repair.repair_kit import (
     flip_in,
     forget_indexes,

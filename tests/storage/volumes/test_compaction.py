@@ -18,7 +18,7 @@ from raftlog.storage.store import BrokerStore
 from raftlog.storage.volumes.reader import VolumeReader
 from raftlog.storage.volumes.volume_file import SYNC_BYTES, is_volume_name, volume_path
 from raftlog.storage.volumes.volume_list import store_volume_list
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import DISK_ID, run
 from tests.storage.volumes.volume_kit import CONFIG, D, Partition, WatchedDisk
 

@@ -11,7 +11,7 @@ from raftlog.storage.volumes.check import check_volume
 from raftlog.storage.volumes.restore import restore_volume
 from raftlog.storage.volumes.transfer import read_volume_chunk
 from raftlog.storage.volumes.volume_file import is_volume_name, volume_path
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import run, spec
 from tests.storage.volumes.volume_kit import Partition
 

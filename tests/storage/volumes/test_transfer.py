@@ -16,7 +16,7 @@ from raftlog.storage.volumes.transfer import (
     read_volume_chunk,
 )
 from raftlog.storage.volumes.volume_file import SYNC_BYTES, volume_path
-from simulator.disk import CrashMode, SimDisk
+from simulator.environment.disk import CrashMode, SimDisk
 from tests.storage.storage_kit import run
 from tests.storage.volumes.volume_kit import WatchedDisk
 

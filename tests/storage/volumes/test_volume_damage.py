@@ -13,7 +13,7 @@ from raftlog.storage.volumes.check import check_volume
 from raftlog.storage.volumes.reader import VolumeReader
 from raftlog.storage.volumes.volume_file import volume_path
 from raftlog.storage.volumes.volume_list import store_volume_list
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import run
 from tests.storage.volumes.volume_kit import CONFIG, Kept, Partition
 

@@ -23,7 +23,7 @@ from raftlog.storage.store import BrokerStore
 from raftlog.storage.volumes.compaction import compact
 from raftlog.storage.volumes.reader import VolumeReader
 from raftlog.storage.volumes.volume_file import is_volume_name
-from simulator.disk import SimDisk
+from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, spec
 
 D = TypeVar("D", bound=Disk)

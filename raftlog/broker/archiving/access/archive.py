@@ -1,0 +1,136 @@
+"""Gives one broker access to the archive."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from raftlog.archive.bucket import Bucket
+from raftlog.archive.ownership import check_owner
+from raftlog.archive.volumes import VOLUMES, volume_name
+from raftlog.broker.archiving.access.chunks import ArchivedFile, ChunkCache
+from raftlog.broker.archiving.access.losses import MissingObjects
+from raftlog.errors import ArchiveRefused, ArchiveTaken, ArchiveUnavailable, DamagedData
+from raftlog.record.frame import Buffer
+from raftlog.record.volume import Volume
+from raftlog.storage.config import ReplicaSpec
+
+REMOVALS: Final = "removals"
+OWNER_CHECK_S: Final = 60.0
+"""How often a broker that writes to the archive checks that its cluster still owns the archive."""
+
+
+class Archive:
+    """Reads and writes volume files in the archive, and tracks failures of the store.
+
+    Args:
+        bucket: The cluster's folder in the store.
+        cluster_id: The id of the cluster that owns the archive.
+        cache_bytes: The size of the in-memory read cache.
+    """
+
+    def __init__(self, bucket: Bucket, cluster_id: str, cache_bytes: int) -> None:
+        self.bucket = bucket
+        self._cluster_id = cluster_id
+        self._next_owner_check_s = 0.0
+        self._faults: dict[str, str] = {}
+        """Maps each kind of operation (VOLUMES, CUTS or REMOVALS) whose last attempt failed to the error
+        message.
+        """
+        self.taken_by = ""
+        """The id of the cluster that has taken over the archive, or an empty string if none has."""
+        self.bytes_written = 0
+        self.errors = 0
+        self.chunks: Final = ChunkCache(bucket, cache_bytes)
+        self.losses: Final = MissingObjects(asyncio.get_running_loop().time)
+
+    def open_volume(self, spec: ReplicaSpec, volume: Volume) -> ArchivedFile:
+        """Return a file object for reading a volume from the archive. No request is sent yet."""
+        return ArchivedFile(self.chunks, volume_name(spec.topic_id, spec.partition, volume), volume.length)
+
+    async def store_volume(self, spec: ReplicaSpec, volume: Volume, *data: Buffer) -> None:
+        """Upload a volume file to the archive.
+
+        Args:
+            data: The buffers that make up the file, in order.
+
+        Raises:
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
+            DamagedData: The total size of ``data`` differs from the volume's length.
+        """
+        if sum(map(len, data)) != volume.length:
+            raise DamagedData(
+                "cannot archive a volume: its data does not have the expected length",
+                path=self.open_volume(spec, volume).path,
+                position=0,
+            )
+        now = asyncio.get_running_loop().time()
+        with self.tracking_faults(VOLUMES):
+            if now >= self._next_owner_check_s:
+                await self._check_owner()
+                self._next_owner_check_s = now + OWNER_CHECK_S
+            await self.bucket.put(volume_name(spec.topic_id, spec.partition, volume), *data)
+        self.bytes_written += volume.length
+
+    @property
+    def fault(self) -> str:
+        """The reason why this broker's writes to the archive are failing, or an empty string if they
+        succeed.
+        """
+        return next((why for what, why in self._faults.items() if what != REMOVALS), "")
+
+    @property
+    def removal_fault(self) -> str:
+        """The reason why deleting unneeded objects from the archive is failing, or an empty string if it
+        succeeds.
+        """
+        return self._faults.get(REMOVALS, "")
+
+    @contextmanager
+    def tracking_faults(self, what: str) -> Iterator[None]:
+        """Record a store error raised inside the ``with`` block, or clear the recorded error if the block
+        succeeds.
+
+        Errors are tracked per kind of operation, because small uploads may succeed while large ones fail.
+
+        Args:
+            what: The kind of operation: VOLUMES, CUTS or REMOVALS.
+        """
+        try:
+            yield
+        except (ArchiveUnavailable, ArchiveRefused) as error:
+            self._faults[what] = error.message
+            self.errors += what != REMOVALS
+            raise
+        self.clear_fault(what)
+
+    def clear_fault(self, what: str) -> None:
+        """Clear the recorded error for one kind of operation (such as VOLUMES or CUTS), once the archive is
+        up to date.
+        """
+        self._faults.pop(what, None)
+
+    async def remove(self, names: Sequence[str]) -> None:
+        """Remove objects from the archive.
+
+        Raises:
+            ArchiveUnavailable, ArchiveRefused: A request to the store failed, or another cluster has taken
+                over the archive and may need the objects.
+        """
+        if names:
+            with self.tracking_faults(REMOVALS):
+                await self._check_owner()
+                await self.bucket.remove(names)
+
+    async def _check_owner(self) -> None:
+        try:
+            await check_owner(self.bucket, self._cluster_id)
+        except ArchiveTaken as error:
+            self.taken_by = error.details["cluster_id"]
+            raise
+
+    async def close(self) -> None:
+        """Cancel all reads that are in flight."""
+        await self.chunks.close()

@@ -1,0 +1,153 @@
+"""Removes unneeded volume files from the archive once no retained cut (cluster snapshot) references them.
+
+Offsets below the end of a partition's volumes are never archived again, and topic ids are never reused. If
+the newest partition state or the newest metadata does not reference an object, no later cut will reference it
+either.
+
+The first cut that no longer needs an object is recorded in the archive, in the name of an empty marker
+object::
+
+    volumes/<topic id>/<partition>/<volume>.unneeded-<number of the cut>
+    volumes/<topic id>/all.unneeded-<number of the cut>                       the topic was deleted
+
+Removal therefore works across restarts and leader changes. When that cut has become the oldest retained one,
+the object and its marker are both removed. No clock is involved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from raftlog.broker.archiving.access.archive import Archive
+
+_UNNEEDED: Final = ".unneeded-"
+_MARKER: Final = re.compile(f"(.+){re.escape(_UNNEEDED)}([0-9a-f]{{16}})")
+_DELETE_BATCH_SIZE: Final = 1000
+_CONCURRENT_WRITES: Final = 16
+
+
+class KnownCuts(NamedTuple):
+    """What a broker knows about the cuts (cluster snapshots) that the archive retains."""
+
+    newest: int = 0
+    marked_s: float = 0.0
+    """When this broker marked its logs' positions for the newest cut (cluster snapshot), by the event loop's
+    clock.
+    """
+    oldest: int = 0
+    """The number of the oldest retained cut (cluster snapshot), or 0 if unknown."""
+    taken: int = -1
+    """The number of the cut (cluster snapshot) with which this cluster took over the archive, or -1 if
+    unknown. Markers up to this number are ignored, because other clusters wrote them.
+    """
+
+
+def split_marker(name: str) -> tuple[str, int]:
+    """Split a marker's name into the name of the unneeded object and the number of the first cut (cluster
+    snapshot) that does not need it. Return (name, 0) if the name is not a marker's.
+    """
+    found = _MARKER.fullmatch(name)
+    return (found[1], int(found[2], 16)) if found else (name, 0)
+
+
+@dataclass(slots=True)
+class _Item:
+    since_s: float
+    """When the item was first found to be unneeded, by the event loop's clock."""
+    markers: set[int]
+    """The cut numbers in the names of this item's marker objects."""
+
+
+class UnneededObjects:
+    """Tracks unneeded items in the archive (one partition's volume files, or deleted topics) until they can
+    be removed.
+
+    Args:
+        archive: The archive that holds the items.
+    """
+
+    def __init__(self, archive: Archive) -> None:
+        self._archive = archive
+        self._items: dict[str, _Item] = {}
+
+    def note(self, unneeded_items: Mapping[str, set[int]]) -> None:
+        """Replace the set of unneeded items. ``unneeded_items`` maps each item's name to the cut numbers in
+        its existing markers.
+        """
+        now_s = asyncio.get_running_loop().time()
+        self._items = {
+            name: self._items.get(name) or _Item(now_s, set(markers))
+            for name, markers in unneeded_items.items()
+        }
+
+    def keep(self, names: Iterable[str]) -> None:
+        """Stop tracking these items, for example because they turn out to be needed."""
+        for name in names:
+            self._items.pop(name, None)
+
+    def has_news(self, cuts: KnownCuts) -> bool:
+        """Return whether any item is ready to be marked by :meth:`mark` or removed according to
+        :meth:`due`.
+        """
+        return any(self._is_unmarked(each, cuts) or _is_due(each, cuts) for each in self._items.values())
+
+    def _is_unmarked(self, item: _Item, cuts: KnownCuts) -> bool:
+        return cuts.taken >= 0 and item.since_s < cuts.marked_s and not _unneeded_from_cut(item, cuts)
+
+    async def mark(self, cuts: KnownCuts) -> None:
+        """Write a marker for each unmarked item, to record that it is unneeded from the newest cut (cluster
+        snapshot) on. The caller must have been the leader ever since the items were noted.
+
+        Raises:
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
+        """
+        names = [name for name, item in self._items.items() if self._is_unmarked(item, cuts)]
+
+        async def mark(name: str) -> None:
+            await self._archive.bucket.put(f"{name}{_UNNEEDED}{cuts.newest:016x}", b"")
+            if name in self._items:
+                self._items[name].markers.add(cuts.newest)
+
+        for start in range(0, len(names), _CONCURRENT_WRITES):
+            await asyncio.gather(*map(mark, names[start : start + _CONCURRENT_WRITES]))
+
+    def due(self, cuts: KnownCuts) -> list[str]:
+        """Return the names of the items that can be removed, because no retained cut (cluster snapshot)
+        references them.
+        """
+        return [name for name, item in self._items.items() if _is_due(item, cuts)]
+
+    async def remove(self, names: Iterable[str], objects: Iterable[str] | None = None) -> None:
+        """Remove these items from the archive, and then their markers.
+
+        Args:
+            objects: The names of the objects that make up the items. If None, each item is a single object.
+
+        Raises:
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
+        """
+        names = list(names)
+        markers = [
+            f"{name}{_UNNEEDED}{number:016x}"
+            for name in names
+            for number in sorted(self._items[name].markers)
+        ]
+        for some in (list(names if objects is None else objects), markers):
+            for start in range(0, len(some), _DELETE_BATCH_SIZE):
+                await self._archive.remove(some[start : start + _DELETE_BATCH_SIZE])
+        self.keep(names)
+
+
+def _unneeded_from_cut(item: _Item, cuts: KnownCuts) -> int:
+    """Return the number of the first cut (cluster snapshot) that does not need the item, or 0 if that is
+    unknown.
+    """
+    return min((number for number in item.markers if number > cuts.taken), default=0)
+
+
+def _is_due(item: _Item, cuts: KnownCuts) -> bool:
+    return cuts.taken >= 0 and 0 < _unneeded_from_cut(item, cuts) <= cuts.oldest

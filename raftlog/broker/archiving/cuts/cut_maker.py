@@ -1,0 +1,578 @@
+"""Coordinates archive *cuts*: consistent snapshots of the whole cluster, from which another cluster can be
+restored.
+
+The leader of the metadata group takes a cut every few seconds::
+
+    metadata leader            every broker                                              bucket
+      | Hold ------------------->| its coordinators stop applying entries
+      | Mark ------------------->| records the position of every group that it leads
+      | WriteTail -------------->| resumes them; writes log entries up to the marks ---> tails/…
+      |<- what was written ------|
+      | create the cut  -------------------------------------------------------------> cuts/<number>
+      | Archived --------------->|
+
+:mod:`raftlog.broker.archiving.cuts.cut_participant` implements the brokers' side, and explains why the result
+is consistent.
+
+A cut must be complete: every connected broker has to respond, and each Raft group must have exactly one
+leader. After all positions (*marks*) are recorded, coordinators confirm that they still lead. If any of this
+fails, no cut is created, and another attempt follows soon.
+
+The newest cut and its archived log segments (*tails*) describe everything that the archive has. The next
+metadata leader reads them, so brokers need not remember anything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from secrets import token_bytes
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from raftlog.archive.bucket import Bucket
+from raftlog.archive.cut_retention import KeptCuts
+from raftlog.archive.cuts import (
+    CUTS,
+    RUNNING,
+    TAKEOVER,
+    Cut,
+    CutIndex,
+    Group,
+    Piece,
+    Tail,
+    create_cut,
+    cut_name,
+    newest_readable_cut,
+    read_cut,
+)
+from raftlog.archive.log_salvage import SpareMetadata, write_spare
+from raftlog.archive.ownership import taken
+from raftlog.broker.archiving.access.archive import REMOVALS, Archive
+from raftlog.broker.archiving.access.scrub import Scrub
+from raftlog.broker.archiving.cuts.cut_participant import CutParticipant
+from raftlog.broker.hosting.host import CutMakerHost
+from raftlog.broker.replication.leader_router import METADATA_LOG
+from raftlog.errors import ArchiveRefused, ArchiveUnavailable, Busy, RaftlogError
+from raftlog.net.rpc_archive import (
+    ArchivedRequest,
+    ArchiveRequest,
+    HoldRequest,
+    MarkedGroup,
+    MarkRequest,
+    MarkResponse,
+    WantedPiece,
+    WriteTailRequest,
+)
+from raftlog.raft.types import ConfState
+from raftlog.record.frame import Buffer
+from raftlog.state.partition import AddVolumes
+from raftlog.storage.snapshot_file import LogSnapshot
+
+logger = logging.getLogger("raftlog.broker")
+
+IDLE_CUT_INTERVAL_S: Final = 60.0
+"""The interval between archive cuts (cluster snapshots) while nothing in the cluster changes."""
+OMIT_PARTITION_AFTER_S: Final = 60.0
+"""A partition that has been leaderless or unreadable for this time is left out of archive cuts, instead of
+blocking them.
+"""
+SCAN_INTERVAL_S: Final = 600.0
+"""The interval between checks for archive objects that the newest cut needs but that are missing, and for
+objects that no cut needs.
+"""
+MERGE_AFTER_TAILS: Final = 100
+"""Once this number of archived log segments (tails) has accumulated, their contents are merged by writing
+them again together.
+"""
+TAILS_MAX: Final = 1000
+"""When an archive cut refers to more log segments (tails) than this, the Raft groups in the older half of
+them are rewritten.
+"""
+HOLD_MS: Final = 100
+_HOLD_MS_MAX: Final = 2000
+"""The maximum time for which coordinators are paused for an archive cut. Up to this limit, a pause may last
+twice as long as the previous one did.
+"""
+_RUN_TO_PAUSE_RATIO: Final = 20
+"""Between two archive cuts, coordinators run for at least this multiple of the time for which they were
+paused.
+"""
+_RETRY_S: Final = 1.0
+_RETRY_S_MAX: Final = 30.0
+_RESPONSE_TIMEOUT_S: Final = 5.0
+_TRY_S: Final = 600.0
+_DEAD_AFTER_TIMEOUTS: Final = 3
+"""A broker that has been silent for this number of election timeouts is assumed to lead nothing any more."""
+
+_Leaders: TypeAlias = dict[Group, tuple[int, MarkedGroup]]
+"""Maps each Raft group to the broker id of its leader and the log position (mark) that the leader recorded
+for the cut.
+"""
+
+
+class CutMaker:
+    """Creates archive cuts (cluster snapshots) while this broker leads the metadata group.
+
+    Args:
+        host: The broker.
+        part: This broker's own participant in the cuts.
+    """
+
+    def __init__(self, host: CutMakerHost, part: CutParticipant) -> None:
+        self._host = host
+        self._part = part
+        self._loop = asyncio.get_running_loop()
+        self._term = 0
+        """The metadata term in which the newest cut was read from the archive. The value is 0 if the archive
+        may have a newer cut.
+        """
+        self._attempt = 0
+        self._newest: Cut | None = None
+        self._pieces: CutIndex | None = None
+        """The pieces of each group's log that the newest archive cut contains."""
+        self._marks: dict[Group, MarkedGroup] = {}
+        """The log position of each Raft group in the newest archive cut."""
+        self._made_s = 0.0
+        self._recent: list[Tail] = []
+        """The archived log segments (tails) that were written under this leader and have not been
+        merged yet.
+        """
+        self._tails_max = TAILS_MAX
+        self._held_s = 0.0
+        self._attempt_timeout_s = _TRY_S
+        self._is_writing = False
+        """True if the current or last attempt got as far as asking the brokers to upload log segments, even
+        if it then failed.
+        """
+        assert host.archive is not None, "creating cuts requires an archive"
+        self._url = host.archive.bucket.url
+        self._kept = KeptCuts(host.archive.bucket)
+        self._scrub = Scrub[Tail]()
+        self._image = host.image
+        """The metadata at the time when the log positions for the latest cut were recorded."""
+        self._spare_metadata_index = 0
+        """The metadata index of the spare copy of the metadata that was last written to the archive."""
+        self._scanned_s = -SCAN_INTERVAL_S
+        self._lost: set[Tail] = set()
+        """The archived log segments (tails) of the newest cut that are damaged or missing."""
+        self._rewritten: set[Tail] = set()
+        """The lost log segments (tails) whose contents the next cut will save again."""
+        self._silent_since: dict[int, float] = {}
+        self._leaderless_since: dict[Group, float] = {}
+        self._unreadable_since: dict[Group, float] = {}
+
+    async def run(self) -> None:
+        """Create archive cuts (cluster snapshots) periodically, until cancelled."""
+        config = self._host.config
+        interval_s, linger_s = config.archive_interval_ms / 1000, config.archive_linger_ms / 1000
+        pause_s = min_pause_s = _RETRY_S
+        while True:
+            await self._pause(pause_s, min_pause_s)
+            if not self._is_responsible:
+                self._term, pause_s, min_pause_s = 0, _RETRY_S, _RETRY_S
+                self._silent_since, self._leaderless_since, self._unreadable_since = {}, {}, {}
+                await self._announce_takeover()
+                continue
+            began_s = self._loop.time()
+            try:
+                async with asyncio.timeout(self._attempt_timeout_s):
+                    await self._make_cut()
+                self._attempt_timeout_s = _TRY_S
+                took_s = self._loop.time() - began_s
+                pause_s, min_pause_s = max(interval_s - took_s, 0.0), max(linger_s - took_s, 0.0)
+            except (RaftlogError, TimeoutError) as error:
+                logger.info(
+                    "broker %d: could not create an archive cut, will retry: %s", self._host.broker_id, error
+                )
+                if self._is_writing and isinstance(error, TimeoutError):
+                    self._attempt_timeout_s *= 2  # Without more time, a large upload might never finish.
+                is_costly = self._is_writing or isinstance(error, ArchiveUnavailable)
+                pause_s = min(2 * max(min_pause_s, _RETRY_S), _RETRY_S_MAX) if is_costly else _RETRY_S
+                min_pause_s = pause_s
+            min_pause_s = max(min_pause_s, _RUN_TO_PAUSE_RATIO * self._held_s)
+
+    async def _pause(self, pause_s: float, min_pause_s: float) -> None:
+        """Sleep for ``pause_s``, or only for ``min_pause_s`` if a client is waiting for an archive cut."""
+        await asyncio.sleep(min_pause_s)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(pause_s - min_pause_s):
+                await self._part.is_wanted.wait()
+        self._part.is_wanted.clear()
+
+    async def _announce_takeover(self) -> None:
+        """Notify all brokers if another cluster has taken over the archive, because they must reject writes
+        that would be lost.
+        """
+        host = self._host
+        if host.archive is not None and host.archive.taken_by and host.metadata.replica.staged is not None:
+            message = ArchivedRequest(host.metadata.replica.node.term, 0, 0, 0, host.archive.taken_by)
+            await self._notify([each for each in host.image.brokers if host.peers.is_up(each)], message)
+
+    @property
+    def _is_responsible(self) -> bool:
+        """Whether this broker is currently responsible for creating archive cuts (cluster snapshots)."""
+        host = self._host
+        return (
+            host.metadata.replica.staged is not None
+            and host.archive is not None
+            and not host.archive.taken_by
+            and not host.is_saving_for_shutdown
+            and host.feature_level >= AddVolumes.needs_level
+        )
+
+    async def _make_cut(self) -> None:
+        """Create an archive cut (cluster snapshot), unless nothing has changed and the last cut is recent.
+
+        Raises:
+            Busy: A cut is not possible right now.
+            ArchiveTaken: Another cluster has taken over the archive.
+            RaftlogError: A request to a broker or to the archive failed.
+        """
+        archive, term = self._host.archive, self._host.metadata.replica.node.term
+        assert archive is not None, "a broker without an archive does not create cuts"
+        if self._term != term or self._pieces is None:
+            with archive.tracking_faults(CUTS):
+                self._pieces = await self._read_newest(archive)
+            self._term, self._marks, self._recent = term, {}, []
+        self._forget_lost(self._pieces)
+        self._attempt += 1
+        self._is_writing = False
+        brokers, began_s, wall_ms = self._participants(), self._loop.time(), self._host.wall_ms()
+        leaders, needed, left_out = await self._mark(brokers, term)
+        marks = {group: mark for group, (_, mark) in leaders.items()}
+        pieces, is_idle = self._pieces.copy(), marks == self._marks
+        if is_idle:
+            assert self._newest is not None, "unchanged marks imply that there is a previous cut"
+            await self._notify(brokers, self._archived(self._newest, len(left_out)))
+            if began_s < self._made_s + IDLE_CUT_INTERVAL_S:
+                return
+        else:
+            archived_tails = set(pieces.tails)
+            self._recent = [tail for tail in self._recent if tail in archived_tails]
+            merged = self._recent if len(self._recent) >= MERGE_AFTER_TAILS else []
+            wanted = self._plan_uploads(
+                pieces, {group: leaders[group] for group in leaders.keys() & needed}, merged
+            )
+            written, unreadable = await self._write(brokers, term, wanted)
+            left_out |= self._leave_out(unreadable, self._unreadable_since, "is damaged")
+            for tail, found in written:
+                pieces.add(tail, found)
+            marks = {group: mark for group, mark in marks.items() if group not in unreadable}
+            self._recent = [] if merged else [*self._recent, *(tail for tail, _ in written)]
+            pieces.forget(lambda group: group in needed)
+        with archive.tracking_faults(CUTS):
+            newest = await self._create(archive.bucket, pieces.tails, tuple(sorted(left_out)), wall_ms)
+        self._kept.created(newest, began_s)
+        self._pieces, self._marks, self._made_s = pieces, marks, began_s
+        archive.losses.written([tail.name for tail in self._rewritten])
+        self._rewritten.clear()
+        await self._notify(brokers, self._archived(newest, len(left_out)))
+        if self._loop.time() >= self._scanned_s + SCAN_INTERVAL_S:
+            self._scanned_s = self._loop.time()
+            self._host.spawn(self._scan_archive(archive, pieces.copy()))
+            self._spare_metadata_index = (
+                0  # The spare copy of the metadata may be missing too, so write it again.
+            )
+        await self._write_spare(archive.bucket, newest, pieces)
+
+    # -- the archive -----------------------------------------------------------------------------------------
+
+    async def _read_newest(self, archive: Archive) -> CutIndex:
+        """Read the newest cut (cluster snapshot) from the archive, and return the log pieces that it
+        contains.
+
+        Raises:
+            ArchiveTaken: The newest cut belongs to another cluster.
+        """
+        bucket, lost = archive.bucket, set[Tail]()
+        self._newest = await newest_readable_cut(bucket, self._host.identity.cluster_id)
+        if self._newest is None:
+            return CutIndex(bucket)
+        self._check_owner(bucket, self._newest)
+        pieces = await CutIndex.read(bucket, self._newest, lost)
+        self._rewrite(archive, lost)
+        # In a takeover cut, the metadata may be that of the previous cluster.
+        if self._newest.kind == TAKEOVER:
+            pieces.forget(lambda group: group != METADATA_LOG)
+        return pieces
+
+    def _check_owner(self, bucket: Bucket, cut: Cut) -> None:
+        host = self._host
+        if cut.cluster_id != host.identity.cluster_id:
+            if host.archive is not None:
+                host.archive.taken_by = cut.cluster_id
+            raise taken(bucket, cut.cluster_id)
+
+    async def _create(
+        self, bucket: Bucket, tails: tuple[Tail, ...], left_out: tuple[Group, ...], wall_ms: int
+    ) -> Cut:
+        """Create the next cut (cluster snapshot) in the archive.
+
+        Raises:
+            Busy, ArchiveUnavailable: The cut was not created, or is not visible yet. The next attempt reads
+                the newest cut again.
+            ArchiveTaken: Another cluster has created a cut with this number.
+        """
+        host, number = self._host, 1 if self._newest is None else self._newest.number + 1
+        cut = Cut(
+            number,
+            token_bytes(16),
+            host.identity.cluster_id,
+            host.feature_level,
+            RUNNING,
+            wall_ms,
+            tails,
+            int(IDLE_CUT_INTERVAL_S + host.config.archive_interval_ms / 1000),
+            left_out,
+        )
+        term, self._term = self._term, 0
+        try:
+            await create_cut(bucket, cut)
+        except (FileExistsError, ArchiveUnavailable) as error:
+            try:
+                found = await read_cut(bucket, cut_name(number))
+            except FileNotFoundError:
+                raise ArchiveUnavailable(f"{bucket.url}: cut {number} was not created: {error}") from error
+            if found.token != cut.token:
+                self._check_owner(bucket, found)
+                raise Busy(f"cut {number} already exists") from None
+        self._term, self._newest = term, cut
+        return cut
+
+    async def _write_spare(self, bucket: Bucket, cut: Cut, pieces: CutIndex) -> None:
+        """Write a spare copy of the cut's metadata to the archive, if the metadata has changed."""
+        (index, crc), node = pieces.end(*METADATA_LOG), self._host.metadata.replica.node
+        if index == self._spare_metadata_index or index != self._image.applied_index:
+            return
+        data = self._image.snapshot()
+        snapshot = LogSnapshot(index, self._term, crc, ConfState(), data, 0, node.last_leader_time_ms)
+        with contextlib.suppress(ArchiveUnavailable, ArchiveRefused):  # On failure, the next cut tries again.
+            await write_spare(bucket, SpareMetadata(cut.number, snapshot))
+            self._spare_metadata_index = index
+
+    async def _scan_archive(self, archive: Archive, pieces: CutIndex) -> None:
+        """Check the archive for missing or damaged log segments, and remove the objects that no cut needs.
+
+        Args:
+            pieces: The log pieces of the newest cut.
+        """
+        try:
+            sizes, needed = await self._kept.look(), pieces.sizes
+            self._lost |= {tail for tail, size in needed.items() if sizes.get(tail.name, 0) < size}
+            for tail in self._scrub.next(needed):
+                if not await pieces.is_tail_intact(tail):
+                    self._lost.add(tail)
+            with archive.tracking_faults(REMOVALS):
+                await self._kept.remove_old()
+        except RaftlogError as error:
+            logger.warning(
+                "broker %d: could not remove old cuts from the archive: %s", self._host.broker_id, error
+            )
+
+    def _forget_lost(self, pieces: CutIndex) -> None:
+        """Forget the lost log segments (tails), so that the next cut saves their contents again."""
+        lost, self._lost = self._lost & set(pieces.tails), set()
+        if lost:
+            assert self._host.archive is not None, "lost tails can only be found in an archive"
+            self._rewrite(self._host.archive, lost)
+            groups = pieces.lose(lost)
+            self._marks = {group: mark for group, mark in self._marks.items() if group not in groups}
+
+    def _rewrite(self, archive: Archive, lost: set[Tail]) -> None:
+        for tail in lost:
+            logger.warning(
+                "broker %d: %s is damaged or missing: its contents will be saved again",
+                self._host.broker_id,
+                tail.name,
+            )
+            archive.losses.add(tail.name, f"{tail.name}, with records that are in no volume yet")
+        self._rewritten |= lost
+
+    # -- the brokers -----------------------------------------------------------------------------------------
+
+    def _archived(self, newest: Cut, left_out: int) -> ArchivedRequest:
+        """Build the request which tells brokers that the log positions of this attempt are now in the
+        archive.
+        """
+        kept = self._kept
+        return ArchivedRequest(
+            self._term, self._attempt, newest.number, kept.oldest, left_out=left_out, taken=kept.taken
+        )
+
+    def _participants(self) -> list[int]:
+        """Return the brokers that take part in a cut: all except those that have been silent long enough to
+        lead nothing.
+
+        Raises:
+            Busy: A broker has been silent for a shorter time, so it may still be a leader.
+        """
+        host, now_s = self._host, self._loop.time()
+        brokers = host.image.brokers.keys() | {host.broker_id}
+        silent = {
+            each
+            for each in brokers - {host.broker_id}
+            if not (host.peers.is_up(each) and host.liveness.is_heard(each))
+        }
+        self._silent_since = {each: self._silent_since.get(each, now_s) for each in silent}
+        for broker_id, since_s in self._silent_since.items():
+            if now_s - since_s < _DEAD_AFTER_TIMEOUTS * host.config.election_timeout_ms / 1000:
+                raise Busy(f"broker {broker_id} is not responding")
+        return sorted(brokers - silent)
+
+    async def _mark(self, brokers: list[int], term: int) -> tuple[_Leaders, set[Group], set[Group]]:
+        """Pause all coordinators, and record the log position (mark) of every Raft group.
+
+        Returns:
+            The leader and mark of each group, all groups of the cluster, and the groups that are left out of
+            the cut.
+
+        Raises:
+            Busy: A group has no leader, or has two.
+        """
+        attempt, began_s = self._attempt, self._loop.time()
+        hold_ms = min(max(int(2000 * self._held_s), HOLD_MS), _HOLD_MS_MAX)
+        try:
+            await self._ask(dict.fromkeys(brokers, HoldRequest(term, attempt, hold_ms)))
+            metadata_index = self._host.metadata.replica.machine.applied_index
+            answers = await self._ask(dict.fromkeys(brokers, MarkRequest(term, attempt, metadata_index)))
+            leaders = _find_leaders({each: answer for each, (answer, _) in answers.items()})
+            # The metadata group is paused too, so this copy is consistent with the recorded positions.
+            self._image = self._host.image.copy()
+            topics = self._image.topics.values()
+            needed = {(topic.topic_id, index) for topic in topics for index in range(len(topic.partitions))}
+            needed.add(METADATA_LOG)
+            leaderless = needed - leaders.keys()
+            return leaders, needed, self._leave_out(leaderless, self._leaderless_since, "has no leader")
+        except BaseException:
+            self._abort_attempt(brokers, term)
+            raise
+        # Cap at ``hold_ms``: after that time, brokers have resumed their coordinators by themselves.
+        finally:
+            self._held_s = min(self._loop.time() - began_s, hold_ms / 1000)
+
+    def _abort_attempt(self, brokers: list[int], term: int) -> None:
+        """Abort this attempt: tell the brokers to resume their coordinators and to upload nothing more."""
+        request = WriteTailRequest(term, self._attempt, (), is_cut=False)
+        self._host.spawn(self._notify(brokers, request))
+
+    def _leave_out(self, lacking: set[Group], since: dict[Group, float], why: str) -> set[Group]:
+        """Return the partitions whose newest records the cut may omit, because they have been unavailable for
+        a long time.
+
+        Args:
+            lacking: The partitions that have no leader or have a damaged log.
+            since: When each of these partitions was first found unavailable. This is updated in place.
+            why: What is wrong with them, for the error message.
+
+        Raises:
+            Busy: A partition became unavailable only recently, or it belongs to a coordinator, without whose
+                decisions no cut is consistent.
+        """
+        now_s = self._loop.time()
+        known = {each: since.get(each, now_s) for each in lacking}
+        since.clear()
+        since.update(known)
+        for (topic_id, partition), since_s in since.items():
+            topic = self._host.image.topic_by_id(topic_id)
+            if topic is None or topic.internal or now_s - since_s < OMIT_PARTITION_AFTER_S:
+                name = "__metadata" if topic is None else topic.name
+                raise Busy(f"{name}/{partition} {why}")
+        return lacking
+
+    def _plan_uploads(
+        self, pieces: CutIndex, leaders: _Leaders, merged: Sequence[Tail]
+    ) -> dict[int, list[WantedPiece]]:
+        """Return, for each broker id, the log pieces that the broker has to upload.
+
+        Args:
+            pieces: The log pieces that the archive already has.
+            merged: The archived log segments (tails) whose contents are to be merged.
+        """
+        wanted: dict[int, list[WantedPiece]] = {}
+        again: set[Group] = set()
+        rewritten = set(pieces.groups_in(set(merged)))
+        older = pieces.without(set(merged)) if merged else pieces
+        if len(pieces.tails) > self._tails_max:
+            half = set(pieces.tails[: len(pieces.tails) // 2])
+            again, self._tails_max = set(pieces.groups_in(half)), max(TAILS_MAX, len(pieces.tails))
+        for group, (broker_id, mark) in leaders.items():
+            known = older if group in rewritten else pieces
+            last_index, last_crc = (0, 0) if group in again else known.end(*group)
+            before = self._marks.get(group)
+            if last_index != mark.index or before is None or before.term != mark.term:
+                piece = WantedPiece(*group, last_index, last_crc, known.snapshot_index(*group))
+                wanted.setdefault(broker_id, []).append(piece)
+        return wanted
+
+    async def _write(
+        self, brokers: list[int], term: int, wanted: Mapping[int, list[WantedPiece]]
+    ) -> tuple[list[tuple[Tail, list[Piece]]], set[Group]]:
+        """Tell the brokers to resume their coordinators and upload their log segments (tails).
+
+        Returns the uploaded tails, and the groups whose logs are damaged.
+        """
+        requests = {
+            each: WriteTailRequest(
+                term, self._attempt, tuple(wanted.get(each, ())), is_cut=True, archive=self._url
+            )
+            for each in brokers
+        }
+        written, unreadable = list[tuple[Tail, list[Piece]]](), set[Group]()
+        self._is_writing = True
+        try:
+            answers = await self._ask(requests)
+        except RaftlogError:
+            self._abort_attempt(brokers, term)
+            raise
+        for answer, payload in answers.values():
+            written += msgspec.msgpack.decode(payload, type=list[tuple[Tail, list[Piece]]])
+            unreadable.update(answer.unreadable)
+        return written, unreadable
+
+    async def _ask(self, requests: Mapping[int, ArchiveRequest]) -> dict[int, tuple[Any, Buffer]]:
+        """Send each broker, possibly including this one, its request, and return the responses and their
+        payloads.
+
+        Raises:
+            RaftlogError: A broker rejected its request or did not respond.
+        """
+        router = self._host.router
+
+        async def ask(broker_id: int, request: ArchiveRequest) -> tuple[Any, Buffer]:
+            if isinstance(request, WriteTailRequest):
+                return await router.send_for_payload(broker_id, request, timeout=self._attempt_timeout_s)
+            return await router.send_to_broker(broker_id, request, timeout=_RESPONSE_TIMEOUT_S), b""
+
+        answers = await asyncio.gather(*(ask(*each) for each in requests.items()))
+        return dict(zip(requests, answers, strict=True))
+
+    async def _notify(self, brokers: Iterable[int], request: ArchiveRequest) -> None:
+        """Send the brokers a best-effort notification, ignoring errors."""
+
+        async def tell(broker_id: int) -> None:
+            with contextlib.suppress(RaftlogError):
+                await self._ask({broker_id: request})
+
+        await asyncio.gather(*map(tell, brokers))
+
+
+def _find_leaders(answers: Mapping[int, MarkResponse]) -> _Leaders:
+    """Return the leader of each Raft group, and the log position that it recorded.
+
+    Raises:
+        Busy: Two brokers claim to lead the same group.
+    """
+    leaders: _Leaders = {}
+    for broker_id, answer in answers.items():
+        for mark in answer.groups:
+            group = mark.topic_id, mark.partition
+            if group in leaders:
+                raise Busy(
+                    f"brokers {leaders[group][0]} and {broker_id} both claim to lead the same partition"
+                )
+            leaders[group] = broker_id, mark
+    return leaders

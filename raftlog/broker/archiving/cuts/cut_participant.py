@@ -1,0 +1,423 @@
+"""A broker's side of an archive cut, which is a consistent snapshot of the whole cluster.
+
+:mod:`raftlog.broker.archiving.cuts.cut_maker` coordinates the cut.
+
+Coordinators send responses and transaction markers only once a decision is applied. While all coordinators
+are paused (*held*) and apply nothing, no new decision becomes visible, although they continue to decide, log
+and replicate. Everything that is in any log by then depends only on decisions that are already applied. If
+every broker records the positions (*marks*) of its Raft groups during the pause, these positions are
+therefore consistent with each other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+
+from raftlog.archive.cuts import CUTS, Group, GroupToArchive, Piece, Tail, write_tail
+from raftlog.broker.archiving.access.archive import Archive
+from raftlog.broker.archiving.access.removal import KnownCuts
+from raftlog.broker.hosting.host import CutHost
+from raftlog.broker.hosting.replica_table import ReplicaTable
+from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.replication.leader_router import METADATA_LOG
+from raftlog.broker.replication.replica import Replica
+from raftlog.errors import ArchiveRefused, Busy, DamagedData, NotLeader, RaftlogError
+from raftlog.net.rpc import Empty, Struct
+from raftlog.net.rpc_archive import (
+    ArchivedRequest,
+    ArchiveRequest,
+    HoldRequest,
+    MarkedGroup,
+    MarkRequest,
+    MarkResponse,
+    WantCutRequest,
+    WantedPiece,
+    WriteTailRequest,
+    WriteTailResponse,
+)
+from raftlog.raft.types import Entry, Role
+from raftlog.record.volume import Volume
+from raftlog.storage.snapshot_file import LogSnapshot, parse_snapshot
+
+logger = logging.getLogger("raftlog.broker")
+
+TAIL_BYTES: Final = 32 << 20
+"""The approximate maximum size of an archived log segment (tail). A broker splits larger uploads into several
+tails.
+"""
+CUT_NEAR_S: Final = 3.0
+"""The next archive cut counts as near if it is due within this time, which is enough for a busy broker to
+build and upload its volume files.
+"""
+_READ_BYTES: Final = 1 << 20
+_SNAPSHOT_CHUNK_BYTES: Final = 4 << 20
+_UNARCHIVED_SEGMENTS_MAX: Final = 4
+"""If a partition has more sealed segments than this that are not in volume files yet, the archive cut waits
+until they are.
+"""
+_REQUEST_INTERVAL_S: Final = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Mark:
+    """The log position of a Raft group that was recorded for an archive cut (cluster snapshot)."""
+
+    replica: Replica[Any]
+    term: int
+    index: int
+    volumes: tuple[Volume, ...] = ()
+    """The partition's volume files, which hold the records that precede the log entries that the archive
+    needs.
+    """
+
+
+class CutParticipant:
+    """Performs one broker's share of each archive cut (cluster snapshot).
+
+    Args:
+        host: The broker.
+        replicas: The replicas that run on the broker.
+
+    Attributes:
+        is_held: True while coordinators and the metadata leader are paused and apply no entries.
+        saved_s: The event loop time of the latest log positions that are known to be in the archive, or None
+            if none are known.
+        claimed_s: The time of the log positions in the newest cut that was actually created. In an idle
+            cluster this is earlier than ``saved_s``.
+        kept: What is known about the retained cuts.
+        held_s: How long the coordinators were paused the last time.
+        left_out: The number of partitions whose newest records are missing from the newest cut.
+        is_wanted: Set on the metadata leader when a client is waiting for a cut.
+    """
+
+    def __init__(self, host: CutHost, replicas: ReplicaTable) -> None:
+        self.is_held = False
+        self.saved_s: float | None = None
+        self.claimed_s: float | None = None
+        self.kept = KnownCuts()
+        self.held_s = 0.0
+        self.left_out = 0
+        self.is_wanted: Final = asyncio.Event()
+        self._host = host
+        self._replicas = replicas
+        self._loop = asyncio.get_running_loop()
+        self._current_attempt = 0, 0
+        """The (term, attempt) of the newest cut attempt that this broker has been asked to take part in."""
+        self._marks: dict[Group, _Mark] = {}
+        self._marked_s = 0.0
+        self._opened_s = self._loop.time()
+        self._request_task: asyncio.Task[None] | None = None
+        self._resumed = asyncio.Event()
+        self._has_cut = asyncio.Event()
+        """Set when an archive cut has completed since this broker last requested one."""
+        self._began_s = 0.0
+        self._resume_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def unsaved_s(self) -> float:
+        """The number of seconds of acknowledged writes that the archive lacks, and that would be lost with
+        all disks.
+
+        If no cut is known, this is the broker's uptime, and the true value may be much higher.
+        """
+        return self._loop.time() - (self._opened_s if self.saved_s is None else self.saved_s)
+
+    @property
+    def is_next_cut_near(self) -> bool:
+        """Whether the next archive cut (cluster snapshot) is due within ``CUT_NEAR_S``."""
+        left_s = self._marked_s + self._host.config.archive_interval_ms / 1000 - self._loop.time()
+        return 0 < left_s < CUT_NEAR_S
+
+    def forget_cuts(self) -> None:
+        """Forget all known cuts, because the cluster no longer uses the archive that holds them."""
+        self.saved_s = self.claimed_s = None
+        self.kept, self.left_out, self._opened_s = KnownCuts(), 0, self._loop.time()
+        self._marks.clear()
+
+    async def serve(self, request: ArchiveRequest) -> tuple[Struct, bytes]:
+        """Handle a request from the metadata leader, and return the response and its payload.
+
+        Raises:
+            RaftlogError: See the method that handles the request.
+        """
+        if isinstance(request, HoldRequest):
+            self.hold(request)
+        elif isinstance(request, MarkRequest):
+            return MarkResponse(self.mark(request)), b""
+        elif isinstance(request, WriteTailRequest):
+            written, unreadable = await self.write(request)
+            return WriteTailResponse(tuple(unreadable)), msgspec.msgpack.encode(written)
+        else:
+            self.archived(request)
+        return Empty(), b""
+
+    # -- the steps of a cut ----------------------------------------------------------------------------------
+
+    def hold(self, request: HoldRequest) -> None:
+        """Pause all coordinators on this broker, so that they apply no entries (step 1 of a cut).
+
+        Raises:
+            NotLeader: A newer attempt has already begun, possibly under a later metadata leader.
+        """
+        if (request.term, request.attempt) <= self._current_attempt:
+            raise NotLeader(
+                "this cut has been superseded by a newer attempt", leader=None, term=self._current_attempt[0]
+            )
+        self._release()
+        self._current_attempt = request.term, request.attempt
+        self._marks.clear()
+        self.is_held, self._began_s = True, self._loop.time()
+        self._resumed.clear()
+        self._resume_timer = self._loop.call_later(request.hold_ms / 1000, self._release)
+
+    def mark(self, request: MarkRequest) -> tuple[MarkedGroup, ...]:
+        """Record the log position of every Raft group that this broker leads (step 2 of a cut).
+
+        Raises:
+            Busy: The coordinators are no longer paused, or the metadata has changed in the meantime.
+        """
+        self._check_held(request.term, request.attempt)
+        if self._host.metadata.replica.machine.applied_index > request.metadata_index:
+            raise Busy("the metadata changed while the cut was being taken")
+        self._marked_s = self._loop.time()
+        for replica in self._replicas:
+            if replica.staged is not None and replica.node.role is Role.LEADER:
+                spec = replica.log.spec
+                volumes = replica.machine.volumes if isinstance(replica, PartitionReplica) else ()
+                self._marks[spec.topic_id, spec.partition] = _Mark(
+                    replica, replica.node.term, replica.machine.applied_index, volumes
+                )
+        return tuple(MarkedGroup(*group, mark.term, mark.index) for group, mark in self._marks.items())
+
+    async def write(self, request: WriteTailRequest) -> tuple[list[tuple[Tail, list[Piece]]], list[Group]]:
+        """Resume the coordinators, and upload the entries that the archive lacks up to the recorded positions
+        (step 3 of a cut).
+
+        Returns:
+            The uploaded log segments (tails), and the groups that could not be read completely.
+
+        Raises:
+            Busy: The coordinators were resumed too early, or a group cannot be uploaded yet.
+            NotLeader: A coordinator may have had another leader when the positions were recorded.
+            ArchiveUnavailable, ArchiveRefused: The upload failed.
+        """
+        archive = self._host.archive
+        if not request.is_cut:
+            if (request.term, request.attempt) == self._current_attempt:
+                self._release()
+                self._marks.clear()
+            return [], []
+        self._check_held(request.term, request.attempt)
+        marks = dict(self._marks)
+        self._release()
+        if archive is None or request.archive not in ("", archive.bucket.url):
+            raise ArchiveRefused(f"broker {self._host.broker_id} does not use the archive yet")
+        await asyncio.gather(*(_confirm(mark) for mark in marks.values() if mark.replica.log.spec.internal))
+        written, parts, size, unreadable = [], [], 0, list[Group]()
+        for wanted in request.wanted:
+            mark = marks.get((wanted.topic_id, wanted.partition))
+            if mark is None:
+                raise Busy("a requested partition was not marked for the cut on this broker")
+            try:
+                async for part in _read_parts(mark, wanted):
+                    parts.append(part)
+                    size += part.size
+                    if size >= TAIL_BYTES:
+                        written.append(await self._write(archive, parts))
+                        parts, size = [], 0
+                        if (request.term, request.attempt) != self._current_attempt or not self._marks:
+                            raise Busy("the cut has been aborted")
+            except DamagedData as error:
+                logger.warning("%s cannot be archived completely: %s", mark.replica.name, error)
+                unreadable.append((wanted.topic_id, wanted.partition))
+                # Drop the mark, so that no client is told that the archive has this partition's records.
+                self._marks.pop(unreadable[-1], None)
+        if parts:
+            written.append(await self._write(archive, parts))
+        return written, unreadable
+
+    async def _write(self, archive: Archive, parts: Sequence[GroupToArchive]) -> tuple[Tail, list[Piece]]:
+        with archive.tracking_faults(CUTS):
+            tail, pieces = await write_tail(archive.bucket, parts)
+        archive.bytes_written += tail.index_position
+        return tail, pieces
+
+    def archived(self, request: ArchivedRequest) -> None:
+        """Handle the notice that the cut is in the archive (step 4), or that another cluster has taken over
+        the archive.
+        """
+        if request.taken_by:
+            if self._host.archive is not None:
+                self._host.archive.taken_by = request.taken_by
+            return
+        if (request.term, request.attempt) == self._current_attempt and self._marks:
+            # If nothing changed since the previous cut, the upload step was skipped and the coordinators are
+            # still paused.
+            self._release()
+            if self._host.archive is not None:
+                # Other brokers may have uploaded what this broker could not.
+                self._host.archive.clear_fault(CUTS)
+            self.saved_s, self.left_out = self._marked_s, request.left_out
+            if request.number != self.kept.newest:
+                self.claimed_s = self._marked_s
+            self.kept = KnownCuts(request.number, self._marked_s, request.oldest, request.taken)
+            for mark in self._marks.values():
+                if mark.replica.archive_waiters and mark.replica.node.term == mark.term:
+                    mark.replica.archive_waiters.saved(mark.index)
+            self._has_cut.set()
+
+    # -- holding ---------------------------------------------------------------------------------------------
+
+    async def released(self) -> None:
+        """Wait until the coordinators are no longer paused for an archive cut."""
+        while self.is_held:
+            await self._resumed.wait()
+
+    def _check_held(self, term: int, attempt: int) -> None:
+        if not self.is_held or (term, attempt) != self._current_attempt:
+            raise Busy(f"broker {self._host.broker_id} has already resumed its coordinators")
+
+    # -- requesting cuts -------------------------------------------------------------------------------------
+
+    def want_cut(self) -> None:
+        """Request an archive cut (cluster snapshot), because a response on this broker is waiting for one."""
+        if self._request_task is None:
+            self._request_task = self._host.spawn(self._request_cuts())
+
+    async def _request_cuts(self) -> None:
+        """Keep requesting archive cuts from the metadata leader while any response is waiting for one."""
+        try:
+            while any(replica.archive_waiters for replica in self._replicas):
+                with suppress(RaftlogError):
+                    await self._host.router.send_to_leader(
+                        METADATA_LOG, WantCutRequest(), retry_for_s=0, timeout=_REQUEST_INTERVAL_S
+                    )
+                self._has_cut.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_REQUEST_INTERVAL_S):
+                        await self._has_cut.wait()
+                for replica in self._replicas:
+                    replica.archive_waiters.expire()
+        finally:
+            self._request_task = None
+
+    def _release(self) -> None:
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
+            self._resume_timer = None
+        if self.is_held:
+            self.is_held = False
+            self._resumed.set()
+            self.held_s = self._loop.time() - self._began_s
+            for replica in self._replicas:
+                if replica.log.spec.internal and replica.fault is None:
+                    self._host.mark(replica)
+
+
+async def _confirm(mark: _Mark) -> None:
+    """Confirm that no other replica has led the group since its position was recorded."""
+    replica = mark.replica
+    await replica.confirm_leadership()
+    if replica.node.term != mark.term:
+        raise NotLeader(
+            f"the leader of {replica.name} changed during the cut", leader=None, term=replica.node.term
+        )
+
+
+async def _read_parts(mark: _Mark, wanted: WantedPiece) -> AsyncIterator[GroupToArchive]:
+    """Yield the parts of a group's log that the archive lacks, up to the position recorded in ``mark``.
+
+    Raises:
+        Busy: The group cannot be uploaded yet.
+        DamagedData: The log is damaged after the parts that were yielded.
+    """
+    log = mark.replica.log
+    if isinstance(mark.replica, PartitionReplica) and not mark.replica.archiving.upkeep.has_copies(
+        mark.volumes
+    ):
+        raise Busy(f"not all volumes of {mark.replica.name} are in the archive yet")
+    start, snapshot_index = wanted.last_index + 1, _base_snapshot_index(mark)
+    continues = 0 < wanted.last_index <= mark.index and await _has_entry(
+        mark.replica, wanted.last_index, wanted.last_crc
+    )
+    if not continues:
+        start = snapshot_index + 1
+        complete = sum(each.sealed and each.base_index >= start for each in log.segments)
+        if complete > _UNARCHIVED_SEGMENTS_MAX and _goes_to_volumes(mark.replica):
+            raise Busy(f"{mark.replica.name} has {complete} segments that are not in the archive yet")
+    elif start > mark.index:
+        return
+    snapshot: LogSnapshot | None = None
+    if snapshot_index > (wanted.snapshot_index if continues else 0):
+        snapshot = await _read_snapshot(mark.replica, snapshot_index)
+        start = max(start, snapshot_index + 1)
+    entries: list[Entry] = []
+    size, damage = 0, None
+    while start <= mark.index:
+        try:
+            found = await _read_entries(mark.replica, start, mark.index + 1)
+        except DamagedData as error:
+            damage = error
+            break
+        for entry in found:
+            entries.append(entry)
+            size += entry.size
+            start = entry.index + 1
+        if size >= TAIL_BYTES:
+            yield GroupToArchive(log.spec.topic_id, log.spec.partition, snapshot, entries)
+            snapshot, entries, size = None, [], 0
+    if entries or snapshot is not None:
+        yield GroupToArchive(log.spec.topic_id, log.spec.partition, snapshot, entries)
+    if damage is not None:
+        raise damage
+
+
+def _goes_to_volumes(replica: Replica[Any]) -> bool:
+    return isinstance(replica, PartitionReplica) and replica.archiving.is_wanted
+
+
+def _base_snapshot_index(mark: _Mark) -> int:
+    """Return the index of the newest snapshot below which the archive needs no log entries, or 0 if it needs
+    them all.
+    """
+    log = mark.replica.log
+    volumes_end = mark.volumes[-1].last_index if mark.volumes else 0
+    limit = mark.index if log.spec.internal else max(volumes_end, log.first_index - 1)
+    return max((index for index in log.snapshots if index <= min(limit, mark.index)), default=0)
+
+
+async def _has_entry(replica: Replica[Any], index: int, crc: int) -> bool:
+    """Return whether the log's entry at ``index`` has the given CRC. After records were lost, a different
+    entry may be there.
+    """
+    log = replica.log
+    if index < log.first_index:
+        return index == log.first_index - 1 and log.prev_crc == crc
+    try:
+        return (await _read_entries(replica, index, index + 1))[0].crc == crc
+    except DamagedData:
+        return False
+
+
+async def _read_entries(replica: Replica[Any], start: int, end: int) -> list[Entry]:
+    if start < replica.log.first_index:
+        raise Busy(f"{replica.name} dropped entries from its log during the cut")
+    try:
+        return await replica.log.entries(start, end, _READ_BYTES)
+    except FileNotFoundError:
+        raise Busy(f"{replica.name} dropped entries from its log during the cut") from None
+
+
+async def _read_snapshot(replica: Replica[Any], index: int) -> LogSnapshot:
+    data, total = b"", 1
+    while len(data) < total:
+        part, total = await replica.log.read_snapshot_chunk(index, len(data), _SNAPSHOT_CHUNK_BYTES)
+        data += part
+    return parse_snapshot(data, index, replica.name)

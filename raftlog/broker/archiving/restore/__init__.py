@@ -1,0 +1,1 @@
+"""Claims the archive when a cluster starts, and restores a cluster from it. Start with ``takeover``."""

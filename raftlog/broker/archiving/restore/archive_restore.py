@@ -1,0 +1,265 @@
+"""Restores the brokers of a new cluster from an archive cut (a snapshot of an earlier cluster).
+
+Each broker computes the same new metadata and writes its own replicas from the snapshots and log entries in
+the cut, so all replicas of a Raft group are identical. Older records stay in the archive and are read from
+there. The volume files of compacted topics are copied, because their replicas keep all records on disk.
+
+No broker may start until all of them have finished. Until then, their identities are marked ``recovering``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from raftlog.archive.bucket import Bucket
+from raftlog.archive.cuts import CLEAN_STOP, Cut, CutIndex, GroupContents, Tail
+from raftlog.archive.ownership import count_restores
+from raftlog.archive.volumes import volume_name
+from raftlog.broker.archiving.access.chunks import ArchivedFile, ChunkCache
+from raftlog.broker.archiving.restore.cut_check import batch_groups_by_size, check_level
+from raftlog.broker.bootstrap.founding import FoundingPlan, found
+from raftlog.broker.bootstrap.new_timeline import (
+    LogEnd,
+    gap_entries,
+    timeline_first_entries,
+    timeline_first_term,
+)
+from raftlog.broker.metadata.metadata_replica import metadata_spec
+from raftlog.broker.partitions.replica_spec import replica_spec
+from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
+from raftlog.config import TopicConfig
+from raftlog.errors import DamagedData, DataDirError
+from raftlog.raft.types import Append, ConfState, Entry, HardState
+from raftlog.record.gap import GAP_OFFSETS
+from raftlog.record.volume import Volume
+from raftlog.state.metadata import GAPS_LEVEL, METADATA_TOPIC_ID, MetadataState
+from raftlog.state.partition import PartitionState
+from raftlog.state.restored import restored_metadata, restored_state
+from raftlog.storage.config import ReplicaSpec
+from raftlog.storage.disk import Disk
+from raftlog.storage.identity import store_identity
+from raftlog.storage.replica_log import ReplicaLog
+from raftlog.storage.segments.segment import REPLICAS_FOLDER
+from raftlog.storage.snapshot_file import LogSnapshot
+from raftlog.storage.store import BrokerStore
+from raftlog.storage.volumes.restore import restore_volume
+from raftlog.storage.volumes.transfer import has_volume
+from raftlog.storage.volumes.volume_file import UNFINISHED_SUFFIX, is_volume_name
+from raftlog.storage.volumes.volume_list import store_volume_list
+from raftlog.util.ensure import ensure
+
+_CACHE_BYTES: Final = 16 << 20
+_ENTRIES_PER_APPEND: Final = 1000
+
+
+async def restore_broker(
+    disk: Disk, plan: FoundingPlan, broker_id: int, bucket: Bucket, cut: Cut, archive: str | None = None
+) -> None:
+    """Restore one broker's replicas from the archive into its data directory.
+
+    If an earlier attempt was interrupted, complete volume files are kept and everything else is redone.
+
+    Args:
+        archive: The URL of the archive, which may be a copy of the original. If None, the URL stored in the
+            restored metadata is kept.
+
+    Raises:
+        DataDirError: The directory contains other data.
+        IncompatibleVersion: The cut (cluster snapshot) was written by a newer release.
+        DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
+        StorageFull, StorageFailed: The disk is full or has failed.
+    """
+    check_level(bucket, cut)
+    identity = await found(disk, plan, broker_id, is_restored=True)
+    if identity.survivors and not identity.recovering and not identity.incarnation:
+        return  # This broker has finished its restore. Only other brokers were interrupted.
+    if identity.incarnation or not identity.recovering:
+        raise DataDirError(
+            f"cannot restore broker {broker_id}: its directory already has data that is not from the archive"
+        )
+    await _remove_partial_restore(disk)
+    pieces = await CutIndex.read(bucket, cut)
+    before = await read_metadata(pieces)
+    metadata = restored_metadata(MetadataState.restore(before.data), plan.cluster_id, plan.metadata_members)
+    is_copy = archive not in (None, metadata.archive)
+    metadata.archive = archive or metadata.archive
+    # An interrupted restore starts over from the takeover cut that this cluster itself created in the
+    # archive.
+    is_last = cut.kind == CLEAN_STOP or (cut.follows_stop and cut.cluster_id == plan.cluster_id)
+    # After a clean stop no records are lost, so no new timeline is needed. A copy of the archive is the
+    # exception: it may not show that the cluster was restarted after that stop.
+    timelines = 0 if is_last and not is_copy else await count_restores(bucket, cut, plan.cluster_id)
+    if timelines and metadata.feature_level >= GAPS_LEVEL:
+        metadata.gaps = {
+            each.topic_id: cut.gaps + timelines for each in metadata.topics.values() if not each.internal
+        }
+    store = await BrokerStore.open(disk, disk_id=identity.disk_id)
+    try:
+        spec = metadata_spec(identity.metadata_voters, identity.metadata_replica)
+        snapshot = msgspec.structs.replace(before, data=metadata.snapshot())
+        others = [
+            replica_spec(topic, index, replica_id, TopicConfig.model_validate(topic.config))
+            for topic, index, replica_id in metadata.replicas_on(broker_id)
+        ]
+        first, *logs = await store.create_many([spec, *others])
+        await _write_contents(store, first, GroupContents(snapshot, []))
+
+        async def restore(log: ReplicaLog) -> None:
+            spec, contents = log.spec, GroupContents(None, [])
+            if pieces.has(spec.topic_id, spec.partition):
+                contents = await pieces.contents(spec.topic_id, spec.partition)
+            state = None
+            if not spec.internal:
+                state = restored_state(PartitionState, contents.snapshot, contents.entries)
+            if timelines:
+                offset = None if state is None else state.next_offset
+                contents = _begin_timeline(spec, contents, timelines, cut.gaps, offset, before.leader_time_ms)
+            await _write_contents(store, log, contents)
+            if state is not None:
+                await _download_volumes(disk, bucket, spec, state.volumes)
+
+        by_group = {(log.spec.topic_id, log.spec.partition): log for log in logs}
+        for some in batch_groups_by_size(
+            pieces, [group for group in by_group if timelines or pieces.has(*group)]
+        ):
+            tasks = [asyncio.create_task(restore(by_group[group])) for group in some]
+            try:
+                await asyncio.gather(*tasks)
+            finally:
+                for task in tasks:
+                    task.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
+    finally:
+        await store.close()
+
+
+async def _remove_partial_restore(disk: Disk) -> None:
+    """Remove what an interrupted restore has written, except complete volume files, which are named by their
+    content and can be reused.
+    """
+    await disk.remove("MANIFEST")
+    await disk.remove_tree("journal")
+    for replica in await disk.list(REPLICAS_FOLDER):
+        folder = f"{REPLICAS_FOLDER}/{replica}"
+        for name in await disk.list(folder):
+            if not is_volume_name(name) or name.endswith(UNFINISHED_SUFFIX):
+                await disk.remove(f"{folder}/{name}")
+
+
+async def read_metadata(pieces: CutIndex) -> LogSnapshot:
+    """Return the cluster metadata stored in an archive cut (cluster snapshot), as a single log snapshot.
+
+    Raises:
+        DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
+    """
+    snapshot, entries = await pieces.contents(METADATA_TOPIC_ID, 0)
+    state = restored_state(MetadataState, snapshot, entries)
+    last = entries[-1] if entries else snapshot
+    assert last is not None, "a piece has a snapshot or entries"
+    return LogSnapshot(last.index, last.term, last.crc, ConfState(), state.snapshot(), 0, last.leader_time_ms)
+
+
+async def finish_restore(disk: Disk, plan: FoundingPlan, broker_id: int) -> None:
+    """Allow this broker to start. Call this only after all brokers have restored their data."""
+    identity = await found(disk, plan, broker_id)
+    await store_identity(disk, msgspec.structs.replace(identity, recovering=False))
+
+
+async def is_complete(bucket: Bucket, tails: Sequence[Tail]) -> bool:
+    """Return whether these archived log segments (tails) cover the metadata and every partition of the
+    cluster.
+    """
+    cut = Cut(0, b"", "", 0, 0, 0, tuple(tails))
+    pieces = await CutIndex.read(bucket, cut)
+    if not pieces.has(METADATA_TOPIC_ID, 0):
+        return False
+    image = MetadataState.restore((await read_metadata(pieces)).data)
+    return all(
+        pieces.has(topic.topic_id, index)
+        for topic in image.topics.values()
+        for index in range(len(topic.partitions))
+    )
+
+
+async def _write_contents(store: BrokerStore, log: ReplicaLog, contents: GroupContents) -> None:
+    """Write these contents to the empty log of a replica."""
+    spec, snapshot, entries = log.spec, contents.snapshot, contents.entries
+    term = 0 if snapshot is None else snapshot.term
+    await _append(store, log, HardState(term, 0, 0))
+    if snapshot is not None:
+        restored = msgspec.structs.replace(snapshot, conf=spec.conf)
+        saved = await log.save_received_snapshot(restored.index, restored.encode())
+        is_installed = await log.install_snapshot(saved, lambda: True)
+        ensure(is_installed, spec)
+    for start in range(0, len(entries), _ENTRIES_PER_APPEND):
+        some = entries[start : start + _ENTRIES_PER_APPEND]
+        term = max(term, some[-1].term)
+        await _append(store, log, HardState(term, 0, 0), some)
+    if entries:
+        await _append(store, log, HardState(term, 0, entries[-1].index))
+
+
+async def _append(
+    store: BrokerStore, log: ReplicaLog, state: HardState, entries: Sequence[Entry] = ()
+) -> None:
+    """Append entries and wait until they are synced."""
+    durable: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def done(error: BaseException | None) -> None:
+        if durable.cancelled():  # The wait was cancelled because restoring another group failed.
+            return
+        if error is None:
+            durable.set_result(None)
+        else:
+            durable.set_exception(error)
+
+    store.append(log, Append(1, state, tuple(entries)), done)
+    store.start_write()
+    await durable
+
+
+def _begin_timeline(
+    spec: ReplicaSpec, contents: GroupContents, timelines: int, gaps: int, offset: int | None, now_ms: int
+) -> GroupContents:
+    """Return ``contents`` extended with the first entries of a new timeline.
+
+    Records written after the archive cut (cluster snapshot) are lost. Consumers detect this by the jump in
+    the term.
+
+    Args:
+        timelines: The number of clusters that have been restored from these contents, including this one.
+        gaps: The number of offset gaps in the abandoned data (see :attr:`Cut.gaps`). Each came with a new
+            timeline.
+        offset: The end offset of the partition, or None for an internal Raft group, which has no records.
+        now_ms: The leader time to give the first entry if the log is empty.
+    """
+    snapshot, entries = contents
+    last = entries[-1] if entries else snapshot
+    term, end = 0, LogEnd(0, spec.origin_crc, now_ms)
+    if last is not None:
+        term, end = last.term, LogEnd(last.index, last.crc, last.leader_time_ms)
+    had = term // TERMS_PER_TIMELINE if offset is None else offset // GAP_OFFSETS
+    timelines += max(gaps - had, 0)
+    begun = timeline_first_entries(
+        timeline_first_term(term, timelines), end, ConfState(voters=spec.conf.voters)
+    )
+    empty = () if offset is None else gap_entries(begun[-1], offset, timelines)
+    return GroupContents(snapshot, [*entries, *begun, *empty])
+
+
+async def _download_volumes(
+    disk: Disk, bucket: Bucket, spec: ReplicaSpec, volumes: tuple[Volume, ...]
+) -> None:
+    """Write the partition's list of volume files, and download those that replicas must keep on disk."""
+    for volume in volumes:
+        if not volume.is_archived and not await has_volume(disk, spec.replica_id, volume):
+            name = volume_name(spec.topic_id, spec.partition, volume)
+            source = ArchivedFile(ChunkCache(bucket, _CACHE_BYTES), name, volume.length)
+            if not await restore_volume(disk, spec, volume, [source.read]):
+                raise DamagedData(f"{bucket.url}/{name} is damaged", path=name, position=0)
+    if volumes:
+        await store_volume_list(disk, spec.replica_id, volumes)

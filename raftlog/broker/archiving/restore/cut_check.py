@@ -1,0 +1,358 @@
+"""Reads and verifies an archive cut (cluster snapshot) before a new cluster takes over the archive.
+
+A damaged or missing object loses only the data that it held. What remains of each affected Raft group is
+written to a new archived log segment (tail). As a result, all brokers restore from the same, intact cut.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from raftlog.archive.bucket import Bucket, ListedObject
+from raftlog.archive.cuts import (
+    CLEAN_STOP,
+    RUNNING,
+    TAKEOVER,
+    Cut,
+    CutIndex,
+    Group,
+    GroupContents,
+    GroupToArchive,
+    Piece,
+    Tail,
+    cut_number,
+    list_cuts,
+    read_cuts,
+    read_indexes,
+    write_tail,
+)
+from raftlog.archive.log_salvage import LogSalvager, cut_lineage, read_spare
+from raftlog.archive.volumes import VOLUMES, volume_name, volumes_folder
+from raftlog.broker.archiving.restore.partition_salvage import PartitionSalvage, has_holes, is_volume_usable
+from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC
+from raftlog.config import TopicConfig
+from raftlog.errors import DamagedData, IncompatibleVersion
+from raftlog.raft.types import ConfState
+from raftlog.record.gap import GAP_OFFSETS
+from raftlog.state.command import ApplyMismatch
+from raftlog.state.groups import GroupsState
+from raftlog.state.image import Topic
+from raftlog.state.metadata import FEATURE_LEVEL_MAX, METADATA_TOPIC_ID, MetadataState
+from raftlog.state.restored import restored_state
+from raftlog.state.transactions import TransactionsState
+from raftlog.storage.snapshot_file import LogSnapshot
+
+_METADATA: Final = METADATA_TOPIC_ID, 0
+_GROUPS_PER_BATCH: Final = 64
+"""The maximum number of Raft groups that are read concurrently."""
+_BYTES_PER_BATCH: Final = 64 << 20
+_LOSS_MESSAGES_MAX: Final = 100
+_LISTED_NAMES_MAX: Final = 10
+
+
+def batch_groups_by_size(pieces: CutIndex, groups: Iterable[Group]) -> Iterable[list[Group]]:
+    """Yield the Raft groups in batches that are small enough to hold in memory together."""
+    some: list[Group] = []
+    size = 0
+    for group in groups:
+        some.append(group)
+        size += pieces.size(*group)
+        if len(some) >= _GROUPS_PER_BATCH or size >= _BYTES_PER_BATCH:
+            yield some
+            some, size = [], 0
+    yield some
+
+
+def check_level(bucket: Bucket, cut: Cut) -> None:
+    """Raise IncompatibleVersion if the archive cut (cluster snapshot) was written by a newer release."""
+    if cut.level > FEATURE_LEVEL_MAX:
+        raise IncompatibleVersion(
+            f"{bucket.url} was written at feature level {cut.level}, but this release supports only up to "
+            f"{FEATURE_LEVEL_MAX}"
+        )
+
+
+async def check_cut(bucket: Bucket, cut: Cut, *, repair: bool) -> Cut:
+    """Read and verify all data that a restore from this archive cut (cluster snapshot) needs.
+
+    Args:
+        repair: If True, write the salvaged data of damaged Raft groups to the archive. If False, nothing is
+            written, so the result cannot be restored from if anything is missing.
+
+    Returns:
+        The cut with ``ends`` and ``missing`` filled in, and with only intact log segments (tails).
+
+    Raises:
+        DamagedData: The cluster metadata is lost.
+        IncompatibleVersion: The cut was written by a newer release.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
+    """
+    check_level(bucket, cut)
+    return await _CutCheck(bucket, cut, await read_indexes(bucket, cut.tails), repair).run()
+
+
+def max_abandoned_gaps(cuts: Mapping[int, Cut | None], checked: Cut) -> int:
+    """Return an upper bound on the number of offset gaps that any partition may have had.
+
+    The bound starts from the gaps recorded in the takeover cuts (cluster snapshots) and in ``checked``. It
+    adds one for each damaged cut, and one for a possible forced recovery or power failure.
+    """
+    max_gaps, begun = _gaps_in(checked), set[str]()
+    for number, cut in cuts.items():
+        if cut is None or cut.kind != TAKEOVER or number - 1 not in cuts:
+            begun.clear()
+        if cut is None:
+            max_gaps += 1
+        elif cut.kind == TAKEOVER:
+            begun.add(cut.cluster_id)
+            max_gaps = max(max_gaps, _gaps_in(cut) + len(begun))
+    return max_gaps + 1
+
+
+def _gaps_in(cut: Cut) -> int:
+    return max([cut.gaps, *(end // GAP_OFFSETS for _, _, end in cut.ends or ())])
+
+
+class _CutCheck:
+    """Holds the state of one run of :func:`check_cut`.
+
+    Args:
+        indexes: Maps each archived log segment (tail) of the cut to its pieces, or to None if it is damaged
+            or missing.
+    """
+
+    def __init__(
+        self, bucket: Bucket, cut: Cut, indexes: Mapping[Tail, list[Piece] | None], repair: bool
+    ) -> None:
+        self._bucket = bucket
+        self._cut = cut
+        self._repair = repair
+        self._pieces = CutIndex(bucket)
+        self._lost = [tail for tail, pieces in indexes.items() if pieces is None]
+        self._tails_after_loss: set[Tail] = set()
+        """Log segments (tails) that no lost segment can have continued. A Raft group whose last piece is in
+        one of them has not lost the end of its log.
+        """
+        for tail, pieces in indexes.items():
+            if pieces is not None:
+                self._pieces.add(tail, pieces)
+                self._tails_after_loss.add(tail)
+            # A clean stop stores each group in only one segment, so a lost segment cannot continue another
+            # one.
+            elif not (cut.kind == CLEAN_STOP or cut.follows_stop):
+                self._tails_after_loss.clear()
+        self._damaged = {tail.name for tail in self._lost}
+        self._cuts: dict[int, Cut | None] = {}
+        self._created_ms = 0
+        self._salvager: LogSalvager | None = None
+        self._reading = asyncio.Lock()
+        self._volumes: dict[str, list[ListedObject]] = defaultdict(list)
+        self._parts: list[GroupToArchive] = []
+        self._is_repaired = False
+        self._ends: list[tuple[bytes, int, int]] = []
+        self._missing: list[str] = []
+        self._suspect: list[str] = []
+
+    async def run(self) -> Cut:
+        metadata = await self._check_metadata()
+        async for part in self._bucket.list(VOLUMES):
+            for each in part:
+                self._volumes[each.name.rpartition("/")[0]].append(each)
+        topics = {
+            (t.topic_id, index): t for t in metadata.topics.values() for index in range(len(t.partitions))
+        }
+        for some in batch_groups_by_size(self._pieces, topics):
+            await asyncio.gather(*(self._check_group(topics[group], group) for group in some))
+            if sum(part.size for part in self._parts) >= _BYTES_PER_BATCH // 2:
+                await self._write()
+        await self._write()
+        cut = msgspec.structs.replace(
+            self._cut, ends=tuple(sorted(self._ends)), missing=self._loss_messages()
+        )
+        if not (self._is_repaired or self._lost or self._cut.missing):
+            return cut
+        return msgspec.structs.replace(
+            cut,
+            tails=self._pieces.tails,
+            kind=RUNNING if cut.kind == CLEAN_STOP else cut.kind,
+            follows_stop=False,
+            gaps=max_abandoned_gaps(self._cuts or await read_cuts(self._bucket), cut),
+        )
+
+    def _loss_messages(self) -> tuple[str, ...]:
+        messages = [f"{name} is damaged or gone" for name in sorted(self._damaged)] + sorted(self._missing)
+        if self._suspect:
+            names, more = sorted(self._suspect)[:_LISTED_NAMES_MAX], len(self._suspect) - _LISTED_NAMES_MAX
+            messages.append(
+                f"it may have had more of {', '.join(names)}" + f" and {more} others" * (more > 0)
+            )
+        if len(self._cut.missing) > _LOSS_MESSAGES_MAX and not (self._is_repaired or self._lost):
+            return self._cut.missing
+        messages = list(dict.fromkeys([*self._cut.missing, *messages]))
+        more = len(messages) - _LOSS_MESSAGES_MAX
+        return (*messages[:_LOSS_MESSAGES_MAX], *[f"and {more} more"] * (more > 0))
+
+    async def _write(self) -> None:
+        parts, self._parts = self._parts, []
+        if parts and self._repair:
+            self._pieces.add(*await write_tail(self._bucket, parts))
+
+    def _replace(self, group: Group, contents: GroupContents) -> None:
+        self._parts.append(GroupToArchive(*group, *contents))
+        self._is_repaired = True
+
+    # -- what there is of a group ----------------------------------------------------------------------------
+
+    async def _read(self, group: Group) -> GroupContents | None:
+        """Return the group's snapshot and entries from the archive, or None if they are damaged or
+        incomplete.
+        """
+        if not self._pieces.has(*group):
+            # The group had no leader yet, or all of its data was in a lost segment.
+            return GroupContents(None, [])
+        try:
+            return await self._pieces.contents(*group)
+        except DamagedData as error:
+            if not self._lost:
+                self._damaged.add(error.details["path"])
+            return None
+
+    def _may_lack_end(self, group: Group) -> bool:
+        """Return whether the end of the group's log may have been in a lost archived log segment (tail)."""
+        chain = self._pieces.chain(group)
+        return bool(self._lost) and not (chain and chain[-1][0] in self._tails_after_loss)
+
+    async def _salvage(self, group: Group) -> GroupContents:
+        async with self._reading:
+            if self._salvager is None:
+                self._cuts = await read_cuts(self._bucket)
+                times = {cut_number(each.name): each.modified_ms for each in await list_cuts(self._bucket)}
+                self._created_ms = times.get(self._cut.number, 0)
+                self._salvager = await LogSalvager.read(self._bucket, cut_lineage(self._cut, self._cuts))
+        return await self._salvager.contents(group)
+
+    def _is_truncated(self, group: Group, contents: GroupContents) -> bool:
+        """Return whether the archive's index shows that the group had more entries than ``contents`` has."""
+        chain = self._pieces.chain(group)
+        return bool(chain) and _last_index(contents) < chain[-1][1].end
+
+    # -- each kind of group ----------------------------------------------------------------------------------
+
+    async def _check_metadata(self) -> MetadataState:
+        whole = await self._read(_METADATA)
+        if whole is not None and _last_index(whole) and not self._may_lack_end(_METADATA):
+            return restored_state(MetadataState, *whole)
+        salvaged, spare = await self._salvage(_METADATA), await read_spare(self._bucket)
+        first = cut_lineage(self._cut, self._cuts)[-1]
+        is_same_lineage = spare is not None and (first.kind != TAKEOVER or spare.cut >= first.number)
+        if spare is not None and is_same_lineage and spare.cut <= self._cut.number:
+            index = spare.snapshot.index
+            if salvaged.snapshot is None or salvaged.snapshot.index < index:
+                salvaged = GroupContents(
+                    spare.snapshot, [each for each in salvaged.entries if each.index > index]
+                )
+        elif salvaged.snapshot is None and (not salvaged.entries or salvaged.entries[0].index != 1):
+            raise DamagedData(
+                f"{self._bucket.url} has lost the names and settings of all topics "
+                f"({', '.join(sorted(self._damaged))}), so no cluster can be restored from cut "
+                f"{self._cut.number}",
+                path=self._bucket.url,
+                position=0,
+                hint="the archive was not taken over: start the cluster from its disks, or from a copy "
+                "of the archive",
+            )
+        else:
+            spare = None
+        what = "changes of topics, users and permissions"
+        # A clean stop does not update the spare copy of the metadata.
+        is_current = spare is not None and self._cut.kind == RUNNING
+        if not is_current or has_holes(salvaged) or self._is_truncated(_METADATA, salvaged):
+            self._report_loss(_METADATA, salvaged, "the metadata", what)
+        if whole is None or _last_index(salvaged) > _last_index(whole):
+            salvaged = _without_holes(MetadataState, salvaged)
+            self._replace(_METADATA, salvaged)
+        return restored_state(MetadataState, *salvaged)
+
+    async def _check_group(self, topic: Topic, group: Group) -> None:
+        whole, name = await self._read(group), f"{topic.name}[{group[1]}]"
+        is_sure = whole is not None and not self._may_lack_end(group)
+        salvaged = whole if whole is not None and is_sure else await self._salvage(group)
+        if not topic.internal:
+            await self._check_partition(topic, group, name, salvaged, whole)
+        elif not is_sure:
+            is_groups = topic.name == GROUPS_TOPIC
+            self._report_loss(group, salvaged, name, "positions of groups" if is_groups else "transactions")
+            if whole is None or _last_index(salvaged) > _last_index(whole):
+                self._replace(
+                    group, _without_holes(GroupsState if is_groups else TransactionsState, salvaged)
+                )
+
+    def _report_loss(self, group: Group, salvaged: GroupContents, name: str, what: str) -> None:
+        if has_holes(salvaged) or self._is_truncated(group, salvaged):
+            self._missing.append(f"{name} may lack {what}")
+        elif self._may_lack_end(group):
+            self._suspect.append(name)
+
+    async def _check_partition(
+        self, topic: Topic, group: Group, name: str, salvaged: GroupContents, whole: GroupContents | None
+    ) -> None:
+        listed = self._volumes.get(volumes_folder(*group), [])
+        is_sure = salvaged is whole
+        is_compacted = TopicConfig.model_validate(topic.config).is_compacted
+        unnamed = [] if is_sure else self._volumes_at_cut(listed)
+        salvage = PartitionSalvage(self._bucket, group, salvaged, unnamed, is_compacted=is_compacted)
+        volumes, sizes = salvage.state.volumes, {each.name: each.size for each in listed}
+        stable = salvage.state.last_stable_offset
+        damaged = [each for each in volumes if not await is_volume_usable(self._bucket, group, each)]
+        gone = [v for v in volumes if v.is_archived and sizes.get(volume_name(*group, v)) != v.length]
+        found = await salvage.run(damaged)
+        self._ends.append((*group, stable if found.contents is salvaged else found.end))
+        for start, end in [*found.lost, *((each.base_offset, each.end_offset) for each in gone)]:
+            self._missing.append(f"{name} lacks the records at offsets {start} to {end - 1}")
+        if found.may_lack_end or group in self._cut.left_out or self._is_truncated(group, found.contents):
+            self._missing.append(f"{name} may lack records from offset {found.end} on")
+        elif self._may_lack_end(group):
+            self._suspect.append(f"{name} from offset {found.end} on")
+        if whole is None or found.contents is not salvaged or _last_index(salvaged) > _last_index(whole):
+            for path, content in found.made.items() if self._repair else ():
+                await self._bucket.put(path, *content)
+            self._replace(group, found.contents)
+
+    def _volumes_at_cut(self, listed: list[ListedObject]) -> list[ListedObject]:
+        """Return the listed volume files that already existed when the cut (cluster snapshot) was created."""
+        if self._cut.number >= max(self._cuts, default=0):
+            return listed
+        return [each for each in listed if each.modified_ms <= self._created_ms]
+
+
+def _last_index(contents: GroupContents) -> int:
+    """Return the index of the last log entry in ``contents``, or 0 if it is empty."""
+    last = contents.entries[-1] if contents.entries else contents.snapshot
+    return 0 if last is None else last.index
+
+
+def _without_holes(
+    kind: type[MetadataState | GroupsState | TransactionsState], salvaged: GroupContents
+) -> GroupContents:
+    """Return a log without holes. If entries are missing, apply the remaining ones to a new snapshot, and
+    skip any that no longer apply.
+    """
+    if not has_holes(salvaged):
+        return salvaged
+    state = kind() if salvaged.snapshot is None else kind.restore(salvaged.snapshot.data)
+    for entry in salvaged.entries:
+        state.applied_index = entry.index - 1
+        with suppress(ApplyMismatch):
+            state.apply(entry)
+        state.applied_index = entry.index
+    last = salvaged.entries[-1]
+    return GroupContents(
+        LogSnapshot(last.index, last.term, last.crc, ConfState(), state.snapshot(), 0, last.leader_time_ms),
+        [],
+    )

@@ -1,0 +1,124 @@
+"""Lets a new cluster take over an archive, after verifying the cut (cluster snapshot) that it will restore
+from.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from raftlog.archive.bucket import Bucket
+from raftlog.archive.cuts import CLEAN_STOP, RUNNING, Cut, read_cuts
+from raftlog.archive.ownership import takeover, try_create_cut
+from raftlog.broker.archiving.restore.cut_check import check_cut, max_abandoned_gaps
+from raftlog.errors import ArchiveInUse, DataDirError, DataNotFound
+
+
+class Takeover:
+    """Takes over an archive for a new cluster. Call :meth:`prepare`, then give the brokers their identities,
+    and then call :meth:`take`.
+
+    Args:
+        cluster_id: The id of the new cluster.
+        newest: The cut (cluster snapshot) that ``find_cut`` returned.
+        number: The number of the cut to restore from, or None for the newest one.
+    """
+
+    def __init__(self, bucket: Bucket, cluster_id: str, newest: Cut, number: int | None = None) -> None:
+        self._bucket = bucket
+        self._cluster_id = cluster_id
+        self._newest = newest
+        self._number = number
+        self._verified: Cut | None = None
+
+    async def prepare(self, *, repair: bool = True) -> Cut:
+        """Read and verify the cut (cluster snapshot) to restore from, without changing who owns the archive.
+        See :func:`~raftlog.broker.archiving.restore.cut_check.check_cut`.
+
+        Raises:
+            DataNotFound: There is no cut with the requested number.
+            DataDirError: This cluster already started a restore from different data.
+            DamagedData, IncompatibleVersion, ArchiveUnavailable, ArchiveRefused: The archive could not be
+            read.
+        """
+        newest, number = self._newest, self._number
+        if newest.cluster_id == self._cluster_id:
+            return await self._prepare_resume()
+        if number in (None, newest.number):
+            self._verified = await check_cut(self._bucket, newest, repair=repair)
+            return self._verified
+        cuts = await read_cuts(self._bucket)
+        older = cuts.get(number)
+        if older is None or not older.tails:
+            raise DataNotFound(
+                f"{self._bucket.url} has no cut {number} to restore from",
+                path=self._bucket.url,
+                hint="`raftlog archive cuts` lists the cuts of the last hour",
+            )
+        verified = await check_cut(self._bucket, older, repair=repair)
+        self._verified = msgspec.structs.replace(
+            verified,
+            kind=RUNNING if verified.kind == CLEAN_STOP else verified.kind,
+            gaps=max_abandoned_gaps(cuts, verified),
+            missing=(_abandoned_message(older), *verified.missing),
+        )
+        return self._verified
+
+    async def _prepare_resume(self) -> Cut:
+        """Prepare to resume an interrupted restore. Some brokers may have finished already, so the others
+        must get exactly the same data.
+        """
+        newest, number = self._newest, self._number
+        verified = await check_cut(self._bucket, newest, repair=False)
+        asked = next(
+            (each for each in newest.missing if each.startswith("cut ")), f"cut {newest.number - 1} "
+        )
+        if verified.missing != newest.missing or not (number is None or asked.startswith(f"cut {number} ")):
+            raise DataDirError(
+                f"an earlier start was interrupted while restoring different data from {self._bucket.url}",
+                hint="remove the brokers' directories, and start with take_over=True (--take-over)",
+            )
+        self._verified = newest
+        return newest
+
+    async def take(self, now_ms: int, *, take_over: bool) -> Cut:
+        """Make this cluster the owner of the archive.
+
+        Args:
+            take_over: Take the archive even if the previous cluster is still creating cuts (cluster
+                snapshots).
+
+        Returns:
+            The cut that records the takeover, to be passed to ``restore_broker``.
+
+        Raises:
+            ArchiveInUse: Another cluster claimed the archive first.
+            DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read or written.
+        """
+        verified, newest = self._verified or await self.prepare(), self._newest
+        while newest.cluster_id != self._cluster_id:
+            found = await self._create(verified, newest, now_ms)
+            is_previous_alive = found.kind == RUNNING and found.cluster_id == newest.cluster_id
+            if found.cluster_id != self._cluster_id and not (take_over and is_previous_alive):
+                raise ArchiveInUse(f"cluster {found.cluster_id} uses the archive {self._bucket.url}")
+            if is_previous_alive and self._number is None:
+                self._newest = found
+            newest = found
+        if self._newest.number in (verified.number, newest.number) or self._number is not None:
+            return newest
+        # The previous cluster was still alive and created more cuts (cluster snapshots). It is fenced now, so
+        # there is time to verify its last cut and restore from that one.
+        last = await self._create(await check_cut(self._bucket, self._newest, repair=True), newest, now_ms)
+        if last.cluster_id != self._cluster_id:
+            raise ArchiveInUse(f"cluster {last.cluster_id} uses the archive {self._bucket.url}")
+        return last
+
+    async def _create(self, verified: Cut, newest: Cut, now_ms: int) -> Cut:
+        """Try to create the next cut (cluster snapshot). Return it, or the competing cut if another cluster
+        got its number first.
+        """
+        cut = takeover(msgspec.structs.replace(verified, number=newest.number), self._cluster_id, now_ms)
+        return await try_create_cut(self._bucket, cut) or cut
+
+
+def _abandoned_message(older: Cut) -> str:
+    return f"cut {older.number} was asked for: what came after {older.time} is left behind"

@@ -1,0 +1,183 @@
+"""Periodically scans the volume files in the archive, on behalf of all replicas of a broker.
+
+One listing for all replicas takes one request per thousand volumes, rather than one per partition.
+
+The replicas then upload what is missing and remove what is no longer needed
+(:mod:`raftlog.broker.archiving.volumes.volume_upkeep`). The volumes of deleted topics are removed here, by
+the leader of the metadata group.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Callable, Mapping
+from itertools import chain, islice
+from typing import Final, Protocol, TypeAlias
+
+from raftlog.archive.volumes import VOLUMES, is_volume_intact, volumes_folder
+from raftlog.broker.archiving.access.archive import Archive
+from raftlog.broker.archiving.access.removal import KnownCuts, UnneededObjects, split_marker
+from raftlog.broker.archiving.access.scrub import Scrub
+from raftlog.broker.archiving.volumes.volume_upkeep import VolumeUpkeep
+from raftlog.errors import RaftlogError
+from raftlog.raft.raw_node import RawNode
+from raftlog.record.volume import Volume
+from raftlog.state.metadata import MetadataState
+
+logger = logging.getLogger("raftlog.broker")
+
+SCAN_INTERVAL_S: Final = 600.0
+FIRST_SCAN_S: Final = 60.0
+_REQUEST_S: Final = 30.0
+"""The interval between archive scans is at least this time for each request that the last scan needed,
+because requests cost money.
+"""
+_REMOVAL_S: Final = 60.0
+_MISSING_LISTED_MAX: Final = 1000
+_TOPIC: Final = re.compile("[0-9a-f]{32}")
+_ALL: Final = "all"
+"""In the name of a removal marker in the archive, this stands for all volume files of the topic."""
+
+
+Upkeeps: TypeAlias = Mapping[tuple[bytes, int], VolumeUpkeep]
+"""Maps (topic id, partition) to the object that maintains that partition's volume files in the archive."""
+
+
+class Metadata(Protocol):
+    """The parts of the metadata group's replica that this module uses."""
+
+    machine: MetadataState
+    node: RawNode
+
+    @property
+    def staged(self) -> MetadataState | None: ...
+    async def confirm_leadership(self) -> None: ...
+
+
+def missing_objects(archive: Archive | None, upkeeps: Upkeeps) -> list[str]:
+    """Return the objects that this broker knows to be missing from the archive.
+
+    These are archived log segments (tails) of cuts, and volume files of the partitions that it leads. The
+    list of volumes is truncated if it is very long.
+    """
+    if archive is None:
+        return []
+    volumes = chain.from_iterable(each.missing() for each in upkeeps.values())
+    return [*archive.losses.missing(), *islice(volumes, _MISSING_LISTED_MAX)]
+
+
+class ArchiveUpkeep:
+    """Periodically checks the volume files in the archive, and removes those of deleted topics.
+
+    Args:
+        archive: The archive that the broker uses.
+        metadata: The broker's replica of the metadata group.
+        find_upkeeps: Returns the volume upkeep of each partition that runs on the broker.
+        find_cuts: Returns what is known about the retained archive cuts (cluster snapshots).
+    """
+
+    def __init__(
+        self,
+        archive: Archive,
+        metadata: Metadata,
+        find_upkeeps: Callable[[], Upkeeps],
+        find_cuts: Callable[[], KnownCuts],
+    ) -> None:
+        self._archive = archive
+        self._metadata = metadata
+        self._find_upkeeps = find_upkeeps
+        self._find_cuts = find_cuts
+        self._scrub = Scrub[tuple[tuple[bytes, int], Volume]]()
+        self._deleted = UnneededObjects(archive)
+        """The deleted topics whose volume files are still in the archive."""
+        self._term = 0
+        """The term in which this broker led the metadata group when it recorded the deleted topics."""
+
+    async def run(self) -> None:
+        """Scan the archive periodically, until cancelled."""
+        loop = asyncio.get_running_loop()
+        next_scan_s = loop.time() + FIRST_SCAN_S
+        while True:
+            await asyncio.sleep(min(_REMOVAL_S, max(next_scan_s - loop.time(), 0.0)))
+            try:
+                if loop.time() >= next_scan_s:
+                    # If the scan fails, it is retried after this shorter interval.
+                    next_scan_s = loop.time() + FIRST_SCAN_S
+                    next_scan_s = loop.time() + max(SCAN_INTERVAL_S, _REQUEST_S * await self._scan())
+                await self._remove_deleted()
+            except RaftlogError as error:
+                logger.info("archive maintenance failed and will be retried: %s", error)
+
+    async def _scan(self) -> int:
+        """List the volume files in the archive, and pass each replica its part. Returns the number of listing
+        requests.
+        """
+        requests, folder = 0, ""
+        objects: dict[str, int] = {}
+        topics: dict[str, set[int]] = {}
+        left = {volumes_folder(*group): upkeep for group, upkeep in self._find_upkeeps().items()}
+        async for part in self._archive.bucket.list(VOLUMES):
+            requests += 1
+            for each in part:
+                object_name, number = split_marker(each.name)
+                topic, _, rest = object_name.removeprefix(f"{VOLUMES}/").partition("/")
+                if _TOPIC.fullmatch(topic):  # Other names were not written by raftlog.
+                    topics.setdefault(topic, set()).update([number] if rest == _ALL else [])
+                where = each.name.rpartition("/")[0]
+                if where != folder:
+                    if folder in left:
+                        left.pop(folder).compare(objects)
+                    folder, objects = where, {}
+                objects[each.name] = each.size
+        for where, upkeep in left.items():
+            upkeep.compare(objects if where == folder else {})
+        await self._note_deleted(topics)
+        await self._scrub_volumes()
+        return requests
+
+    async def _scrub_volumes(self) -> None:
+        """Verify some archived volume files of the partitions that this broker leads, among those that it
+        could still repair.
+        """
+        upkeeps = self._find_upkeeps()
+        sizes = {(group, each): each.length for group in upkeeps for each in upkeeps[group].repairable()}
+        for group, volume in self._scrub.next(sizes):
+            if not await is_volume_intact(self._archive.bucket, *group, volume):
+                upkeeps[group].found_damage(volume)
+
+    # -- deleted topics --------------------------------------------------------------------------------------
+
+    async def _note_deleted(self, topics: dict[str, set[int]]) -> None:
+        """Record which of the topics found in the archive no longer exist.
+
+        ``topics`` maps their ids, as they appear in the archive, to the numbers in their removal markers.
+        """
+        metadata = self._metadata
+        if metadata.staged is None:
+            return
+        # This guarantees that the local metadata knows every topic in the listing.
+        await metadata.confirm_leadership()
+        if self._term != metadata.node.term:
+            self._deleted, self._term = UnneededObjects(self._archive), metadata.node.term
+        self._deleted.note(
+            {
+                f"{VOLUMES}/{topic}/{_ALL}": markers
+                for topic, markers in topics.items()
+                if metadata.machine.topic_by_id(bytes.fromhex(topic)) is None
+            }
+        )
+
+    async def _remove_deleted(self) -> None:
+        """Remove the volume files of deleted topics that no retained archive cut (cluster snapshot) refers
+        to.
+        """
+        metadata, cuts = self._metadata, self._find_cuts()
+        if metadata.staged is None or metadata.node.term != self._term or not self._deleted.has_news(cuts):
+            return
+        await self._deleted.mark(cuts)
+        for name in self._deleted.due(cuts):
+            folder = name.removesuffix(f"/{_ALL}")
+            objects = [each.name async for part in self._archive.bucket.list(folder) for each in part]
+            await self._deleted.remove([name], [each for each in objects if split_marker(each)[0] != name])

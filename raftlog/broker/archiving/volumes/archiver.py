@@ -1,0 +1,318 @@
+"""Archiving: copies older records of non-compacted topics to the archive, so that they can be deleted from
+the disks.
+
+::
+
+    records   0 ………… 700 │ 700 ……… 900 │ 900 …… 1000
+              volumes in the archive   │ growing segment
+                         │ segments that replicas still have
+
+1. The leader converts sealed segments to volumes (immutable record files), omitting only aborted records, and
+   uploads them to the archive.
+2. The leader then proposes ``AddVolumes``. Volumes contain only committed entries, so an upload by a deposed
+   leader is harmless: nothing ever refers to it.
+3. Each replica deletes its oldest archived segments when the topic's local retention says so or its disk is
+   nearly full. It first verifies that the archive has the volumes (``volume_upkeep.py``).
+
+Compacted topics are not offloaded yet: their replicas keep all volumes on disk. Replicas also keep the few
+unfinished tasks that outlive retention (``queue_compaction.py``), so that a queue does not have to wait for
+the archive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import msgspec
+
+from raftlog.broker.archiving.access.archive import Archive
+from raftlog.broker.archiving.volumes.volume_upkeep import VolumeUpkeep
+from raftlog.broker.partitions.compaction import PartitionCompaction
+from raftlog.broker.partitions.record_replica import RecordReplica
+from raftlog.broker.partitions.retention import Retention
+from raftlog.errors import ArchiveRefused, ArchiveUnavailable, Busy, RaftlogError
+from raftlog.record.volume import Volume
+from raftlog.state.partition import AddVolumes, PartitionState
+from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment
+
+logger = logging.getLogger("raftlog.broker")
+
+SEGMENT_BYTES: Final = 32 << 20
+"""The leader rolls the active segment at this size, so that its records reach the archive soon."""
+SEGMENT_FRACTION_BEFORE_CUT: Final = 0.5
+"""Shortly before an archive cut (cluster snapshot), a segment is rolled at this fraction of the usual size.
+Otherwise the cut would upload its records, and the volume would later upload them again.
+"""
+SEGMENT_MS: Final = 3_600_000
+"""The leader also rolls a segment at this age, if it has at least ``SEGMENT_BYTES_MIN``."""
+SEGMENT_BYTES_MIN: Final = 1 << 20
+DISK_FULL_FRACTION: Final = 0.8
+"""When the disk is fuller than this fraction, the oldest segments that are already archived are deleted."""
+_NO_LIMIT: Final = 1 << 63
+_UPLOADS_PER_PASS_MAX: Final = 16
+"""Maximum number of uploads per partition before the broker's other partitions get their turn."""
+_POLL_S: Final = 0.02
+_SEAL_TIMEOUT_S: Final = 0.5
+"""How long to wait for a rolled segment to be sealed. Waiting longer for a slow quorum would delay other
+partitions.
+"""
+_WRITE_RATE_FACTOR: Final = 8
+"""Speeds up the throttled building of volume files. Unlike compaction, archiving works in memory on recent
+data, so it puts little load on the disk.
+"""
+PAUSE_MS: Final = 1000
+PAUSE_MS_MAX: Final = 30_000
+"""Maximum backoff while the archive is unavailable. The backoff doubles after each failure."""
+
+
+class PartitionArchiving:
+    """Uploads a partition's segments to the archive while this replica leads, and finds the local segments
+    that can be deleted.
+
+    Args:
+        partition: the replica.
+        compaction: manages the replica's volume files.
+        propose: proposes a command that was validated against the staged state (including uncommitted
+            entries).
+    """
+
+    def __init__(
+        self,
+        partition: RecordReplica,
+        compaction: PartitionCompaction,
+        propose: Callable[[PartitionState, AddVolumes], None],
+    ) -> None:
+        self._partition = partition
+        self._compaction = compaction
+        self._propose = propose
+        self._host = partition.host
+        self._log = partition.log
+        self._pause_ms = 0
+        self._paused_until_ms = 0
+        self.upkeep: Final = VolumeUpkeep(
+            partition, compaction, lambda: self._host.archive, lambda: self._host.cut_participant.kept
+        )
+        self.archived_droppable_index = _NO_LIMIT
+        """Log entries up to this index may be deleted, provided that volume files cover them."""
+        self._last_segment_position = 0, 0
+        """The base index and size of the active segment when :meth:`grows_fast` was last called."""
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether this partition's new records should eventually be archived."""
+        return (
+            self._host.archive is not None
+            and self._host.feature_level >= AddVolumes.needs_level
+            and not self._partition.settings.is_compacted
+        )
+
+    def wants_segment_end(self, first_ms: int) -> bool:
+        """Return whether the active segment is old enough to be rolled for archiving. ``first_ms`` is the log
+        time of its first batch.
+        """
+        return (
+            self.is_wanted
+            and _size(self._log.segments[-1]) >= SEGMENT_BYTES_MIN
+            and first_ms < self._partition.leader_time_ago(SEGMENT_MS)
+        )
+
+    def grows_fast(self) -> bool:
+        """Return whether enough was written since the previous call that the partition should be checked
+        again soon.
+        """
+        newest, (base_index, size) = self._log.segments[-1], self._last_segment_position
+        self._last_segment_position = newest.base_index, _size(newest)
+        return newest.base_index != base_index or _size(newest) - size >= SEGMENT_BYTES_MIN
+
+    @property
+    def archived_bytes(self) -> int:
+        """The size of the local segments that are already archived, and can be deleted when disk space is
+        needed.
+        """
+        volumes = self._log.volumes.listed
+        last_index = volumes[-1].last_index if volumes and volumes[-1].is_archived else 0
+        return sum(
+            _size(each) for each in self._log.segments if each.sealed and each.last_index <= last_index
+        )
+
+    async def update_droppable_index(self) -> None:
+        """Update ``archived_droppable_index``, which says how much of the local log can be deleted because
+        the archive has its records.
+        """
+        listed, start = self._log.volumes.listed, self._log.start_offset
+        volumes = listed[bisect_right(listed, start, key=lambda volume: volume.end_offset) :]
+        # No archive check is needed, because a replica only lists local volumes that it has on disk.
+        if not any(volume.is_archived for volume in volumes):
+            self.archived_droppable_index = listed[-1].last_index if listed else _NO_LIMIT
+            return
+        partition, last_index = self._partition, volumes[-1].last_index
+        keep_ms, keep_bytes = (
+            int(partition.settings.kafka_value(f"local.retention.{each}")) for each in ("ms", "bytes")
+        )
+        complete = [each for each in self._log.segments if each.sealed and each.last_index <= last_index]
+        left = sum(_size(segment) for segment in self._log.segments)
+        spare = 0
+        for segment in complete:
+            left -= _size(segment)
+            is_old = keep_ms >= 0 and segment.last_batch_ms < partition.leader_time_ago(keep_ms)
+            if not (is_old or 0 <= keep_bytes <= left):
+                break
+            spare = segment.last_index
+        if complete and not spare and await self._host.store.disk_used_fraction() > DISK_FULL_FRACTION:
+            spare = complete[(len(complete) - 1) // 2].last_index
+        spare = max(spare, self._last_queue_compacted_index(volumes))
+        self.archived_droppable_index = self.upkeep.confirmed(spare)
+
+    def _last_queue_compacted_index(self, volumes: Sequence[Volume]) -> int:
+        """Return the last log index covered by a volume from which queue compaction has removed finished
+        tasks, or 0.
+        """
+        partition, expired = self._partition, 0
+        if partition.machine.queues.kept_from is not None:
+            retention = Retention.of(partition.settings)
+            old_ms = None if retention.ms is None else partition.leader_time_ago(retention.ms)
+            expired = retention.start_offset(self._log.segments, old_ms) or 0
+        compacted = (
+            each.last_index
+            for each in volumes
+            if not each.is_archived
+            or (each.end_offset <= expired and each.record_count < each.end_offset - each.base_offset)
+        )
+        return max(compacted, default=0)
+
+    async def run_if_due(self) -> None:
+        """Upload sealed segments to the archive, if this replica is the leader.
+
+        Raises:
+            RaftlogError: the upload failed, and will be retried later.
+        """
+        partition, archive = self._partition, self._host.archive
+        if archive is None or partition.staged is None or self._host.feature_level < AddVolumes.needs_level:
+            return
+        if not self._host.is_in_contact_with_metadata_leader or self._host.now_ms() < self._paused_until_ms:
+            return
+        await self.upkeep.store_copies(partition.machine.volumes)
+        if self.is_wanted:
+            await self._end_large_segment()
+        if self._compaction.is_running:
+            return  # waiting for the compaction would delay other partitions
+        for _ in range(
+            _UPLOADS_PER_PASS_MAX if self.is_wanted else 0
+        ):  # bounded, so that other partitions get their turn
+            if not await self._archive_segments(archive):
+                break
+
+    async def _end_large_segment(self) -> None:
+        """Roll the active segment if it is large enough to archive, and wait briefly for it to be sealed."""
+        segment, loop = self._log.segments[-1], asyncio.get_running_loop()
+        is_cut_near = self._host.cut_participant.is_next_cut_near
+        if _size(segment) < SEGMENT_BYTES * (SEGMENT_FRACTION_BEFORE_CUT if is_cut_near else 1):
+            return
+        self._partition.end_segment()
+        deadline = loop.time() + _SEAL_TIMEOUT_S
+        while not segment.sealed and loop.time() < deadline:
+            await asyncio.sleep(_POLL_S)
+            await self._host.store.seal(self._log)
+
+    async def finish(self) -> None:
+        """Archive all of the partition's records, regardless of their age. Only the leader can do this.
+
+        Raises:
+            Busy: a transaction is open.
+            ArchiveUnavailable, ArchiveRefused: the upload failed.
+            NotLeader: this replica is no longer the leader.
+        """
+        partition, archive, log = self._partition, self._host.archive, self._log
+        if archive is None:
+            raise ArchiveRefused("the cluster has no archive")
+        if partition.settings.is_compacted:
+            await self._compaction.finish()
+            return
+        while True:
+            staged, machine = partition.check_serving(), partition.machine
+            end = machine.volumes[-1].end_offset if machine.volumes else machine.log_start
+            if end >= staged.next_offset:
+                # Local volumes may remain from a time when the topic was compacted.
+                await self.upkeep.store_copies(machine.volumes)
+                return
+            if machine.last_stable_offset < machine.next_offset:
+                raise Busy(f"a transaction is open in {partition.name}, see `raftlog transactions list`")
+            if not await self._archive_segments(archive):
+                partition.end_segment()
+                await self._host.store.seal(log)
+            await asyncio.sleep(_POLL_S)
+
+    async def _archive_segments(self, archive: Archive) -> bool:
+        """Upload the next sealed segments to the archive, and return whether there were any."""
+        partition = self._partition
+        async with self._compaction.changing:
+            # Archiving frees disk space, so use the check that also passes when the disk is full.
+            segments = self._choose_segments(partition.check_leading())
+            if not segments:
+                return False
+            with self._compaction.reporting_damage():
+                copies = await self._log.volumes.copy_for_archive(
+                    segments,
+                    aborted=partition.machine.aborted_in(segments[0].base_offset, segments[-1].end_offset),
+                    log_start=partition.machine.log_start,
+                    rate_factor=_WRITE_RATE_FACTOR + self._sealed_bytes_after(segments[-1]) // SEGMENT_BYTES,
+                )
+            try:
+                for volume, data in copies:
+                    await archive.store_volume(self._log.spec, volume, *data)
+            except (ArchiveUnavailable, ArchiveRefused):
+                self._pause_ms = min(max(2 * self._pause_ms, PAUSE_MS), PAUSE_MS_MAX)
+                self._paused_until_ms = self._host.now_ms() + self._pause_ms
+                raise
+            self._pause_ms = 0
+            self._propose_volumes([volume for volume, _ in copies], segments[-1].last_batch_ms)
+            return True
+
+    def _sealed_bytes_after(self, last: Segment) -> int:
+        """Return the size of the sealed segments after ``last``. Archiving speeds up with this backlog, which
+        would otherwise fill the disks.
+        """
+        return sum(
+            _size(each) for each in self._log.segments if each.sealed and each.base_index > last.base_index
+        )
+
+    # -- segments --------------------------------------------------------------------------------------------
+
+    def _choose_segments(self, staged: PartitionState) -> list[Segment]:
+        """Return the oldest sealed segments that are not archived yet, as many as fit in one volume file."""
+        end = staged.volumes[-1].end_offset if staged.volumes else 0
+        last_index = staged.volumes[-1].last_index if staged.volumes else 0
+        chosen: list[Segment] = []
+        size = 0
+        for segment in self._log.segments:
+            if not segment.sealed or segment.end_offset > self._partition.machine.last_stable_offset:
+                break
+            if segment.end_offset <= end or segment.last_index <= last_index:
+                continue
+            size += _size(segment)
+            if chosen and size > SEGMENT_BYTES:
+                break
+            chosen.append(segment)
+        return chosen
+
+    def _propose_volumes(self, made: Sequence[Volume], last_batch_ms: int) -> None:
+        """Propose ``AddVolumes`` for these uploaded volume files, so that all replicas can read them from the
+        archive.
+        """
+        archived = [
+            msgspec.structs.replace(each, is_archived=True, last_batch_ms=last_batch_ms) for each in made
+        ]
+        staged, command = self._partition.check_leading(), AddVolumes(tuple(archived))
+        refusal: RaftlogError | None = staged.check_command(command)
+        if refusal is None:
+            self._propose(staged, command)
+        else:  # Retention has deleted these records meanwhile, or another leader has added other volumes.
+            logger.debug("%s: the uploaded volumes are no longer needed: %s", self._partition.name, refusal)
+
+
+def _size(segment: Segment) -> int:
+    return segment.append_position - SEGMENT_HEADER_BYTES

@@ -1,0 +1,1076 @@
+"""Tracks, on the leader of one partition, which worker holds which task of a queue.
+
+This state exists only in the leader's memory. It keeps two workers from processing the same task, but
+correctness does not depend on it, because finished tasks are recorded in the log
+(``raftlog/state/queues.py``). ``task_finder`` scans the log for tasks, and the methods here move them between
+the states defined in ``task_table``.
+
+A new leader does not know who holds which task. It therefore withholds older tasks until workers have claimed
+theirs (:meth:`Deliveries.claim`), and keeps waiting while claims are still arriving.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import chain
+from typing import Any, Final, NamedTuple, Protocol
+
+from raftlog.broker.partitions.record_replica import RecordReplica, ignore_result
+from raftlog.broker.queues.key_order import KeyOrder
+from raftlog.broker.queues.priorities import Priorities
+from raftlog.broker.queues.task_finder import ScanResult, TaskFinder, batches_of, has_only_due_tasks
+from raftlog.broker.queues.task_table import TaskState, TaskTable
+from raftlog.broker.queues.task_times import TaskTimes
+from raftlog.broker.replication.replica import Done
+from raftlog.errors import Busy, DamagedData, RaftlogError, TaskLost
+from raftlog.net.rpc import CommittedBefore
+from raftlog.net.rpc_queues import DELAYED, FINISHED, NO_WORKER, RUNNING, WAITING, TaskRow
+from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, frame_length
+from raftlog.record.gap import offsets_between
+from raftlog.record.runs import OFFSET_MAX, PackedRuns, Runs
+from raftlog.state.outbox import Result
+from raftlog.state.queues import QueueState, SettleTasks, SettleWithResults, StageTasks
+from raftlog.state.transactions import Identity
+from raftlog.storage.segments.segment import batch_base_offset, batch_fields
+
+logger = logging.getLogger("raftlog.broker")
+
+CLAIM_MS: Final = 2_000
+"""A new leader starts delivering older tasks once no worker has claimed any for this long."""
+CLAIM_MS_MAX: Final = 30_000
+"""Maximum time that a new leader waits for claims, even if they are still arriving."""
+GAPS_MAX: Final = 1_000_000
+"""Once a queue has this many gaps between finished tasks, or this many due times, only its oldest tasks are
+delivered.
+"""
+FAILED_MAX: Final = 100_000
+"""Once a queue has this many failed tasks, only its oldest tasks are delivered. At twice this number, first
+failures of other tasks are no longer counted.
+"""
+FILL_MAX: Final = 10_000
+"""Maximum number of extra tasks that a worker gets because they are in the same batch as those it asked
+for.
+"""
+_READS_PER_SCAN_MAX: Final = 32
+"""Maximum number of log reads per scan for tasks. The next scan continues from there."""
+_EXACT_COUNT_MAX: Final = 10_000
+_TIMER_S_MAX: Final = 60.0
+"""Maximum timer delay, because the wall clock may be adjusted in the meantime."""
+_RESULT_BYTES_MAX: Final = 1 << 20
+"""No more results are added to a command once its results exceed this size."""
+_UNAVAILABLE: Final = TaskState.NO_TASK, TaskState.HELD, TaskState.ENDING, TaskState.STAGED
+
+
+class DeliveredTasks(NamedTuple):
+    """The tasks that are delivered to a worker from one partition."""
+
+    tasks: Runs
+    frames: list[Buffer]
+    """The log frames of the batches that contain these tasks. The batches may also contain other records."""
+    failed: list[tuple[int, int]]
+    """Pairs of (offset, failed attempts) for the tasks that have failed before."""
+    is_suspect: bool = False
+    """True if this delivery is a single task that may have crashed its previous worker."""
+
+
+class DeliveryRules(NamedTuple):
+    """Delivery rules for clients that, unlike raftlog's own workers, leave attempt counting to the broker
+    (Kafka share groups).
+    """
+
+    attempts_max: int
+    """The broker finishes a task once it has had this many attempts."""
+    fills: bool = False
+    """Whether a worker may get the rest of the last batch, even if that exceeds the number of tasks it asked
+    for.
+    """
+    exceeds: bool = True
+    """Whether the first batch may exceed the worker's byte limit. Later batches must always fit."""
+    write_dead_letters: Callable[[Runs], None] | None = None
+    """Dead-letters and finishes tasks that have no attempts left. They are first leased to the pseudo-worker
+    ``DEAD_LETTER_WRITER``.
+    """
+
+
+DEAD_LETTER_WRITER: Final = "dead letters"
+
+
+ERROR: Final = "error"
+LOST_WORKER: Final = "worker"
+TIME_LIMIT: Final = "time"
+"""The three values above are metric labels for the reason why an attempt failed."""
+
+
+class Counts(Protocol):
+    """Counters of finished tasks and failed attempts."""
+
+    finished: int
+    failed: dict[str, int]
+
+
+class QueueListener(Protocol):
+    """Receives notifications about the tasks of a queue."""
+
+    @property
+    def ended(self) -> Counts:
+        """The counters of finished tasks and failed attempts."""
+
+    def wake(self) -> None:
+        """Signal that there may be tasks to deliver."""
+
+    def lost(self, worker: str, partition: int, tasks: Runs) -> None:
+        """Notify a worker that it no longer holds these tasks."""
+
+    def count_lost_attempts(self, worker: str, tasks: int) -> int:
+        """Return how many of the ``tasks`` tasks that a worker has lost should count as failed attempts."""
+
+
+class Deliveries:
+    """Tracks and delivers the tasks of one queue in one partition, for the duration of one leadership.
+
+    Args:
+        replica: the leader replica.
+        group: the queue's group.
+        claims_below: earlier leaders may have delivered tasks below this offset.
+        since_ms: when this leader started serving.
+        listener: the broker-wide queue object from which workers request tasks.
+        commit_previous_transaction: writes the marker of a producer's previous transaction, if that is still
+            open in this partition.
+
+    Attributes:
+        leases: maps each worker to the tasks that it holds.
+        keys: the per-key queues, or None if tasks are neither ordered nor rate-limited by key.
+        priorities: the priority index, or None if the oldest tasks are delivered first.
+    """
+
+    def __init__(
+        self,
+        replica: RecordReplica,
+        group: str,
+        claims_below: int,
+        since_ms: int,
+        listener: QueueListener,
+        *,
+        commit_previous_transaction: Callable[[Identity, CommittedBefore], None],
+    ) -> None:
+        self.group: Final = group
+        self.partition: Final = replica.log.spec.partition
+        self._replica = replica
+        self._listener = listener
+        self._commit_previous_transaction = commit_previous_transaction
+        self._is_closed = False
+        queue = self._queue
+        self._start = queue.start
+        """All state for offsets below this one has been discarded."""
+        self._finder = TaskFinder(replica, queue)
+        self._table = TaskTable()
+        self._table.move(queue.staged, TaskState.STAGED)
+        self._free: Final = self._table[TaskState.FREE]
+        self.leases: Final = self._table.leases
+        self.keys: KeyOrder | None = None
+        self.priorities: Priorities | None = None
+        self._suspects = Runs()
+        """Tasks that may have crashed a worker. Each is delivered alone, so that another crash does not
+        affect other tasks.
+        """
+        self._attempts_max: dict[str, int] = {}
+        """The attempt limit of each worker that leaves attempt counting to the broker. A limit of 0 means
+        that exhausted tasks are dead-lettered instead of being finished here.
+        """
+        self._cancelling = Runs()
+        """Tasks that an open transaction finishes on behalf of a client that does not hold them, as in a
+        cancellation.
+        """
+        self._progress: dict[int, tuple[float, str]] = {}
+        self._due = TaskTimes()
+        """The due times of delayed tasks, taken from their headers and measured by the wall clock."""
+        self._retry_times = TaskTimes()
+        self._lease_deadlines = TaskTimes()
+        self._timer: asyncio.TimerHandle | None = None
+        self._pending_settlement = _Settlement()
+        self._claims_below = claims_below
+        self._claims_end_max = since_ms + CLAIM_MS_MAX
+        self._claims_end = since_ms + CLAIM_MS
+        if claims_below:
+            self._set_timer()
+
+    @property
+    def _queue(self) -> QueueState:
+        """The queue's staged state, which includes this leader's uncommitted entries."""
+        staged = self._replica.check_leading()
+        return staged.queues.queue(self.group)
+
+    def close(self, error: RaftlogError) -> None:
+        """Shut down because leadership has ended or the queue was reset. Pending acknowledgements fail with
+        ``error``.
+        """
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        settlement, self._pending_settlement = self._pending_settlement, _Settlement()
+        settlement.answer(error)
+
+    def arrange(self, *, by_key: bool, by_priority: bool, has_key_rate: bool) -> None:
+        """Enable per-key ordering, priorities or per-key rate limits. Once enabled, each stays on until
+        leadership ends.
+        """
+        keys, priorities = self.keys, self.priorities
+        has_key_queues = keys is not None and keys.is_ordered >= by_key
+        if (has_key_queues or not (by_key or has_key_rate)) and (priorities is not None or not by_priority):
+            return
+        if by_key or has_key_rate or keys is not None:
+            self.keys = KeyOrder(is_ordered=by_key or (keys is not None and keys.is_ordered))
+        if by_priority or priorities is not None:
+            self.priorities = Priorities()
+        self._finder.wants_keys = self.keys is not None
+        self._finder.wants_priorities = self.priorities is not None
+        self._finder.restart_scan(self._queue)
+        for place in (TaskState.FREE, TaskState.DELAYED, TaskState.BEHIND):
+            self._table.move(self._table[place].copy(), TaskState.UNSEEN)
+
+    # -- scanning --------------------------------------------------------------------------------------------
+
+    @property
+    def available(self) -> int:
+        """An estimate of how many tasks can be delivered now. It is positive whenever there is at least
+        one.
+        """
+        if self._has_too_many_due_times:
+            return self._free.size
+        unread = self._finder.count(self._withheld_below, self._replica.machine.last_stable_offset)
+        return self._free.size + offsets_between(0, unread)
+
+    @property
+    def free(self) -> int:
+        """The number of tasks that have been scanned and can be delivered now."""
+        return self._free.size
+
+    @property
+    def held(self) -> int:
+        """The number of tasks leased to workers."""
+        return self._table.leased.size
+
+    @property
+    def _withheld_below(self) -> int:
+        """Tasks below this offset are withheld until workers have claimed theirs. With per-key queues, all
+        tasks are withheld.
+        """
+        return OFFSET_MAX - 1 if self._claims_below and self.keys is not None else self._claims_below
+
+    @property
+    def _has_too_many_due_times(self) -> bool:
+        return len(self._due) >= GAPS_MAX
+
+    async def scan(self, wanted: int) -> bool:
+        """Scan the log until ``wanted`` tasks are free or all committed records are scanned. With priorities,
+        scan all records. Return False if another call is needed to finish.
+
+        Raises:
+            NotLeader, StorageFailed, DamagedData: see :meth:`give`.
+        """
+        finder = self._finder
+        for number in range(_READS_PER_SCAN_MAX):
+            end = self._replica.machine.last_stable_offset
+            start = finder.first(self._withheld_below, end)
+            has_enough = self._free.size >= wanted and self.priorities is None
+            if start is None or has_enough or self._has_too_many_due_times or self._is_closed:
+                return True
+            if number:
+                # Yield to the event loop, because reads from the in-memory end of the log never do.
+                await asyncio.sleep(0)
+            try:
+                frames = await finder.read(start)
+            except DamagedData:
+                if not finder.skip_missing(start):
+                    raise
+            else:
+                if not self._is_closed and finder.first(self._withheld_below, end) == start:
+                    found = finder.classify(frames, start, end)
+                    if found is None:
+                        return True
+                    self._add_scanned(found)
+        return False
+
+    def _add_scanned(self, found: ScanResult) -> None:
+        queue, host = self._queue, self._replica.host
+        self._table.move(self._table.outside(found.others, *_UNAVAILABLE), TaskState.NO_TASK)
+        if self.priorities is not None:
+            for priority, offsets in found.priorities.items():
+                self.priorities.add(priority, Runs.of(offsets))
+        wall_ms = host.wall_ms()
+        for due_ms, offsets in found.due.items():
+            if due_ms > wall_ms:
+                self._due.set(Runs.of(offsets), due_ms)
+        for offset in found.tasks.among(queue.returned):
+            if self._retry_times.time_of(offset) is None:
+                self._suspects.add(offset, offset + 1)
+                self._pause(offset, queue.returned[offset][1] - self._replica.leader_time_ms())
+        if self.keys is not None:
+            unavailable = found.tasks.without(self._table.outside(found.tasks, *_UNAVAILABLE))
+            for times in (self._due, self._retry_times):
+                unavailable.update(times.among(found.tasks))
+            priorities = {offset: each for each, offsets in found.priorities.items() for offset in offsets}
+            self.keys.add(
+                (each for each in found.keys if not queue.is_done(each[0])), priorities, unavailable
+            )
+        self._assign_state(found.tasks)
+        if self._table[TaskState.DELAYED]:
+            self._set_timer()
+
+    def _assign_state(self, tasks: Runs) -> None:
+        """Move these tasks to the free, delayed or blocked-by-key state, skipping any that are leased or
+        finished.
+        """
+        if not tasks:
+            return
+        queue, table = self._queue, self._table
+        found = table.outside(Runs(tasks.within(queue.start, OFFSET_MAX)), *_UNAVAILABLE)
+        found = found.without(queue.done).without(self._finder.unread)
+        for times in (self._due, self._retry_times):
+            if delayed := times.among(found):
+                table.move(delayed, TaskState.DELAYED)
+                found.subtract(delayed)
+        if self.keys is not None and (behind := found.common(self.keys.behind)):
+            table.move(behind, TaskState.BEHIND)
+            found.subtract(behind)
+        table.move(found, TaskState.FREE)
+        if self.priorities is not None:
+            self.priorities.offer(found)
+
+    # -- delivering ------------------------------------------------------------------------------------------
+
+    def deliver_new_batch(self, worker: str, frame: Buffer, first: int, end: int, limit_ms: int) -> bool:
+        """Lease all records of a newly committed batch to a worker, without a scan. For ``limit_ms``, see
+        :meth:`give`.
+
+        Returns:
+            False if this fast path does not apply, for example because older tasks are waiting, the records
+            may be delayed, or they are not tasks.
+        """
+        machine = self._replica.machine
+        queue = machine.queues.by_group.get(self.group)
+        if (
+            queue is None
+            or _is_full(queue)
+            or self.keys is not None
+            or self.priorities is not None
+            or self._free
+            or self._finder.first(0, OFFSET_MAX) != first
+            or machine.last_stable_offset < end
+            or not has_only_due_tasks(frame)
+        ):
+            return False
+        tasks = self._table.outside(Runs([(first, end)]), TaskState.ENDING, TaskState.STAGED)
+        if tasks.size < end - first:
+            return False
+        self._finder.unread.remove(first, end)
+        self._table.lease(worker, tasks)
+        self._set_time_limit(tasks, limit_ms)
+        return True
+
+    async def give(
+        self,
+        worker: str,
+        room: int,
+        bytes_max: int,
+        limit_ms: int,
+        rules: DeliveryRules | None = None,
+        *,
+        key_rate: float = 0.0,
+    ) -> DeliveredTasks | None:
+        """Lease the next free tasks to a worker and read their records. Return None if there are none.
+
+        Args:
+            worker: the worker's id.
+            room: the maximum number of tasks to deliver.
+            bytes_max: a soft limit on the size of the records.
+            limit_ms: how long the worker may hold the tasks, or 0 for no limit.
+            rules: the delivery rules, or None for raftlog's own workers, which handle failed tasks
+                themselves.
+            key_rate: the maximum number of tasks per key and second, or 0 for no limit.
+
+        Raises:
+            NotLeader: leadership ended during the call.
+            StorageFailed, DamagedData: the records cannot be read now.
+        """
+        if not await self.scan(room) and (self.priorities is not None or not self._free):
+            self._listener.wake()
+            return None
+        if self._is_closed:
+            return None
+        self.flush()  # so that the attempt counts include tasks that were just returned
+        attempts_max = 0 if rules is None else rules.attempts_max
+        write_dead_letters = None if rules is None else rules.write_dead_letters
+        if write_dead_letters is not None:
+            self._dead_letter_exhausted(attempts_max, write_dead_letters)
+        picked = self._pick(room, attempts_max)
+        if self.keys is not None and (key_rate or not self.keys.is_ordered):
+            picked = self._apply_key_rate_limit(self.keys, picked, key_rate)
+        if not picked:
+            return None
+        if rules is not None:
+            self._attempts_max[worker] = attempts_max if write_dead_letters is None else 0
+        self._table.lease(worker, picked)
+        own = self.leases[worker]
+        frames: list[Buffer] = []
+        covered, removed, is_read = Runs(), Runs(), False
+        try:
+            frames = await self._read_tasks(picked, covered, removed, bytes_max, rules)
+            queue = self._queue  # raises if leadership was lost during the read
+            is_read = True
+            if rules is not None and rules.fills and frames and self.leases.get(worker) is own:
+                rest = self._pick_rest(picked, frames[-1], attempts_max)
+                self._table.lease(worker, rest)
+                covered.update(rest)
+        finally:
+            if not self._is_closed:
+                self._drop_compacted(worker, removed)
+                self.take_back(worker, picked.without(covered) if is_read else picked)
+        if self.leases.get(worker) is not own:
+            return None  # the worker left during the read, and others may hold these tasks by now
+        given = covered.common(own)
+        failed = [(offset, queue.attempts(offset)) for offset in given.among(queue.returned)]
+        self._set_time_limit(given, limit_ms)
+        return DeliveredTasks(given, frames, failed, bool(given.common(self._suspects))) if given else None
+
+    @property
+    def priority(self) -> int:
+        """The priority of the next task to be delivered."""
+        return 0 if self.priorities is None else self.priorities.first(self._free, 1)[0]
+
+    def _dead_letter_exhausted(self, attempts_max: int, write_dead_letters: Callable[[Runs], None]) -> None:
+        queue = self._queue
+        exhausted = Runs.of(
+            each for each in self._free.among(queue.returned) if queue.attempts(each) >= attempts_max
+        )
+        if exhausted:
+            self._table.lease(DEAD_LETTER_WRITER, exhausted)
+            write_dead_letters(exhausted)
+
+    def _pick(self, room: int, attempts_max: int) -> Runs:
+        """Select up to ``room`` of the first free tasks. A task that may have crashed a worker is only
+        selected alone.
+        """
+        queue, picked = self._queue, Runs()
+        end, free = OFFSET_MAX, self._free
+        if _is_full(queue):
+            end = max(queue.done.end, max(queue.returned, default=0) + 1)
+        elif self.priorities is not None:
+            _, free = self.priorities.first(free, room)
+        for start, following in free.within(0, end):
+            suspect = self._find_suspect(start, following, attempts_max)
+            if suspect is not None:
+                if suspect == start and not picked:
+                    picked.add(start, start + 1)
+                    break
+                following = suspect
+            picked.add(start, min(following, start + room - picked.size))
+            if suspect is not None or picked.size >= room:
+                break
+        return picked
+
+    def _apply_key_rate_limit(self, keys: KeyOrder, picked: Runs, key_rate: float) -> Runs:
+        """Return the picked tasks that their key's rate limit allows to start now, and delay the others."""
+        now_ms = self._replica.host.now_ms()
+        times = keys.begin(picked, now_ms, 1000 / key_rate if key_rate else 0.0)
+        for offset, due_ms in times.items():
+            self._pause(offset, due_ms - now_ms)
+        waiting = Runs.of(sorted(times))
+        if waiting:
+            self._assign_state(waiting)
+            self._set_timer()
+            self._listener.wake()
+        return picked.without(waiting)
+
+    def _find_suspect(self, start: int, end: int, attempts_max: int) -> int | None:
+        """Return the first offset in this range that must be delivered alone, or None.
+
+        If the broker counts attempts, this is a task with only one attempt left, which must not share its
+        fate with the worker's other tasks.
+        """
+        if not attempts_max:
+            return next((first for first, _ in self._suspects.within(start, end)), None)
+        queue = self._queue
+        failed = Runs([(start, end)]).among(queue.returned)
+        return next((each for each in failed if queue.attempts(each) >= attempts_max - 1), None)
+
+    def _pick_rest(self, picked: Runs, last: Buffer, attempts_max: int) -> Runs:
+        """Return the free tasks that follow the picked ones within the last batch that was read."""
+        start = max(picked.end, batch_base_offset(last, 0))
+        end = min(batch_fields(last, 0)[0], start + FILL_MAX)
+        if start >= end or self.keys is not None:
+            return Runs()
+        if self._find_suspect(start - 1, start, attempts_max) is not None:
+            return Runs()
+        suspect = self._find_suspect(start, end, attempts_max)
+        return Runs(self._free.within(start, end if suspect is None else suspect))
+
+    async def measure(self) -> int:
+        """Return the size in bytes of the batches that one read returns, starting at the first free task."""
+        await self.scan(1)
+        first = next(iter(self._free), None)
+        if first is None or self._is_closed:
+            return 0
+        batches = batches_of(await self._finder.read(first[0]))
+        return sum(frame_length(buffer, at) - FRAME_HEADER_BYTES for buffer, at in batches)
+
+    async def _read_tasks(
+        self, picked: Runs, covered: Runs, removed: Runs, bytes_max: int, rules: DeliveryRules | None
+    ) -> list[Buffer]:
+        """Read the batches that contain the picked tasks.
+
+        Add the offsets that the reads covered to ``covered``, and those that compaction has deleted also to
+        ``removed``.
+        """
+        frames: list[Buffer] = []
+        size = 0
+        while size < bytes_max or not frames:
+            start = next((first for first, _ in picked.without(covered)), None)
+            if start is None:
+                break
+            found = await self._finder.read(start)
+            position = start
+            for buffer, at in batches_of(found):
+                base, (following, _) = batch_base_offset(buffer, at), batch_fields(buffer, at)
+                if following <= position:
+                    continue
+                if base > position:
+                    for tasks in (covered, removed):
+                        tasks.update(Runs(picked.within(position, base)))
+                if picked.overlaps(max(base, position), following):
+                    length = frame_length(buffer, at)
+                    is_too_much = size + length > bytes_max and (frames or not rules or not rules.exceeds)
+                    if rules is not None and is_too_much:
+                        return frames
+                    frames.append(memoryview(buffer)[at : at + length])
+                    covered.update(Runs(picked.within(max(base, position), following)))
+                    size += length
+                position = following
+                if position >= picked.end or size >= bytes_max:
+                    break
+            if position == start:
+                raise Busy(f"{self._replica.name}: the record at offset {start} cannot be read now")
+        return frames
+
+    def take_back(self, worker: str, tasks: Runs) -> None:
+        """End a worker's lease on tasks that it has released or never received, and make them available
+        again.
+        """
+        tasks = self._table.end_lease(worker, tasks)
+        if tasks:
+            self._clear_limit_and_progress(tasks)
+            self._assign_state(tasks)
+            self._listener.wake()
+
+    def _clear_limit_and_progress(self, tasks: Runs) -> None:
+        self._lease_deadlines.remove(tasks)
+        for offset in tasks.among(self._progress):
+            del self._progress[offset]
+
+    def _drop_compacted(self, worker: str, removed: Runs) -> None:
+        """End the lease on tasks that compaction has deleted since they were scanned.
+
+        Their offsets are finished together with neighbouring tasks, and no longer block other tasks with the
+        same key.
+        """
+        removed = self._table.outside(
+            self._table.end_lease(worker, removed), TaskState.ENDING, TaskState.STAGED
+        )
+        if removed:
+            self._table.move(removed, TaskState.NO_TASK)
+            self._forget(removed)
+            self._listener.wake()
+
+    # -- workers ---------------------------------------------------------------------------------------------
+
+    def claim(self, worker: str, held: Sequence[tuple[int, PackedRuns]], limit_ms: int) -> Runs:
+        """Restore the leases on the tasks that a worker says it holds, and restart their time limit.
+
+        A claim is only accepted for the task's current attempt, so a worker that was replaced cannot take the
+        task back.
+
+        Returns:
+            The claimed tasks that the worker has lost.
+
+        Raises:
+            ValueError: ``held`` contains an invalid set of offsets.
+        """
+        queue, end = self._queue, self._replica.machine.next_offset
+        ranges: dict[int, list[tuple[int, int]]] = {}
+        for attempt, packed in held:
+            ranges.setdefault(attempt, []).extend(Runs.unpack(packed))
+        by_attempt = {attempt: Runs(sorted(each)) for attempt, each in ranges.items()}
+        named = Runs(sorted(chain.from_iterable(ranges.values())))
+        tasks = Runs(named.within(queue.start, end)).without(queue.done).without(self._table.of(worker))
+        failed = tasks.among(queue.returned)
+        claimed = tasks.common(by_attempt.get(1, Runs())).without(Runs.of(failed))
+        claimed.update(
+            Runs.of(each for each in failed if each in by_attempt.get(queue.attempts(each) + 1, ()))
+        )
+        claimed = self._table.outside(claimed.without(self._table.leased), TaskState.NO_TASK)
+        lost = tasks.without(claimed)
+        lost.update(Runs(named.within(end, OFFSET_MAX)))
+        self._table.lease(worker, claimed)
+        self._set_time_limit(claimed, limit_ms)
+        if self._claims_below:
+            self._claims_end = min(self._replica.host.now_ms() + CLAIM_MS, self._claims_end_max)
+        return lost
+
+    def note_progress(self, worker: str, offset: int, fraction: float, note: str) -> None:
+        """Record the progress that a worker reports for one of its tasks."""
+        if offset in self._table.of(worker) and (offset in self._progress or len(self._progress) < FILL_MAX):
+            self._progress[offset] = fraction, note
+
+    def end_leases(self, worker: str, *, has_begun: bool) -> None:
+        """End all leases of a worker that has left. If it may have started its tasks, count a failed attempt
+        for them.
+        """
+        attempts_max = self._attempts_max.pop(worker, 0)
+        self.flush()
+        tasks = self._table.of(worker).copy()
+        if has_begun and tasks:
+            self._count_attempts(worker, tasks, LOST_WORKER, attempts_max)
+        self.take_back(worker, tasks)
+
+    def _count_attempts(self, worker: str, tasks: Runs, reason: str, attempts_max: int) -> None:
+        """Append a command that counts a failed attempt for these tasks, without waiting for it to commit."""
+        queue = self._queue
+        failed = tasks.without(queue.done).without(queue.staged)
+        failed = Runs(failed.within(queue.start, OFFSET_MAX))
+        self._listener.ended.failed[reason] += failed.size
+        if len(queue.returned) >= 2 * FAILED_MAX:
+            failed = Runs.of(failed.among(queue.returned))
+        failed = failed.first(self._listener.count_lost_attempts(worker, failed.size))
+        self._suspects.update(failed)
+        exhausted = self._exhausted(failed, attempts_max)
+        returned = tuple((each, queue.attempts(each) + 1, 0) for each in failed.without(exhausted).offsets())
+        if returned or exhausted:
+            command = SettleTasks(self.group, exhausted.packed(), returned)
+            try:
+                self._replica.queue_command(command, partial(self._on_attempts_counted, exhausted))
+            except RaftlogError as error:
+                logger.info(
+                    "%s: could not record failed attempts for queue %s: %s",
+                    self._replica.name,
+                    self.group,
+                    error,
+                )
+
+    def _exhausted(self, failed: Runs, attempts_max: int) -> Runs:
+        """Return the failed tasks for which this was the last allowed attempt."""
+        if not attempts_max:
+            return Runs()
+        queue = self._queue
+        return Runs.of(each for each in failed.offsets() if queue.attempts(each) + 1 >= attempts_max)
+
+    def _on_attempts_counted(self, tasks: Runs, _: Any, error: RaftlogError | None) -> None:
+        if error is None and tasks:
+            self._finished(tasks)
+
+    # -- settling --------------------------------------------------------------------------------------------
+
+    def acknowledge(
+        self, worker: str, done: Runs, released: Runs, renewed: Runs, limit_ms: int, answered: Done
+    ) -> None:
+        """Finish, release and renew a worker's tasks, all or nothing.
+
+        Releasing a task counts as a failed attempt. Offsets below the queue's start are already finished, and
+        are ignored.
+
+        Raises:
+            NotLeader: another broker is the leader.
+            TaskLost: the worker does not hold all of the tasks.
+        """
+        queue, named = self._queue, done.copy()
+        named.update(released)
+        named.update(renewed)
+        self.check_held(worker, named)
+        self._set_time_limit(Runs(renewed.within(queue.start, OFFSET_MAX)), limit_ms)
+        back = Runs(released.within(queue.start, OFFSET_MAX))
+        exhausted = self._exhausted(back, self._attempts_max.get(worker, 0))
+        back.subtract(exhausted)
+        exhausted.update(done)
+        returned = [(each, queue.attempts(each) + 1, 0) for each in back.offsets()]
+        self.settle(worker, exhausted, returned, answered)
+
+    def check_held(self, worker: str, named: Runs) -> None:
+        """Raise TaskLost unless the worker holds all of these tasks. Offsets below the queue's start are
+        ignored.
+        """
+        queue = self._queue
+        own = self._table.of(worker).common(self._table[TaskState.HELD]).without(queue.done)
+        lost = Runs(named.within(queue.start, OFFSET_MAX)).without(own)
+        if lost:
+            raise TaskLost(
+                f"{self._replica.name}: worker {worker!r} does not hold {lost.size} of these tasks, "
+                f"starting at offset {next(lost.offsets())}",
+                offsets=list(lost.packed()),
+            )
+
+    @property
+    def counted(self) -> int:
+        """The number of tasks held by workers that leave attempt counting to the broker."""
+        return sum(self.leases[each].size for each in self._attempts_max if each in self.leases)
+
+    @property
+    def delivered_end_offset(self) -> int:
+        """The offset from which no task has been delivered yet, as far as this leader knows."""
+        queue = self._queue
+        return max(queue.start, queue.done.end, self._table.leased.end, max(queue.returned, default=-1) + 1)
+
+    def settle(
+        self,
+        worker: str,
+        done: Runs,
+        returned: Iterable[tuple[int, int, int]],
+        answered: Done,
+        results: Iterable[Result] = (),
+    ) -> None:
+        """Finish a worker's tasks or return them to the queue.
+
+        ``answered`` is called with the packed set of tasks that were rejected because the worker no longer
+        holds them. All outcomes that arrive in one event loop iteration are combined into one command.
+
+        Args:
+            worker: the worker that held the tasks, or NO_WORKER.
+            done: the finished tasks.
+            returned: (offset, failed attempts, milliseconds until redelivery) for each returned task.
+            results: the results of finished tasks. A result is ignored if its task was already finished.
+
+        Raises:
+            NotLeader: another broker is the leader.
+        """
+        if self._pending_settlement.result_bytes > _RESULT_BYTES_MAX:
+            self.flush()
+        queue, table, settlement = self._queue, self._table, self._pending_settlement
+        own = table.of(worker)
+        refused = done.common(queue.staged)
+        if worker != NO_WORKER:
+            refused.update(done.without(own).common(table.leased))
+        end = self._replica.machine.next_offset
+        accepted = Runs(done.without(refused).within(queue.start, end)).without(queue.done)
+        counted = self._take_returned(worker, returned, accepted, refused)
+        # The worker drops these tasks, and the transaction that staged them may still abort.
+        self.take_back(worker, refused)
+        if not accepted and not counted:
+            # The tasks are already finished in the staged state, but that must commit before the response.
+            if done:
+                self._replica.reply_when_confirmed(refused.packed(), None, answered)
+            else:
+                answered(refused.packed(), None)
+            return
+        table.move(accepted, TaskState.ENDING)
+        self._listener.ended.failed[ERROR] += len(counted)
+        if not settlement.answers:
+            asyncio.get_running_loop().call_soon(self.flush)
+        settlement.add(accepted, counted, results)
+        settlement.answers.append((worker, accepted, refused.packed(), answered))
+
+    def _take_returned(
+        self, worker: str, returned: Iterable[tuple[int, int, int]], done: Runs, refused: Runs
+    ) -> dict[int, tuple[int, int]]:
+        """Return tasks to the queue. The result maps each offset whose attempt must be logged to (attempts,
+        delay).
+        """
+        queue, counted, back = self._queue, dict[int, tuple[int, int]](), Runs()
+        own, end = self._table.of(worker), self._replica.machine.next_offset
+        for offset, failed, delay_ms in returned:
+            if (
+                queue.is_done(offset)
+                or offset in done
+                or offset in self._pending_settlement.done
+                or not 0 <= offset < end
+            ):
+                continue
+            if offset not in own and (offset in queue.staged or offset in self._table.leased):
+                refused.add(offset, offset + 1)
+                continue
+            known = queue.attempts(offset)
+            if failed > known and (known or len(queue.returned) < 2 * FAILED_MAX):
+                counted[offset] = known + 1, delay_ms
+            self._pause(offset, delay_ms)
+            back.add(offset, offset + 1)
+        if back:
+            self._suspects.subtract(back)
+            self._clear_limit_and_progress(self._table.end_lease(worker, back))
+            self._assign_state(back)
+            self._set_timer()
+            self._listener.wake()
+        return counted
+
+    def flush(self) -> None:
+        """Propose the collected task outcomes as one command."""
+        settlement = self._pending_settlement
+        if not settlement.answers or self._is_closed:
+            return
+        self._pending_settlement, leader_ms = _Settlement(), self._replica.leader_time_ms()
+        returned = tuple(
+            (offset, count, leader_ms + ms) for offset, (count, ms) in settlement.returned.items()
+        )
+        extended = self._extend_over_non_tasks(settlement.done)
+        command = SettleTasks(self.group, extended.packed(), returned)
+        if settlement.results:
+            command = SettleWithResults(self.group, command.done, returned, tuple(settlement.results.items()))
+        try:
+            self._replica.queue_command(command, partial(self._settled, settlement))
+        except RaftlogError as error:
+            self._resume(settlement.done)
+            settlement.answer(error)
+        else:
+            self._table.move(extended.without(settlement.done), TaskState.DONE)
+
+    def _extend_over_non_tasks(self, done: Runs) -> Runs:
+        """Extend these ranges over adjacent offsets that are not tasks, such as transaction markers."""
+        others = self._table[TaskState.NO_TASK]
+        return Runs((others.start_of(start), others.end_of(end)) for start, end in done) if others else done
+
+    def _resume(self, tasks: Runs) -> None:
+        """Restore tasks whose completion failed or was aborted, to their worker or else to the queue."""
+        held = tasks.common(self._table.leased)
+        self._table.move(held, TaskState.HELD)
+        self._table.move(tasks.without(held), TaskState.UNSEEN)
+        if self._replica.staged is not None:
+            self._assign_state(tasks)
+            self._listener.wake()
+
+    def _settled(self, settlement: _Settlement, _: Any, error: RaftlogError | None) -> None:
+        if error is None:
+            for worker, tasks, _refused, _answered in settlement.answers:
+                self._table.end_lease(worker, tasks)
+            self._listener.ended.finished += settlement.done.size
+            self._finished(settlement.done)
+        settlement.answer(error)
+
+    def _finished(self, done: Runs) -> None:
+        """Clean up after the completion of these tasks has committed, and notify any worker that still holds
+        one.
+        """
+        for worker, lost in self._table.end_leases(done).items():
+            self._listener.lost(worker, self.partition, lost)
+        self._table.move(done, TaskState.DONE)
+        self._finder.unread.subtract(done)
+        self._forget(done)
+
+    def _forget(self, tasks: Runs) -> None:
+        """Discard the timers, priorities and per-key state of tasks that will never be delivered again."""
+        self._suspects.subtract(tasks)
+        self._clear_limit_and_progress(tasks)
+        self._due.remove(tasks)
+        self._retry_times.remove(tasks)
+        if self.priorities is not None:
+            self.priorities.finish(tasks)
+        if self.keys is not None:
+            self._assign_state(self.keys.finish(tasks))
+            self._listener.wake()
+
+    def stage(
+        self, worker: str, producer: Identity, before: CommittedBefore | None, tasks: Runs, answered: Done
+    ) -> None:
+        """Add these tasks to a transaction, which finishes them when it commits. Either all are added or
+        none.
+
+        Raises:
+            NotLeader, Busy: nothing was changed.
+            TaskLost: another worker holds one of the tasks.
+        """
+        self.flush()
+        if worker != NO_WORKER:
+            lost = tasks.without(self._table.of(worker)).common(self._table.leased)
+            if lost:
+                raise TaskLost(
+                    f"{self._replica.name}: another worker holds {lost.size} of these tasks",
+                    offsets=list(lost.packed()),
+                )
+        if before is not None:
+            self._commit_previous_transaction(producer, before)
+        command = StageTasks(*producer, self.group, tasks.packed())
+        refusal = self._replica.check_leading().check_command(command)
+        if refusal is not None:
+            self._replica.reply_when_confirmed(None, refusal, answered)
+            return
+        self._replica.queue_command(command, partial(self._staged, tasks, answered))
+        self._table.move(tasks, TaskState.ENDING)
+        if worker == NO_WORKER:
+            self._cancelling.update(tasks)
+
+    def _staged(self, tasks: Runs, answered: Done, _: Any, error: RaftlogError | None) -> None:
+        if error is None:
+            self._table.move(tasks.common(self._table[TaskState.ENDING]), TaskState.STAGED)
+        answered((), error)
+
+    def entries_applied(self) -> None:
+        """Update the task states after log entries were applied, since transactions may have ended or records
+        been deleted.
+        """
+        queue = self._replica.machine.queues.by_group.get(self.group)
+        if queue is None:
+            return
+        if self._table[TaskState.STAGED]:
+            self._end_transactions(queue)
+        if queue.start > self._start:
+            passed, self._start = Runs([(self._start, queue.start)]), queue.start
+            self._finished(passed)
+
+    def _end_transactions(self, queue: QueueState) -> None:
+        ended = self._table[TaskState.STAGED].without(queue.staged)
+        if not ended:
+            return
+        aborted = Runs(ended.within(queue.start, OFFSET_MAX)).without(queue.done)
+        done = ended.without(aborted)
+        if done:
+            self._table.end_leases(done.without(self._cancelling))
+            self._listener.ended.finished += done.size
+            self._finished(done)
+        self._cancelling.subtract(ended)
+        if aborted:
+            self._resume(aborted)
+
+    def finish_non_tasks(self) -> None:
+        """Finish offsets that are not tasks and are adjacent to finished tasks, so that retention can advance
+        past them.
+        """
+        queue = self._queue
+        found = Runs(
+            (start, end)
+            for start, end in self._table[TaskState.NO_TASK]
+            if start <= queue.start or end in queue.done or queue.is_done(start - 1)
+        )
+        if found:
+            self._replica.queue_command(SettleTasks(self.group, found.packed()), ignore_result)
+            self._table.move(found, TaskState.DONE)
+
+    # -- timers ----------------------------------------------------------------------------------------------
+
+    def _set_time_limit(self, tasks: Runs, limit_ms: int) -> None:
+        """Set the time limit for the leases on these tasks. A ``limit_ms`` of 0 means no limit."""
+        if not limit_ms or not tasks:
+            return
+        self._lease_deadlines.set(tasks, self._replica.host.now_ms() + limit_ms)
+        self._set_timer()
+
+    def _pause(self, offset: int, pause_ms: int) -> None:
+        task = Runs([(offset, offset + 1)])
+        if pause_ms > 0:
+            self._retry_times.set(task, self._replica.host.now_ms() + pause_ms)
+        else:
+            self._retry_times.remove(task)
+
+    def _set_timer(self) -> None:
+        """Set the timer for the earliest due time, retry time, lease expiry or end of the claim period."""
+        host = self._replica.host
+        times = [
+            self._retry_times.next_ms,
+            self._lease_deadlines.next_ms,
+            self._claims_end if self._claims_below else None,
+        ]
+        if self._due.next_ms is not None:
+            times.append(self._due.next_ms - host.wall_ms() + host.now_ms())
+        next_ms = min((each for each in times if each is not None), default=None)
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if next_ms is not None and not self._is_closed:
+            delay_s = min(max(next_ms - host.now_ms(), 1) / 1000, _TIMER_S_MAX)
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        host = self._replica.host
+        now_ms = host.now_ms()
+        if self._claims_below and now_ms >= self._claims_end:
+            self._claims_below = 0
+        overdue = self._lease_deadlines.take_overdue(now_ms)
+        try:
+            self._assign_state(self._retry_times.take_overdue(now_ms))
+            self._assign_state(self._due.take_overdue(host.wall_ms()))
+            for worker, tasks in list(self.leases.items()) if overdue else ():
+                late = tasks.common(overdue)
+                if late:
+                    self._revoke_expired(worker, late)
+        except RaftlogError as error:  # leadership is ending
+            logger.debug("%s: %s", self._replica.name, error)
+            return
+        self._set_timer()
+        self._listener.wake()
+
+    def _revoke_expired(self, worker: str, tasks: Runs) -> None:
+        """Revoke leases that exceeded their time limit, and count a failed attempt for those tasks."""
+        self.flush()
+        queue = self._queue
+        tasks = tasks.without(queue.done).without(queue.staged)
+        self._listener.lost(worker, self.partition, tasks)
+        self._count_attempts(worker, tasks, TIME_LIMIT, self._attempts_max.get(worker, 0))
+        self.take_back(worker, tasks)
+
+    # -- describe --------------------------------------------------------------------------------------------
+
+    async def scan_for_count(self) -> None:
+        """Scan the remaining offsets, so that the task count excludes those that are not tasks. Skip this for
+        a long backlog, where an estimate is good enough.
+        """
+        if self.available - self._free.size <= _EXACT_COUNT_MAX:
+            await self.scan(self._free.size + _EXACT_COUNT_MAX + 1)
+
+    @property
+    def counts(self) -> tuple[int, int, int]:
+        """The numbers of (waiting, running, delayed) tasks."""
+        table, end = self._table, self._replica.machine.last_stable_offset
+        unread = self._finder.count(0, end) - table.leased.common(self._finder.unread).size
+        waiting = self._free.size + table[TaskState.BEHIND].size + offsets_between(0, max(unread, 0))
+        return waiting, table.leased.size, table[TaskState.DELAYED].size
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the queue has reached a limit on its bookkeeping, so that only the oldest tasks are
+        delivered.
+        """
+        return _is_full(self._queue) or self._has_too_many_due_times
+
+    def describe(self, offset: int) -> TaskRow:
+        """Return the state of the task at this offset."""
+        queue, host = self._replica.machine.queues.queue(self.group), self._replica.host
+        failed = queue.attempts(offset)
+        if queue.is_done(offset):
+            return TaskRow(self.partition, offset, FINISHED, failed)
+        if offset in self._table.leased:
+            return TaskRow(self.partition, offset, RUNNING, failed, progress=self._progress.get(offset))
+        if self._table.state_of(offset) is not TaskState.DELAYED:
+            return TaskRow(self.partition, offset, WAITING, failed)
+        due_ms, pause_ms = self._due.time_of(offset), self._retry_times.time_of(offset)
+        left_ms = max((due_ms or 0) - host.wall_ms(), (pause_ms or 0) - host.now_ms(), 0)
+        return TaskRow(self.partition, offset, DELAYED, failed, left_ms)
+
+
+class _Settlement:
+    """The task outcomes that workers reported within one event loop iteration, to be proposed as one
+    command.
+    """
+
+    __slots__ = ("answers", "done", "result_bytes", "results", "returned")
+
+    def __init__(self) -> None:
+        self.done = Runs()
+        self.returned: dict[int, tuple[int, int]] = {}
+        """Maps each returned task's offset to (failed attempts, redelivery delay in milliseconds)."""
+        self.results: dict[int, bytes] = {}
+        self.result_bytes = 0
+        self.answers: list[tuple[str, Runs, PackedRuns, Done]] = []
+        """One entry per request: (worker, accepted tasks, rejected tasks, response callback)."""
+
+    def add(self, done: Runs, returned: dict[int, tuple[int, int]], results: Iterable[Result]) -> None:
+        for offset, value in results:
+            if offset in done and offset not in self.done:
+                self.results[offset] = value
+                self.result_bytes += len(value)
+        self.done.update(done)
+        self.returned.update(returned)
+
+    def answer(self, error: RaftlogError | None) -> None:
+        for _worker, _tasks, refused, answered in self.answers:
+            answered(None if error is not None else refused, error)
+
+
+def _is_full(queue: QueueState) -> bool:
+    return len(queue.done) >= GAPS_MAX or len(queue.returned) >= FAILED_MAX

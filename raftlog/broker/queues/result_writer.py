@@ -1,0 +1,242 @@
+"""Copies the results that arrived with task acknowledgements to the result topic, exactly once.
+
+Results wait in the partition's outbox (``raftlog/state/outbox.py``), where each has a producer id and a
+sequence number. The result topic therefore deduplicates them, no matter which leader sends them or how many
+times. A new leader first sends the results that it inherited, and then switches to its own producer id. This
+is necessary because, if a power failure truncated this log, the old sequence numbers may already have been
+used for other results.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import islice
+from typing import Any, Final
+
+from raftlog.broker.partitions.record_replica import RecordReplica
+from raftlog.config import TopicConfig
+from raftlog.errors import (
+    Busy,
+    DuplicateSequence,
+    OutOfOrderSequence,
+    RaftlogError,
+    RecordTooLarge,
+    UnknownProducer,
+    UnknownTopic,
+)
+from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.record.codec import BatchBuilder
+from raftlog.record.task_records import (
+    DONE,
+    FAILED,
+    REASON_HEADER,
+    RESULTS_SUFFIX,
+    STATE_HEADER,
+    TOPIC_HEADER,
+    result_key,
+)
+from raftlog.state.image import Topic
+from raftlog.state.outbox import NO_WRITER, ResultsWritten
+from raftlog.util.names import name_with_suffix
+
+logger = logging.getLogger("raftlog.broker")
+
+OUTBOX_BYTES_MAX: Final = 16 << 20
+"""A partition accepts no more results while its unwritten results exceed this size."""
+_RECORD_OVERHEAD_BYTES: Final = 200
+"""An upper bound for the size of a result record apart from its value, including the batch header."""
+_BATCH_BYTES: Final = 256 << 10
+_WRITE_INTERVAL_S: Final = 0.01
+"""Minimum interval between writes of results. Each write needs a disk sync, which delays new tasks."""
+_LOG_PROGRESS_INTERVAL_MS: Final = 1_000
+"""Usual interval between the log entries that record which results have been written."""
+_SEQUENCE_MAX: Final = 2**30
+_WRITE_TIMEOUT_S: Final = 10.0
+_BACKOFF_S: Final = 0.1
+_BACKOFF_S_MAX: Final = 5.0
+
+
+class ResultWriter:
+    """Copies task results from one partition's outbox to the result topic, for the duration of one
+    leadership.
+
+    Args:
+        replica: the leader replica.
+        writer: a producer id that has never been used.
+    """
+
+    def __init__(self, replica: RecordReplica, writer: int) -> None:
+        outbox = replica.check_leading().queues.outbox
+        self.topic: Final = name_with_suffix(replica.log.spec.topic, RESULTS_SUFFIX)
+        self._replica = replica
+        self._producer_id = writer
+        self._inherited = len(outbox.results)
+        """The number of results at the front of the outbox that must be sent with a previous leader's
+        producer id.
+        """
+        self._written = 0
+        """The number of results at the front of the outbox that are in the result topic, but not yet recorded
+        as written in the log.
+        """
+        self._progress_logged_ms = replica.host.now_ms()
+        self._limit: tuple[Topic | None, int] = None, 0
+        self._changed = asyncio.Event()
+        self._has_written = asyncio.Event()
+        self._task = replica.host.spawn(self._run())
+
+    def close(self) -> None:
+        """Stop writing, because leadership has ended."""
+        self._task.cancel()
+
+    def check_room(self, largest: int) -> None:
+        """Check that the outbox can accept new results, the largest of which has ``largest`` bytes.
+
+        Raises:
+            UnknownTopic, RecordTooLarge: the result topic is missing, or the result is too large for it.
+            Busy: the outbox or the disk is temporarily full.
+        """
+        replica, host = self._replica, self._replica.host
+        _, bytes_max = self._find_topic()
+        if largest + _RECORD_OVERHEAD_BYTES > bytes_max:
+            raise RecordTooLarge(f"a result of {largest} bytes is too large for topic {self.topic!r}")
+        if replica.check_leading().queues.outbox.size > OUTBOX_BYTES_MAX:
+            raise Busy(f"{replica.name} cannot write results to {self.topic!r} as fast as they arrive")
+        if host.store.is_behind or not host.has_room(host.broker_id):
+            raise Busy(
+                f"broker {host.broker_id} cannot accept results now, because its disk is full or cannot "
+                "keep up"
+            )
+
+    def wake(self) -> None:
+        """Signal that new results were committed to the outbox."""
+        self._changed.set()
+
+    @property
+    def unwritten(self) -> set[int]:
+        """The offsets of the tasks whose results are committed but not yet written to the result topic."""
+        results = self._replica.machine.queues.outbox.results
+        return {offset for offset, _ in islice(results, self._written, None)}
+
+    async def wait(self, tasks: Iterable[int], seconds: float) -> None:
+        """Wait up to ``seconds`` until the already committed results of these tasks are written to the result
+        topic.
+        """
+        wanted = self.unwritten.intersection(tasks)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while wanted and not self._task.done():
+                    await self._has_written.wait()
+                    wanted &= self.unwritten
+
+    async def _run(self) -> None:
+        pause_s = _BACKOFF_S
+        while True:
+            try:
+                await self._step()
+                pause_s = _BACKOFF_S
+            except RaftlogError as error:
+                if pause_s < _BACKOFF_S_MAX <= 2 * pause_s:
+                    logger.warning(
+                        "%s: cannot write task results, and will retry: %s", self._replica.name, error
+                    )
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, _BACKOFF_S_MAX)
+
+    async def _step(self) -> None:
+        host, outbox = self._replica.host, self._replica.machine.queues.outbox
+        is_own = outbox.writer == self._producer_id
+        end = len(outbox.results) if is_own else self._inherited * (outbox.writer != NO_WRITER)
+        self._changed.clear()
+        is_due = (
+            host.now_ms() - self._progress_logged_ms >= _LOG_PROGRESS_INTERVAL_MS
+            or 2 * outbox.size > OUTBOX_BYTES_MAX
+        )
+        # Pause during an archive cut (cluster snapshot), which must contain both a task's completion and its
+        # result, or neither.
+        if host.cut_participant.is_held:
+            await asyncio.sleep(_WRITE_INTERVAL_S)
+        elif (self._written and is_due) or (not is_own and self._written >= end):
+            await self._log_progress(is_own=is_own or self._written >= end)
+        elif self._written < end:
+            await self._write(end)
+        else:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_LOG_PROGRESS_INTERVAL_MS / 1000 if self._written else None):
+                    await self._changed.wait()
+
+    async def _log_progress(self, *, is_own: bool) -> None:
+        """Propose removing the written results from the outbox. If ``is_own`` is true, the rest will use this
+        leader's producer id.
+        """
+        outbox, count = self._replica.machine.queues.outbox, self._written
+        if outbox.writer == self._producer_id and outbox.sequence > _SEQUENCE_MAX:
+            self._switch_producer_id()
+        noted: asyncio.Future[RaftlogError | None] = asyncio.get_running_loop().create_future()
+
+        def done(_: Any, error: RaftlogError | None) -> None:
+            if error is None:
+                self._written, self._inherited = 0, max(self._inherited - count, 0)
+            if not noted.done():
+                noted.set_result(error)
+
+        self._replica.queue_command(
+            ResultsWritten(count, self._producer_id if is_own else outbox.writer), done
+        )
+        self._progress_logged_ms = self._replica.host.now_ms()
+        if (error := await noted) is not None:
+            raise error
+
+    def _switch_producer_id(self) -> None:
+        """Switch to a new producer id for the results that are not written yet."""
+        self._producer_id, self._inherited = self._producer_id + 1, 0
+
+    def _find_topic(self) -> tuple[Topic, int]:
+        """Return the result topic and its maximum batch size."""
+        topic = self._replica.host.image.topics.get(self.topic)
+        if topic is None:
+            raise UnknownTopic(f"the result topic {self.topic!r} does not exist")
+        if topic is not self._limit[0]:
+            self._limit = topic, TopicConfig.model_validate(topic.config).max_message_bytes
+        return topic, self._limit[1]
+
+    async def _write(self, end: int) -> None:
+        """Send one batch of the unwritten results that precede index ``end`` of the outbox."""
+        replica, outbox = self._replica, self._replica.machine.queues.outbox
+        topic, bytes_max = self._find_topic()
+        batch = self._encode(end, bytes_max)
+        first = outbox.sequence + self._written
+        place = topic.topic_id, replica.log.spec.partition % len(topic.partitions)
+        request = ProduceRequest([ProducePartition(*place)], counted=True)
+        payload = b"".join(batch.finish().seal(outbox.writer, 0, first))
+        try:
+            with suppress(DuplicateSequence):
+                await replica.host.router.send_to_leader(
+                    place, request, payload, retry_for_s=_WRITE_TIMEOUT_S, bulk=True
+                )
+            self._written += batch.count
+        except (OutOfOrderSequence, UnknownProducer) as error:
+            known = error.details.get("expected", 0) - first
+            if known > 0:  # a previous leader has already sent some of these results
+                self._written += known
+            else:  # the topic was recreated, or has expired this producer
+                self._switch_producer_id()
+        self._has_written.set()
+        self._has_written.clear()
+        if self._written >= end:
+            await asyncio.sleep(_WRITE_INTERVAL_S)
+
+    def _encode(self, end: int, bytes_max: int) -> BatchBuilder:
+        spec, now_ms = self._replica.log.spec, self._replica.host.wall_ms()
+        done = [(STATE_HEADER, DONE), (TOPIC_HEADER, spec.topic_id)]
+        failed = [(STATE_HEADER, FAILED), done[1], (REASON_HEADER, b"the result is too large")]
+        batch = BatchBuilder(min(bytes_max, _BATCH_BYTES))
+        for offset, value in islice(self._replica.machine.queues.outbox.results, self._written, end):
+            # false only if the limit was lowered after the result was accepted
+            fits = len(value) + _RECORD_OVERHEAD_BYTES <= bytes_max
+            key = result_key(spec.partition, offset)
+            if batch.append(now_ms, key, value if fits else b"", done if fits else failed) is None:
+                break
+        return batch

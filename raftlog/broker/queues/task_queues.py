@@ -1,0 +1,855 @@
+"""The task queues on one broker: tracks which workers are alive and which are waiting for tasks.
+
+A worker's request covers all partitions of a topic that this broker leads. Requests wait in arrival order,
+and each gets a fair share of the available tasks. New records go to the first waiting worker in the same step
+that commits them. A worker's *session* ends
+
+- when the worker says that it is leaving;
+- one second after its connection breaks, as it does when the process exits, unless the worker has
+  reconnected;
+- when the worker has been silent for 30 seconds and its machine does not respond either. The process itself
+  may stay silent for as long as its work takes.
+
+The worker's tasks are then redelivered. Tasks that it has not started are redelivered after three seconds in
+any case, since it may be paused or hanging. The per-partition state is in ``deliveries``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any, Final, Protocol
+
+from raftlog.broker.partitions.host import PartitionHost
+from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.queues.deliveries import ERROR, LOST_WORKER, TIME_LIMIT, Deliveries
+from raftlog.broker.queues.lost_attempts import LostAttempts
+from raftlog.broker.queues.rate_limit import Permits, RateClock
+from raftlog.broker.queues.result_writer import ResultWriter
+from raftlog.broker.queues.scheduler import Schedulers
+from raftlog.broker.queues.worker_session import Poll, Session, WorkerRights
+from raftlog.broker.replication.wire_error import wire_error
+from raftlog.errors import Busy, ConfigError, NotLeader, RaftlogError
+from raftlog.net.rpc_queues import (
+    UNSTARTED_RELEASE_MS,
+    ReportTasksRequest,
+    TakenTasks,
+    TakeTasksRequest,
+    TakeTasksResponse,
+    TaskMarks,
+    transactional_id_of,
+)
+from raftlog.net.server import Reply, ServerConnection
+from raftlog.record.frame import Buffer
+from raftlog.record.runs import Runs
+from raftlog.state.queues import OpenQueue, SettleWithResults
+
+logger = logging.getLogger("raftlog.broker")
+
+BROKEN_SESSION_MS: Final = 1_000
+SILENT_SESSION_MS: Final = 30_000
+WAIT_MS_MAX: Final = 15_000
+"""Maximum duration of a worker's long poll. The worker must then ask again, which serves as its heartbeat."""
+_LOST_WORKERS_MAX: Final = 100
+_REPORT_LOST_DELAY_S: Final = 0.1
+_START_TIMEOUT_MS_MAX: Final = 600_000
+_STALL_THRESHOLD_MS: Final = 200
+"""If a timer fires this late, the broker itself has stalled and may not have read the workers' messages
+yet.
+"""
+_MARKS_MAX: Final = 5_000
+"""A worker's start and completion notifications (marks) are processed as soon as more than this many are
+buffered.
+"""
+_PRUNE_MARGIN: Final = 1_000
+"""Unused queue objects are pruned once their number reaches twice the number left by the last pruning, plus
+this margin.
+"""
+
+
+class EndedTasks:
+    """Counts a queue's finished tasks and failed attempts since this broker started."""
+
+    __slots__ = ("failed", "finished")
+
+    def __init__(self) -> None:
+        self.finished = 0
+        self.failed = {ERROR: 0, LOST_WORKER: 0, TIME_LIMIT: 0}
+        """The number of failed attempts by reason."""
+
+
+class Waiter(Protocol):
+    """A request that is waiting for tasks without a worker session, such as a Kafka share fetch."""
+
+    def wake(self) -> None:
+        """Signal that tasks may be available."""
+
+    def moved(self) -> None:
+        """Signal that a partition's leadership has moved, or that its queue was reset."""
+
+
+class TaskQueue:
+    """One queue of a topic, across all partitions that this broker leads.
+
+    Args:
+        host: the broker.
+        topic_id, group: identify the queue.
+        partitions: the leader replicas by partition number. The dict is updated as leadership changes.
+        attempts: limits how many tasks of a lost worker count as failed attempts.
+
+    Attributes:
+        ended: the counters of finished tasks and failed attempts.
+        clock: schedules the queue's rate limit, while this broker leads partition 0.
+        members: the client id of each worker that has no session here because it uses the Kafka protocol.
+        waiters: the requests of such workers that are waiting for tasks.
+    """
+
+    def __init__(
+        self,
+        host: PartitionHost,
+        topic_id: bytes,
+        group: str,
+        partitions: dict[int, PartitionReplica],
+        attempts: LostAttempts,
+    ) -> None:
+        self.clock: Final = RateClock()
+        self._permits = Permits(host, topic_id, group, self.wake)
+        self._attempts = attempts
+        self.ended: Final = EndedTasks()
+        self.members: Final[dict[str, str]] = {}
+        self.waiters: Final[dict[Waiter, None]] = {}
+        self._host = host
+        self._group = group
+        self._partitions = partitions
+        self._sessions: dict[str, Session] = {}
+        self._waiting: dict[str, Session] = {}
+        """The sessions that are waiting for tasks, in the order of their requests."""
+        self._is_serving = False
+        self._is_woken = False
+        self._left_ms = host.now_ms()
+        """When the last worker left."""
+        self._partition_rotation = 0
+        """Rotates the partition from which tasks are taken first, so that no partition is starved."""
+        self._ordering_options = {"by_key": False, "by_priority": False, "has_key_rate": False}
+        """The ordering features that any worker has requested so far, as arguments for
+        :meth:`Deliveries.arrange`.
+        """
+        self._lost_workers: list[str] = []
+        """Lost workers that have not been reported to any other worker yet."""
+
+    # -- workers ---------------------------------------------------------------------------------------------
+
+    def take(
+        self,
+        request: TakeTasksRequest,
+        reply: Reply,
+        bytes_max: int,
+        lost: dict[int, Runs],
+        rights: WorkerRights,
+    ) -> None:
+        """Handle a worker's request for tasks. Respond when there are tasks or notifications, or after
+        ``wait_ms``.
+
+        Args:
+            lost: tasks that the worker claims but has lost, because the log now has different records at
+                those offsets.
+            rights: the permissions of the worker's user.
+
+        Raises:
+            NeedsUpgrade, ConfigError: the queue cannot be created.
+        """
+        session = self._sessions.get(request.worker)
+        if session is None:
+            session = self._sessions[request.worker] = Session(request.worker, rights)
+        session.rights, session.reports = rights, request.reports
+        session.end_after(0, None)
+        if session.connection is not reply.connection:
+            self._reconcile_leases(request)
+            if reply.connection is not None:
+                reply.connection.enable_keepalive()
+                session.client_id = reply.connection.peer.client_id
+        session.connection = reply.connection
+        self._end_wait(session)
+        if request.room < 0:
+            self._end(session, has_begun=False)
+            reply.ok(TakeTasksResponse([]))
+            return
+        for partition, tasks in lost.items():
+            self.lost(request.worker, partition, tasks)
+        self._claim(session, request, lost)
+        if request.by_key or request.by_priority or request.key_rate:
+            self._arrange(request)
+        poll = session.poll = Poll(request, reply, bytes_max, self._host.now_ms())
+        if session.has_notifications or (request.wait_ms <= 0 and not poll.room):
+            self._respond(session, poll, [], [])
+            return
+        wait_s = min(max(request.wait_ms, 0), WAIT_MS_MAX) / 1000
+        poll.timer = asyncio.get_running_loop().call_later(wait_s, self._time_out, session, poll)
+        if poll.room:
+            self._waiting[session.worker] = session
+            self.wake()
+        if self._lost_workers:
+            asyncio.get_running_loop().call_later(_REPORT_LOST_DELAY_S, self._report_lost_workers)
+
+    def _arrange(self, request: TakeTasksRequest) -> None:
+        before = self._ordering_options
+        self._ordering_options = {
+            "by_key": request.by_key or before["by_key"],
+            "by_priority": request.by_priority or before["by_priority"],
+            "has_key_rate": request.key_rate > 0 or before["has_key_rate"],
+        }
+        for known in self._open_deliveries() if self._ordering_options != before else ():
+            known.arrange(**self._ordering_options)
+
+    def _reconcile_leases(self, request: TakeTasksRequest) -> None:
+        """Reconcile the leases of a worker that has reconnected. Take back any task that it does not claim,
+        since that response was lost in transit.
+        """
+        held = {row.partition: row.named() for row in request.held}
+        for queue in self._open_deliveries():
+            own = queue.leases.get(request.worker)
+            if own:
+                queue.take_back(request.worker, own.without(held.get(queue.partition, Runs())))
+
+    def _claim(self, session: Session, request: TakeTasksRequest, lost: dict[int, Runs]) -> None:
+        for held in request.held:
+            replica = self._partitions.get(held.partition)
+            # its start report may have been lost with a broken connection
+            if held.partition in session.unstarted:
+                session.unstarted[held.partition].subtract(held.named())
+            try:
+                if replica is None:
+                    raise NotLeader(
+                        f"broker {self._host.broker_id} does not lead partition {held.partition}",
+                        leader=None,
+                        term=None,
+                    )
+                queue = self._open(replica, session.rights)
+                if queue is not None and held.partition not in lost:
+                    gone = queue.claim(session.worker, held.tasks, request.limit_ms)
+                    if gone:
+                        self.lost(session.worker, held.partition, gone)
+            except RaftlogError as error:
+                session.errors[held.partition] = wire_error(error)
+            except ValueError as error:
+                raise ConfigError(f"a worker sent an invalid set of offsets: {error}") from error
+
+    def report(self, request: ReportTasksRequest, queue: Deliveries, begun: Runs) -> Runs:
+        """Record that a worker has started tasks or made progress. Return the started tasks that it no longer
+        holds.
+
+        Raises:
+            Busy: the worker has no session yet. It must first request tasks and claim those that it holds.
+        """
+        session = self._sessions.get(request.worker)
+        if session is None:
+            raise Busy(f"broker {self._host.broker_id} does not know this worker yet")
+        if (
+            begun
+            and queue.partition in session.unstarted
+            and self._host.now_ms() - session.last_delivery_ms < UNSTARTED_RELEASE_MS
+        ):
+            session.start_timeout_ms = UNSTARTED_RELEASE_MS
+        session.note_begun(queue.partition, begun)
+        refused = begun.without(queue.leases.get(session.worker, Runs()))
+        if refused:
+            queue.claim(session.worker, request.begun, request.limit_ms)
+            refused = begun.without(queue.leases.get(session.worker, Runs()))
+        for offset, fraction, note in request.progress:
+            queue.note_progress(session.worker, offset, fraction, note)
+        return refused
+
+    def note_marks(self, marks: TaskMarks, connection: ServerConnection) -> None:
+        """Buffer a worker's start and completion notifications (marks). Ignore them unless they come from the
+        user who received the tasks.
+        """
+        session, client = self._sessions.get(marks.worker), connection.client
+        if session is None or session.rights.principal != ("" if client.is_trusted else client.principal):
+            return
+        session.marks_connection, noted = connection, session.marks
+        for task in marks.done:
+            noted[task] = True
+        noted[marks.partition, marks.begun] = False
+        if len(noted) > _MARKS_MAX:
+            self._read_marks(session)
+        if not session.is_watched:
+            self._watch(session, UNSTARTED_RELEASE_MS)
+
+    def _read_marks(self, session: Session) -> None:
+        leases = ((queue.partition, queue.leases.get(session.worker)) for queue in self._open_deliveries())
+        session.read_marks({partition: own for partition, own in leases if own})
+
+    def _note_delivered(self, session: Session, rows: list[TakenTasks]) -> None:
+        # Process the buffered marks first, because they refer to earlier deliveries.
+        if session.marks and rows:
+            self._read_marks(session)
+        for row in rows:
+            if row.tasks:
+                tasks = Runs.unpack(row.tasks)
+                session.note_begun(row.partition, tasks)
+                session.unstarted.setdefault(row.partition, Runs()).update(tasks)
+                session.last_delivery_ms = self._host.now_ms()
+        if session.unstarted and not session.is_watched:
+            self._watch(session, UNSTARTED_RELEASE_MS)
+
+    def _watch(self, session: Session, delay_ms: int) -> None:
+        session.is_watched = True
+        due_ms = self._host.now_ms() + delay_ms
+        asyncio.get_running_loop().call_later(delay_ms / 1000, self._check_unstarted, session, due_ms)
+
+    def _check_unstarted(self, session: Session, due_ms: int) -> None:
+        """Take back the tasks that a worker has not started in time.
+
+        The worker is not notified, because it checks with the leader before it starts a task this late.
+        """
+        session.is_watched, now_ms = False, self._host.now_ms()
+        if self._sessions.get(session.worker) is not session:
+            return
+        self._read_marks(session)
+        if not (session.unstarted or session.done):
+            return
+        left_ms = session.last_delivery_ms + session.start_timeout_ms - now_ms
+        if left_ms > 0 or not session.is_input_drained or now_ms - due_ms > _STALL_THRESHOLD_MS:
+            self._watch(session, max(left_ms, _STALL_THRESHOLD_MS))
+            return
+        self._finish_marked(session)
+        if session.done:
+            self._watch(session, _STALL_THRESHOLD_MS)
+        if not session.unstarted:
+            return
+        # Allow more time from now on, in case the worker's network is slow.
+        session.start_timeout_ms = min(2 * session.start_timeout_ms, _START_TIMEOUT_MS_MAX)
+        self._notify(session)  # End the worker's long poll first, or it would receive the same tasks again.
+        self._take_back_unstarted(session)
+
+    def _finish_marked(self, session: Session) -> None:
+        """Finish the tasks that a worker marked as done but has not acknowledged.
+
+        Like all task outcomes, this is deferred while an archive cut (cluster snapshot) is being taken.
+        """
+        if self._host.cut_participant.is_held:
+            return
+        done, session.done = session.done, {}
+        for queue in list(self._open_deliveries()) if done else ():
+            if queue.partition in done:
+                with suppress(NotLeader):
+                    queue.settle(session.worker, done[queue.partition], (), lambda *_: None)
+
+    def _take_back_unstarted(self, session: Session) -> None:
+        unstarted, session.unstarted = session.unstarted, {}
+        for queue in list(self._open_deliveries()) if unstarted else ():
+            with suppress(NotLeader):
+                queue.take_back(session.worker, unstarted.get(queue.partition, Runs()))
+
+    def lost(self, worker: str, partition: int, tasks: Runs) -> None:
+        """Notify a worker that it no longer holds these tasks."""
+        session = self._sessions.get(worker)
+        if session is not None:
+            session.lost.setdefault(partition, Runs()).update(tasks)
+            self._notify(session)
+
+    def count_lost_attempts(self, worker: str, tasks: int) -> int:
+        """Return how many of a worker's lost tasks count as failed attempts.
+
+        All of them count for a worker without a session, because it holds few tasks and is promised exact
+        attempt counts.
+        """
+        session = self._sessions.get(worker)
+        return tasks if session is None else self._attempts.grant(session.rights.principal, tasks)
+
+    def _notify(self, session: Session) -> None:
+        poll = session.poll
+        if poll is not None and not poll.is_busy:
+            self._respond(session, poll, [], [])
+
+    def _end_wait(self, session: Session) -> None:
+        """Complete a worker's pending request with an empty response, because it has sent a new one or
+        left.
+        """
+        poll, session.poll = session.poll, None
+        self._waiting.pop(session.worker, None)
+        if poll is not None and not poll.is_busy:
+            self._answer(poll, [], [])
+
+    def _time_out(self, session: Session, poll: Poll) -> None:
+        poll.timer = None
+        if session.poll is poll and not poll.is_busy:
+            self._respond(session, poll, [], [])
+
+    def connection_lost(self, connection: ServerConnection) -> None:
+        """Give the workers on a broken connection one second to reconnect before their sessions end."""
+        for session in list(self._sessions.values()):
+            if session.connection is connection:
+                session.connection = None
+                self._end_wait(session)
+                session.end_after(BROKEN_SESSION_MS, self._end)
+
+    def _on_session_timeout(self, session: Session) -> None:
+        """End the session of a worker whose next request is overdue, unless its machine is still
+        reachable.
+        """
+        if session.connection is not None and session.connection.is_reachable:
+            session.end_after(SILENT_SESSION_MS, self._on_session_timeout)
+        else:
+            self._end(session)
+
+    def _end(self, session: Session, *, has_begun: bool = True) -> None:
+        """End a worker's session and make its tasks available again."""
+        self._end_wait(session)
+        self._read_marks(session)
+        self._finish_marked(session)
+        self._take_back_unstarted(session)
+        self._end_leases(session.worker, has_begun=has_begun)
+        session.end_after(0, None)
+        self._sessions.pop(session.worker, None)
+        if has_begun and session.rights.may_abort(transactional_id_of(self._group, session.worker)):
+            self._lost_workers = [*self._lost_workers[-_LOST_WORKERS_MAX:], session.worker]
+            asyncio.get_running_loop().call_later(_REPORT_LOST_DELAY_S, self._report_lost_workers)
+
+    def _report_lost_workers(self) -> None:
+        """Report lost workers to a waiting worker, unless another response has already done so."""
+        other = next((each for each in self._sessions.values() if each.poll is not None), None)
+        if self._lost_workers and other is not None:
+            self._notify(other)
+
+    def leave(self, member: str) -> None:
+        """Remove a worker that has no session (a Kafka share group member), and end its leases."""
+        if self.members.pop(member, None) is not None:
+            self._end_leases(member, has_begun=True)
+
+    def _end_leases(self, worker: str, *, has_begun: bool) -> None:
+        self._left_ms = self._host.now_ms()
+        for replica in list(self._partitions.values()):
+            queue = replica.queues.get(self._group)
+            if queue is not None:
+                with suppress(NotLeader):  # the next leader rebuilds the leases from the workers' claims
+                    queue.end_leases(worker, has_begun=has_begun)
+
+    # -- partitions ------------------------------------------------------------------------------------------
+
+    def open(self, rights: WorkerRights) -> Iterable[Deliveries]:
+        """Return the queue's state in each partition that this broker leads, and start creating the queue
+        where it is missing.
+
+        Raises:
+            NeedsUpgrade: some brokers do not support queues.
+            ConfigError: a partition has reached its limit of queues.
+        """
+        found = []
+        for replica in list(self._partitions.values()):
+            try:
+                queue = self._open(replica, rights)
+            except NotLeader:
+                continue
+            if queue is not None:
+                found.append(queue)
+        return found
+
+    def _open(self, replica: PartitionReplica, rights: WorkerRights) -> Deliveries | None:
+        known = replica.queues.get(self._group)
+        if known is not None:
+            return known
+        staged = replica.check_leading()
+        if self._group not in staged.queues.by_group:
+            rights.check_room(replica)
+            command = OpenQueue(self._group, 0, keeps=rights.may_keep(replica.log.spec.topic), moves=False)
+            refusal = staged.check_command(command)
+            if refusal is not None:
+                raise refusal
+            replica.queue_command(command, self._opened)
+        return self.deliveries(replica)
+
+    def deliveries(self, replica: PartitionReplica) -> Deliveries | None:
+        """Return the queue's state in one partition, or None if the queue does not exist or its creation is
+        not committed yet.
+        """
+        known = replica.queues.get(self._group)
+        if known is not None:
+            return known
+        if any(
+            self._group not in each.queues.by_group for each in (replica.check_leading(), replica.machine)
+        ):
+            return None
+        since_ms, next_offset, inherited = replica.leadership_start
+        claims_below = next_offset if self._group in inherited else 0
+        made = replica.queues[self._group] = Deliveries(
+            replica,
+            self._group,
+            claims_below,
+            since_ms,
+            self,
+            commit_previous_transaction=replica.commit_previous_transaction,
+        )
+        made.arrange(**self._ordering_options)
+        return made
+
+    def _opened(self, _: Any, error: RaftlogError | None) -> None:
+        if error is None:
+            self.wake()
+
+    def stopped_serving(self, partition: int, queue: Deliveries, error: RaftlogError) -> None:
+        """Notify workers that this broker no longer serves a partition, so that they claim their tasks at the
+        new leader.
+        """
+        for waiter in list(self.waiters):
+            waiter.moved()
+        for worker in queue.leases:
+            session = self._sessions.get(worker)
+            if session is not None:
+                session.unstarted.pop(partition, None)
+                session.errors[partition] = wire_error(error)
+                session.lost.pop(partition, None)
+                self._notify(session)
+
+    @property
+    def workers(self) -> dict[str, str]:
+        """Maps each worker id to the client id of its process."""
+        return {worker: each.client_id for worker, each in self._sessions.items()} | self.members
+
+    def idle_ms(self, since_ms: int) -> int:
+        """Return how long the queue has had no workers, counting from ``since_ms`` at the earliest, or 0 if
+        it has some.
+        """
+        return 0 if self._sessions or self.members else self._host.now_ms() - max(self._left_ms, since_ms)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the queue has no workers on this broker, and the broker leads none of its partitions."""
+        return not (self._sessions or self.members or self._partitions)
+
+    @property
+    def exists(self) -> bool:
+        """Whether the queue has a worker on this broker, or exists in a partition that this broker leads."""
+        staged = (replica.staged for replica in self._partitions.values())
+        return bool(self._sessions or self.members or self.waiters) or any(
+            each is not None and self._group in each.queues.by_group for each in staged
+        )
+
+    # -- delivering tasks ------------------------------------------------------------------------------------
+
+    def batch_committed(self, queue: Deliveries, frame: Buffer, first: int, end: int) -> None:
+        """Deliver a newly committed batch immediately, if a waiting worker can take all of it. Otherwise its
+        records are found by the regular scan.
+        """
+        if self._is_serving or self.waiters or not self._waiting:
+            return
+        session = next(iter(self._waiting.values()))
+        poll, count = session.poll, end - first
+        if poll is None or poll.rate or count > poll.room or (count > 1 and len(self._waiting) > 1):
+            return
+        connection = poll.reply.connection
+        if connection is None or connection.closed or len(frame) > poll.bytes_max:
+            return
+        read_permits = connection.read_permits
+        if read_permits is not None and not read_permits.is_free:
+            return
+        if queue.deliver_new_batch(session.worker, frame, first, end, poll.limit_ms):
+            tasks = Runs([(first, end)])
+            self._respond(session, poll, [TakenTasks(queue.partition, tasks.packed(), len(frame))], [frame])
+
+    def wake(self) -> None:
+        """Try to serve the waiting workers, because tasks or a new request may have arrived."""
+        self._is_woken = True
+        if not (self._waiting or self.waiters) or not self.may_have_tasks:
+            return
+        if self._waiting and not self._is_serving:
+            self._is_serving = True
+            self._host.spawn(self._serve())
+        for waiter in list(self.waiters):
+            waiter.wake()
+
+    @property
+    def may_have_tasks(self) -> bool:
+        """Whether any partition may have tasks to deliver.
+
+        A single new task can wake hundreds of waiting workers. This check is much cheaper than letting each
+        try to take it.
+        """
+        known = (replica.queues.get(self._group) for replica in self._partitions.values())
+        return any(queue is None or queue.available > 0 for queue in known)
+
+    async def _serve(self) -> None:
+        try:
+            while self._is_woken and self._waiting:
+                self._is_woken = False
+                for session in list(self._waiting.values()):
+                    if not self.may_have_tasks:
+                        break
+                    poll = session.poll
+                    if poll is not None and self._waiting.get(session.worker) is session:
+                        await self._give_if_connection_free(session, poll)
+                if self._is_woken and self._waiting:
+                    await asyncio.sleep(0)
+        finally:
+            self._is_serving = False
+
+    async def _give_if_connection_free(self, session: Session, poll: Poll) -> None:
+        """Deliver tasks to a worker, unless its connection already has too much data in flight. In that case
+        retry later, without blocking other workers.
+        """
+        read_permits = None if session.connection is None else session.connection.read_permits
+        if read_permits is None:
+            await self._give(session, poll)
+        elif read_permits.is_free:
+            read_permits.take()
+            try:
+                await self._give(session, poll)
+            finally:
+                read_permits.release()
+        else:
+            read_permits.when_free(self.wake)
+
+    async def _give(self, session: Session, poll: Poll) -> None:
+        """Deliver a fair share of the available tasks to a worker, if there are any."""
+        rows: list[TakenTasks] = []
+        frames: list[Buffer] = []
+        poll.is_busy = True
+        try:
+            queues = list(self.open(session.rights))
+            available = sum(queue.available for queue in queues)
+            room = min(poll.room, -(-available // (len(self._waiting) + len(self.waiters))))
+            bytes_left = poll.bytes_max
+            self._partition_rotation += 1
+            begin = self._partition_rotation % len(queues) if queues else 0
+            queues = queues[begin:] + queues[:begin]
+            if room > 0 and (poll.rate or self._ordering_options["by_priority"]):
+                room = await self._prepare(queues, poll, room)
+            for queue in queues:
+                if room <= 0 or (bytes_left <= 0 and rows):
+                    break
+                try:
+                    given = await queue.give(
+                        session.worker, room, max(bytes_left, 1), poll.limit_ms, key_rate=poll.key_rate
+                    )
+                except RaftlogError as error:
+                    if not isinstance(error, NotLeader):
+                        rows.append(TakenTasks(queue.partition, error=wire_error(error)))
+                    continue
+                if given is not None:
+                    length = sum(map(len, given.frames))
+                    rows.append(
+                        TakenTasks(
+                            queue.partition,
+                            given.tasks.packed(),
+                            length,
+                            given.failed,
+                            is_suspect=given.is_suspect,
+                        )
+                    )
+                    frames += given.frames
+                    room -= given.tasks.size
+                    self._permits.use(given.tasks.size)
+                    bytes_left -= length
+        except RaftlogError as error:
+            poll.is_busy = False
+            self._fail_poll(session, poll, error)
+            return
+        poll.is_busy = False
+        connection = poll.reply.connection
+        if connection is None or connection.closed or self._sessions.get(session.worker) is not session:
+            # Stop serving this request now, even though the connection's loss has not been reported yet.
+            if session.poll is poll:
+                self._end_wait(session)
+                session.end_after(BROKEN_SESSION_MS, self._end)
+            self._take_back(session, rows)
+            self._answer(poll, [], [])
+        elif rows or session.has_notifications or poll is not session.poll or poll.timer is None:
+            more = (
+                bool(frames)
+                and not poll.rate
+                and any(queue.available > 0 for queue in self._open_deliveries())
+            )
+            self._respond(session, poll, rows, frames, more=more)
+
+    async def _prepare(self, queues: list[Deliveries], poll: Poll, room: int) -> int:
+        """Sort the partitions by the priority of their next task, and return how many tasks the rate limit
+        allows.
+        """
+        for queue in queues:
+            with suppress(RaftlogError):  # give() raises the error again, and the worker is told then
+                if not await queue.scan(room):
+                    self.wake()
+        queues.sort(key=lambda queue: -queue.priority)
+        if not poll.rate:
+            return room
+        return min(room, self._permits.available(poll.rate, sum(queue.free for queue in queues)))
+
+    def _take_back(self, session: Session, rows: list[TakenTasks]) -> None:
+        """Take back tasks that were leased to a worker which left before they could be sent."""
+        for row in rows:
+            replica = self._partitions.get(row.partition)
+            queue = None if replica is None else replica.queues.get(self._group)
+            if queue is not None:
+                with suppress(NotLeader):
+                    queue.take_back(session.worker, Runs.unpack(row.tasks))
+
+    def _fail_poll(self, session: Session, poll: Poll, error: RaftlogError) -> None:
+        if session.poll is poll:
+            session.poll = None
+            self._waiting.pop(session.worker, None)
+            session.end_after(SILENT_SESSION_MS, self._on_session_timeout)
+        if poll.timer is not None:
+            poll.timer.cancel()
+        if not poll.reply.is_done:
+            poll.reply.fail(error)
+
+    def _respond(
+        self,
+        session: Session,
+        poll: Poll,
+        rows: list[TakenTasks],
+        frames: list[Buffer],
+        *,
+        more: bool = False,
+    ) -> None:
+        """Respond to a worker's request, and include all pending notifications. ``more`` means that further
+        tasks are available.
+        """
+        if session.reports:
+            self._note_delivered(session, rows)
+        if session.poll is poll:
+            session.poll = None
+            self._waiting.pop(session.worker, None)
+            lost, session.lost = session.lost, {}
+            errors, session.errors = session.errors, {}
+            rows += [TakenTasks(partition, lost=tasks.packed()) for partition, tasks in lost.items()]
+            rows += [TakenTasks(partition, error=error) for partition, error in errors.items()]
+            session.end_after(SILENT_SESSION_MS, self._on_session_timeout)
+        gone, self._lost_workers = self._lost_workers, []
+        self._answer(poll, rows, frames, gone, more=more)
+
+    def _open_deliveries(self) -> Iterable[Deliveries]:
+        for replica in self._partitions.values():
+            queue = replica.queues.get(self._group)
+            if queue is not None and replica.staged is not None:
+                yield queue
+
+    def _answer(
+        self,
+        poll: Poll,
+        rows: list[TakenTasks],
+        frames: list[Buffer],
+        gone: Sequence[str] = (),
+        *,
+        more: bool = False,
+    ) -> None:
+        if poll.timer is not None:
+            poll.timer.cancel()
+            poll.timer = None
+        if not poll.reply.is_done:
+            waited_ms = self._host.now_ms() - poll.since_ms
+            takes_results = self._host.feature_level >= SettleWithResults.needs_level
+            poll.reply.ok(TakeTasksResponse(rows, more, gone, waited_ms, takes_results), frames)
+
+
+class TaskQueues:
+    """All task queues on one broker.
+
+    Args:
+        host: the broker.
+    """
+
+    def __init__(self, host: PartitionHost) -> None:
+        self._host = host
+        self._led: dict[bytes, dict[int, PartitionReplica]] = {}
+        """The replicas that this broker leads, by topic id and then by partition number."""
+        self._queues: dict[tuple[bytes, str], TaskQueue] = {}
+        self._count_after_pruning = 0
+        """The number of queue objects that remained after the unused ones were last pruned."""
+        self._attempts = LostAttempts(host.now_ms)
+        self._writers: dict[PartitionReplica, ResultWriter] = {}
+        self.schedulers: Final = Schedulers()
+
+    def queue(self, topic_id: bytes, group: str) -> TaskQueue:
+        """Return the object for this queue, creating it on first use."""
+        found = self._queues.get((topic_id, group))
+        if found is None:
+            # Prune unused entries, because workers can name arbitrary groups.
+            if len(self._queues) >= 2 * self._count_after_pruning + _PRUNE_MARGIN:
+                self._queues = {key: each for key, each in self._queues.items() if each.exists}
+                self._count_after_pruning = len(self._queues)
+            led = self._led.setdefault(topic_id, {})
+            found = self._queues[topic_id, group] = TaskQueue(
+                self._host, topic_id, group, led, self._attempts
+            )
+        return found
+
+    def note_marks(self, marks: TaskMarks, connection: ServerConnection) -> None:
+        """Pass a worker's start and completion notifications to its queue. See
+        :meth:`TaskQueue.note_marks`.
+        """
+        queue = self._queues.get((marks.topic_id, marks.group_id))
+        if queue is not None:
+            queue.note_marks(marks, connection)
+
+    def led(self, topic_id: bytes) -> dict[int, PartitionReplica]:
+        """Return the replicas of this topic that this broker leads, by partition number."""
+        return self._led.get(topic_id, {})
+
+    def deliveries(self, replica: PartitionReplica, group: str) -> Deliveries | None:
+        """Return a queue's state in one partition, or None if the queue does not exist or is still being
+        created.
+        """
+        return self.queue(replica.log.spec.topic_id, group).deliveries(replica)
+
+    def result_writer(self, replica: PartitionReplica) -> ResultWriter:
+        """Return the result writer for a partition that this broker leads, creating it if needed."""
+        if replica not in self._writers:
+            writer = self._host.random_for(replica.log.spec.partition).getrandbits(62)
+            self._writers[replica] = ResultWriter(replica, writer)
+        return self._writers[replica]
+
+    def forget(self, replica: PartitionReplica, group: str, error: RaftlogError) -> None:
+        """Discard a queue's in-memory state in this partition, after a deletion, a reset or a loss of
+        leadership.
+        """
+        queue = replica.queues.pop(group, None)
+        if queue is not None:
+            self.queue(replica.log.spec.topic_id, group).stopped_serving(queue.partition, queue, error)
+            queue.close(error)
+
+    def began_serving(self, replica: PartitionReplica) -> None:
+        """Start serving the queues and schedules of a partition that this broker now leads."""
+        self.schedulers.began_serving(replica)
+        spec = replica.log.spec
+        self._led.setdefault(spec.topic_id, {})[spec.partition] = replica
+        if replica.machine.queues.outbox.results:
+            self.result_writer(replica)
+        for (topic_id, _), queue in self._queues.items():
+            if topic_id == spec.topic_id:
+                queue.wake()
+
+    def stopped_serving(self, replica: PartitionReplica, error: RaftlogError) -> None:
+        """Stop serving the queues and schedules of a partition that this broker no longer leads."""
+        self.schedulers.stopped_serving(replica)
+        spec = replica.log.spec
+        self._led.get(spec.topic_id, {}).pop(spec.partition, None)
+        if replica in self._writers:
+            self._writers.pop(replica).close()
+        for group in list(replica.queues):
+            self.forget(replica, group, error)
+        for key in [key for key, queue in self._queues.items() if queue.is_idle]:
+            del self._queues[key]
+
+    def batch_committed(self, replica: PartitionReplica, frame: Buffer, first: int) -> None:
+        """Offer a newly committed batch to each of the partition's queues."""
+        for group, queue in replica.queues.items():
+            found = self._queues[replica.log.spec.topic_id, group]
+            found.batch_committed(queue, frame, first, replica.machine.next_offset)
+
+    def entries_applied(self, replica: PartitionReplica) -> None:
+        """Wake the partition's queues, because records were committed or transactions ended."""
+        for group in replica.queues:
+            self._queues[replica.log.spec.topic_id, group].wake()
+
+    def ended(self) -> Iterator[tuple[bytes, str, EndedTasks]]:
+        """Yield (topic id, group, counters) for each queue that has been used on this broker."""
+        for (topic_id, group), queue in self._queues.items():
+            yield topic_id, group, queue.ended
+
+    def connection_lost(self, connection: ServerConnection) -> None:
+        """Notify all queues that a client's connection broke."""
+        for queue in self._queues.values():
+            queue.connection_lost(connection)

@@ -1,0 +1,1 @@
+"""Tunes a broker's process: garbage collection, memory allocation and the limit on open files."""

@@ -1,0 +1,625 @@
+"""The methods with which ``raftlog.Log`` administers a cluster. They wait for asynchronous ones.
+
+This file is made by ``python -m tools.make_blocking``. Change the asynchronous methods instead.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+
+from raftlog.client.admin.descriptions import ClusterDescription, GroupDescription, TopicDescription
+from raftlog.client.admin.groups import GroupMethods, ResetTo
+from raftlog.client.admin.methods import CALL_TIMEOUT_S, OfCluster
+from raftlog.client.admin.queues import WORKERS, QueueDescription, QueueMethods
+from raftlog.client.admin.schedules import Missed, ScheduleDescription, ScheduleMethods
+from raftlog.client.admin.security import SecurityDescription, SecurityMethods
+from raftlog.client.admin.topics import Before, TopicMethods
+from raftlog.client.admin.transactions import OpenTransaction, TransactionDescription, TransactionMethods
+from raftlog.client.consumer.offsets import Offset, PartitionName
+from raftlog.record.types import TopicPartition
+from raftlog.security.acls import ANY_HOST, Acl
+from raftlog.util.units import Span
+
+if TYPE_CHECKING:
+    from raftlog.config import TopicConfig
+    from raftlog.security.settings import SecurityConfig
+
+T = TypeVar("T")
+
+
+class AllMethods(
+    TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, TransactionMethods, SecurityMethods, OfCluster
+):
+    """The asynchronous methods, for one client."""
+
+
+class BlockingMethods(ABC):
+    """What a Log can do with a cluster."""
+
+    @abstractmethod
+    def _admin(self) -> AllMethods:
+        """The asynchronous methods for this process's client."""
+
+    @abstractmethod
+    def _call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Wait for the result."""
+
+    def create_topic(
+        self,
+        name: str,
+        partitions: int = 1,
+        replication_factor: int | str = "auto",
+        config: Mapping[str, Any] | TopicConfig | None = None,
+        exist_ok: bool = False,
+        timeout: float = CALL_TIMEOUT_S,
+    ) -> None:
+        """Create a topic, and return when all of its partitions have leaders.
+
+        Args:
+            name: The topic's name, made of 1 to 249 of the characters a-z A-Z 0-9 . _ -
+            partitions: The number of partitions. Records are ordered within a partition.
+            replication_factor: The number of replicas of each partition. "auto" means 3, or one per broker if
+                there are fewer than 3 brokers.
+            config: The topic's settings. See :class:`raftlog.config.TopicConfig`.
+            exist_ok: Do nothing if the topic already exists, whatever its settings. A warning is logged if
+                the existing topic differs from ``config``, or from a non-default ``partitions`` or
+                ``replication_factor``.
+            timeout: The timeout in seconds.
+
+        Raises:
+            TopicExists, InvalidTopic, ConfigError, InvalidReplicationFactor: The topic was not created.
+            ConnectionLost, RequestTimeout: The cluster did not respond in time, and may have created the
+                topic.
+        """
+        self._call(
+            self._admin().create_topic(name, partitions, replication_factor, config, exist_ok, timeout)
+        )
+
+    def topics(self) -> list[str]:
+        """Return the sorted names of all topics, except internal ones."""
+        return self._call(self._admin().topics())
+
+    def describe_topic(self, name: str) -> TopicDescription:
+        """Describe a topic's partitions: their leaders, replicas, offsets and lagging replicas.
+
+        Raises:
+            UnknownTopic, ConnectionLost.
+        """
+        return self._call(self._admin().describe_topic(name))
+
+    def delete_topic(self, name: str, timeout: float = CALL_TIMEOUT_S) -> None:
+        """Delete a topic and all of its records. Once this method returns, no broker accepts records for the
+        topic.
+
+        Raises:
+            UnknownTopic: The topic does not exist.
+            ConnectionLost, RequestTimeout: The topic may have been deleted. If it was, the message says so
+                and lists the brokers that may not know yet.
+        """
+        self._call(self._admin().delete_topic(name, timeout))
+
+    def add_partitions(
+        self, name: str, n: int, allow_key_reorder: bool = False, timeout: float = CALL_TIMEOUT_S
+    ) -> int:
+        """Add partitions to a topic. The topic stays available for reads and writes.
+
+        Afterwards, most keys map to different partitions. Existing records are not moved, so they are not
+        ordered relative to later records with the same key. Producers start using the new partitions within a
+        few seconds. Consumers read them too, unless they were created with ``assign``. In a compacted topic
+        or a :meth:`table`, old values and deleted keys may reappear, because the old records remain.
+
+        Args:
+            name: The topic's name.
+            n: The number of partitions to add.
+            allow_key_reorder: Confirms that records with the same key may be reordered, or that no record has
+                a key.
+            timeout: The timeout in seconds.
+
+        Returns:
+            The topic's new number of partitions. All of them have leaders.
+
+        Raises:
+            UnknownTopic, InvalidTopic, ConfigError: Nothing was changed.
+            ConnectionLost, RequestTimeout: The partitions may have been added.
+        """
+        return self._call(self._admin().add_partitions(name, n, allow_key_reorder, timeout))
+
+    def set_replication(
+        self, name: str, replication_factor: int | str, timeout: float = CALL_TIMEOUT_S
+    ) -> None:
+        """Change a topic's replication factor. The controller adds or removes replicas in the background.
+
+        Args:
+            name: The topic's name.
+            replication_factor: The number of replicas per partition. "auto" means 3 as soon as there are
+                enough brokers, and never reduces the current number.
+            timeout: The timeout in seconds.
+
+        Raises:
+            UnknownTopic, InvalidTopic, ConfigError, InvalidReplicationFactor: Nothing was changed.
+            ConnectionLost, RequestTimeout: The replication factor may have been changed.
+        """
+        self._call(self._admin().set_replication(name, replication_factor, timeout))
+
+    def alter_topic(
+        self, name: str, config: Mapping[str, Any] | TopicConfig, timeout: float = CALL_TIMEOUT_S
+    ) -> dict[str, Any]:
+        """Change a topic's settings. The topic stays available for reads and writes.
+
+        Brokers apply the new settings immediately. An open producer learns of a new ``max_message_bytes``
+        within a few seconds, and may send batches of the previous size until then.
+
+        ``segment_bytes`` cannot be changed, and ``flush`` cannot be changed to or from "interval".
+
+        Args:
+            name: The topic's name.
+            config: The settings to change. A value of None resets a setting to its default. See
+                :class:`raftlog.config.TopicConfig`.
+            timeout: The timeout in seconds.
+
+        Returns:
+            All of the topic's non-default settings after the change.
+
+        Raises:
+            UnknownTopic, InvalidTopic, ConfigError: Nothing was changed.
+            NeedsUpgrade: The cluster must be upgraded first, with :meth:`upgrade`.
+            ConnectionLost, RequestTimeout: The settings may have been changed.
+        """
+        return self._call(self._admin().alter_topic(name, config, timeout))
+
+    def delete_records(
+        self, topic: str, before: Before, timeout: float = CALL_TIMEOUT_S
+    ) -> dict[TopicPartition, int]:
+        """Delete the oldest records of a topic.
+
+        Once this method returns, the records can no longer be read. As with retention, disk space is freed
+        only when all records of a segment have been deleted.
+
+        Args:
+            topic: The topic's name.
+            before: Which records to delete. "latest" deletes all current records. A time (an aware datetime,
+                or milliseconds since the epoch) deletes everything before the first record at or after that
+                time. A mapping {(topic, partition): offset} deletes the records below these offsets.
+            timeout: The timeout in seconds.
+
+        Returns:
+            The first readable offset of each affected partition.
+
+        Raises:
+            OffsetOutOfRange: An offset is beyond the end of its partition. Records of other partitions may
+                already have been deleted.
+            UnknownTopic, UnknownPartition, InvalidTopic, ConfigError: Nothing was deleted.
+            ConnectionLost, RequestTimeout: Records may have been deleted.
+        """
+        return self._call(self._admin().delete_records(topic, before, timeout))
+
+    def drain(self, brokers: Sequence[int], undo: bool = False, timeout: float = CALL_TIMEOUT_S) -> None:
+        """Move all leaders, and then all replicas, away from brokers that will be removed.
+
+        The drain is complete when :meth:`describe_cluster` shows no replicas on these brokers. When Ray
+        drains a node, its brokers are drained automatically.
+
+        Args:
+            brokers: The ids of the brokers.
+            undo: Cancel the drain, so that the brokers get their share of replicas again.
+            timeout: The timeout in seconds.
+
+        Raises:
+            ConfigError: One of the brokers does not exist.
+            ConnectionLost, RequestTimeout.
+        """
+        self._call(self._admin().drain(brokers, undo, timeout))
+
+    def upgrade(self, level: int = 0, timeout: float = CALL_TIMEOUT_S) -> int:
+        """Raise the cluster's feature level, to enable the features of a new release.
+
+        Every broker must already run that release. The level cannot be lowered again.
+
+        Args:
+            level: The new feature level, or 0 for the highest level that all brokers support.
+            timeout: The timeout in seconds.
+
+        Returns:
+            The cluster's feature level.
+
+        Raises:
+            ConfigError: A broker does not support that level.
+            ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._admin().upgrade(level, timeout))
+
+    @property
+    def kafka_servers(self) -> str:
+        """Return the value of ``bootstrap.servers`` for Kafka clients, in the form "host:port,host:port".
+
+        Raises:
+            ConfigError: The cluster was started without ``kafka_port``.
+        """
+        return self._call(self._admin().kafka_servers())
+
+    def describe_cluster(self) -> ClusterDescription:
+        """Describe the cluster and the state of each broker. A broker that does not respond is "lost"."""
+        return self._call(self._admin().describe_cluster())
+
+    def groups(self) -> list[str]:
+        """Return the sorted names of all consumer groups that have members or committed offsets."""
+        return self._call(self._admin().groups())
+
+    def describe_group(self, group: str) -> GroupDescription:
+        """Describe a group's members, and its committed offset and lag in each partition.
+
+        Raises:
+            UnknownGroup, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._admin().describe_group(group))
+
+    def delete_group(self, group: str, timeout: float = CALL_TIMEOUT_S) -> None:
+        """Delete a group and its committed offsets.
+
+        Raises:
+            UnknownGroup, GroupNotEmpty, UnstableOffsets, ConnectionLost, RequestTimeout.
+        """
+        self._call(self._admin().delete_group(group, timeout))
+
+    def commit_offsets(
+        self, group: str, offsets: Mapping[PartitionName, Offset], timeout: float = CALL_TIMEOUT_S
+    ) -> None:
+        """Commit offsets for a group without members. This is for programs that assign partitions themselves.
+
+        Args:
+            group: The group's name. A missing group is created, with a warning if another group has a similar
+                name.
+            offsets: Maps (topic, partition) to the offset of the next record to read, or to an (offset,
+                metadata) pair.
+            timeout: The timeout in seconds.
+
+        Raises:
+            GroupNotEmpty: The group has members, and only they may commit.
+            UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
+        """
+        self._call(self._admin().commit_offsets(group, offsets, timeout))
+
+    def reset_offsets(
+        self,
+        group: str,
+        topic: str,
+        to: ResetTo,
+        timeout: float = CALL_TIMEOUT_S,
+        *,
+        create: bool | None = None,
+    ) -> dict[TopicPartition, int]:
+        """Reset a group's committed offsets in a topic. The group must have no members.
+
+        Args:
+            group: The group's name.
+            topic: The topic. All of its partitions are reset, unless ``to`` lists specific ones.
+            to: "earliest", "latest", a time, or a mapping {(topic, partition): offset}. A time is an aware
+                datetime or milliseconds since the epoch, and selects the first record at or after that time.
+            timeout: The timeout in seconds.
+            create: Whether to create the group if it does not exist. With None, the group is created and a
+                warning is logged.
+
+        Returns:
+            The new offsets.
+
+        Raises:
+            UnknownGroup: The group does not exist, and ``create`` is False.
+            GroupNotEmpty: The group has members. Close its consumers first.
+            OffsetOutOfRange: An offset is outside its partition's range. Nothing was changed.
+            UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._admin().reset_offsets(group, topic, to, timeout, create=create))
+
+    def describe_queues(self, topic: str | None = None) -> list[QueueDescription]:
+        """Describe all queues, sorted by topic and group.
+
+        Args:
+            topic: If given, describe only the queues of this topic.
+
+        Raises:
+            UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._admin().describe_queues(topic))
+
+    def describe_queue(self, topic: str, group: str = WORKERS) -> QueueDescription:
+        """Describe one queue.
+
+        Raises:
+            UnknownQueue, UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._admin().describe_queue(topic, group))
+
+    def reset_queue(self, topic: str, to: Literal["earliest", "latest"], group: str = WORKERS) -> None:
+        """Restart a queue at the topic's first record ("earliest") or at the next record to be written
+        ("latest").
+
+        The queue forgets which tasks have finished or failed.
+
+        Raises:
+            GroupNotEmpty: Workers currently hold tasks of this queue.
+            UnknownQueue, UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        self._call(self._admin().reset_queue(topic, to, group))
+
+    def delete_queue(self, topic: str, group: str = WORKERS) -> None:
+        """Delete a queue's state. The records stay in the topic, but are no longer protected from retention.
+
+        Raises:
+            GroupNotEmpty: Workers currently hold tasks of this queue.
+            UnknownQueue, UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        self._call(self._admin().delete_queue(topic, group))
+
+    def set_schedule(
+        self,
+        topic: str,
+        name: str,
+        value: bytes | None = b"",
+        *,
+        cron: str | None = None,
+        every: Span | None = None,
+        timezone: str = "UTC",
+        missed: Missed = "once",
+        missed_max: int | None = None,
+        headers: Iterable[tuple[str, bytes | None]] | Mapping[str, bytes | None] = (),
+    ) -> ScheduleDescription:
+        """Make the brokers enqueue a recurring task in a topic, once each time that it is due::
+
+            log.set_schedule("reports", "daily", b"sales", cron="30 7 * * MON-FRI", timezone="Europe/Berlin")
+
+        The schedule replaces any schedule of the same name in the topic. Setting an identical schedule
+        changes nothing, so a program can safely call this method on every start.
+
+        Args:
+            topic: An existing topic. Deleting the topic also deletes its schedules.
+            name: The schedule's name, 1 to 200 characters long. It is also the key of the tasks.
+            value: The value of the tasks. Value and headers together may take up to 64 KiB.
+            cron: A cron expression as in Debian's crontab: minute, hour, day of the month, month and day of
+                the week.
+            every: An interval of at least one second, as an alternative to ``cron``. Tasks are due at
+                multiples of the interval since 1970, so "1h" or 3600 means on the hour.
+            timezone: The time zone of the cron expression, such as "America/New_York".
+            missed: What to do with tasks that could not be enqueued within a minute because the brokers were
+                down. "skip" drops them, "once" enqueues the newest one, and "all" enqueues the newest
+                ``missed_max``.
+            missed_max: The limit for ``missed="all"``. The default is 100 and the maximum is 1,000.
+            headers: The headers of the tasks. Each task also gets ``task.schedule`` (the schedule's name) and
+                ``task.scheduled`` (its due time, in milliseconds since the epoch).
+
+        Raises:
+            ConfigError, InvalidRecord, RecordTooLarge: The schedule is invalid, or the topic already has
+                1,000 schedules.
+            NeedsUpgrade: The cluster's feature level is below 7.
+            UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        return self._call(
+            self._admin().set_schedule(
+                topic,
+                name,
+                value,
+                cron=cron,
+                every=every,
+                timezone=timezone,
+                missed=missed,
+                missed_max=missed_max,
+                headers=headers,
+            )
+        )
+
+    def describe_schedules(self, topic: str | None = None) -> list[ScheduleDescription]:
+        """Describe all schedules, sorted by topic and name.
+
+        Args:
+            topic: If given, describe only the schedules of this topic.
+
+        Raises:
+            UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._admin().describe_schedules(topic))
+
+    def delete_schedule(self, topic: str, name: str) -> bool:
+        """Delete a schedule. Tasks that it has already enqueued remain.
+
+        Returns:
+            Whether a schedule of this name existed.
+
+        Raises:
+            UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._admin().delete_schedule(topic, name))
+
+    def transactions(self) -> list[TransactionDescription]:
+        """Describe all transactional ids and their open transactions, sorted by id."""
+        return self._call(self._admin().transactions())
+
+    def describe_transaction(self, transactional_id: str) -> TransactionDescription:
+        """Describe one transactional id and its transaction.
+
+        Raises:
+            UnknownTransactionalId, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._admin().describe_transaction(transactional_id))
+
+    def abort_transaction(self, transactional_id: str, timeout: float = CALL_TIMEOUT_S) -> None:
+        """Abort the open transaction of a transactional id. Its producer gets TransactionAborted.
+
+        Raises:
+            UnknownTransactionalId, ConcurrentTransactions, ConnectionLost, RequestTimeout.
+        """
+        self._call(self._admin().abort_transaction(transactional_id, timeout))
+
+    def open_transactions(self, topic: str) -> list[OpenTransaction]:
+        """List the transactions that are open in a topic's partitions, which block ``read_committed``
+        consumers.
+
+        Raises:
+            UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._admin().open_transactions(topic))
+
+    def abort_hanging_transaction(
+        self, topic: str, partition: int, producer_id: int, epoch: int, timeout: float = CALL_TIMEOUT_S
+    ) -> None:
+        """Abort a hanging transaction, which is open in a partition but unknown to all coordinators.
+
+        Raises:
+            InvalidTransaction: A coordinator knows the transaction. Use :meth:`abort_transaction` instead.
+            UnknownTopic, UnknownPartition, ConnectionLost, RequestTimeout.
+        """
+        self._call(self._admin().abort_hanging_transaction(topic, partition, producer_id, epoch, timeout))
+
+    def describe_security(self, timeout: float = CALL_TIMEOUT_S) -> SecurityDescription:
+        """Describe the cluster's security settings, users, ACLs and quotas.
+
+        Raises:
+            PermissionDenied, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._admin().describe_security(timeout))
+
+    def alter_security(self, settings: Mapping[str, Any], timeout: float = CALL_TIMEOUT_S) -> SecurityConfig:
+        """Change the cluster's security settings on all brokers at once, without a restart::
+
+            log.alter_security({"tls": "required", "super_users": ["User:root"]})
+
+        Args:
+            settings: The settings to change. A value of None resets a setting to its default. See
+                :class:`raftlog.security.settings.SecurityConfig`.
+            timeout: The timeout in seconds.
+
+        Returns:
+            All settings after the change. A warning is logged if one setting has no effect without another.
+
+        Raises:
+            ConfigError, PermissionDenied: Nothing was changed.
+            NeedsUpgrade: The cluster must be upgraded first, with :meth:`upgrade`.
+            ConnectionLost, RequestTimeout: The settings may have been changed.
+        """
+        return self._call(self._admin().alter_security(settings, timeout))
+
+    def add_user(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
+        """Create a user who logs in with a password. Only a verifier is sent to the cluster, never the
+        password.
+
+        Raises:
+            UserExists: The user already exists. Use :meth:`set_password` to change the password.
+            ConfigError, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConnectionLost, RequestTimeout: The user may have been created.
+        """
+        self._call(self._admin().add_user(name, password, timeout))
+
+    def set_password(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
+        """Change a user's password. Users may change their own password.
+
+        Raises:
+            UnknownUser, ConfigError, PermissionDenied: Nothing was changed.
+            ConnectionLost, RequestTimeout: The password may have been changed.
+        """
+        self._call(self._admin().set_password(name, password, timeout))
+
+    def remove_user(self, name: str, timeout: float = CALL_TIMEOUT_S) -> None:
+        """Remove a user. ACLs and quotas that refer to the user are kept.
+
+        Raises:
+            UnknownUser, PermissionDenied: Nothing was changed.
+            ConnectionLost, RequestTimeout: The user may have been removed.
+        """
+        self._call(self._admin().remove_user(name, timeout))
+
+    def allow(
+        self,
+        user: str,
+        operation: str | Sequence[str],
+        resource: str,
+        name: str | None = None,
+        *,
+        prefix: bool = False,
+        host: str = ANY_HOST,
+        timeout: float = CALL_TIMEOUT_S,
+    ) -> None:
+        """Add ACLs that allow a user to perform operations on a resource::
+
+            log.allow("ann", "read", "topic", "orders")
+            log.allow("ann", "read", "group", "ann-", prefix=True)
+            log.allow("everybody", "describe", "topics")
+
+        While there are no ACLs, all users may do everything. Once an ACL exists, users may do only what some
+        ACL allows and no ACL denies. Super users and programs in the Ray cluster may always do everything.
+
+        Args:
+            user: The user's name, or "everybody".
+            operation: One or more of "read", "write", "create", "delete", "alter", "describe",
+                "describe-configs", "alter-configs", "idempotent-write", "cluster-action" and "all".
+            resource: "topic", "group", "transactional-id" or "cluster". The plural means all resources of
+                that type.
+            name: The resource's name.
+            prefix: Match all resources whose names begin with ``name``.
+            host: The address from which the user connects.
+            timeout: The timeout in seconds.
+
+        Raises:
+            ConfigError, InvalidTopic, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConnectionLost, RequestTimeout: The ACLs may have been added.
+        """
+        self._call(
+            self._admin().allow(user, operation, resource, name, prefix=prefix, host=host, timeout=timeout)
+        )
+
+    def deny(
+        self,
+        user: str,
+        operation: str | Sequence[str],
+        resource: str,
+        name: str | None = None,
+        *,
+        prefix: bool = False,
+        host: str = ANY_HOST,
+        timeout: float = CALL_TIMEOUT_S,
+    ) -> None:
+        """Add ACLs that deny operations to a user, overriding any ACL that allows them. See :meth:`allow`."""
+        self._call(
+            self._admin().deny(user, operation, resource, name, prefix=prefix, host=host, timeout=timeout)
+        )
+
+    def remove_acls(self, acls: Iterable[Acl], timeout: float = CALL_TIMEOUT_S) -> None:
+        """Remove ACLs. If no ACL remains, all users may do everything.
+
+        Args:
+            acls: Items of ``describe_security().acls``. ACLs that no longer exist are ignored.
+            timeout: The timeout in seconds.
+
+        Raises:
+            ConfigError, PermissionDenied: Nothing was changed.
+            ConnectionLost, RequestTimeout: The ACLs may have been removed.
+        """
+        self._call(self._admin().remove_acls(acls, timeout))
+
+    def set_quota(
+        self,
+        limits: Mapping[str, float | str | None],
+        *,
+        user: str | None = None,
+        client_id: str | None = None,
+        timeout: float = CALL_TIMEOUT_S,
+    ) -> dict[str, float]:
+        """Set a per-broker quota for a user, a client id, or a combination of both::
+
+            log.set_quota({"producer_byte_rate": "10MB"}, user="ann")
+
+        Args:
+            limits: The limits by name. A value of None removes a limit. "producer_byte_rate" and
+                "consumer_byte_rate" are in bytes per second, and "request_percentage" is a percentage of the
+                broker's time.
+            user: The user's name, or "" to set the default for users without a quota of their own.
+            client_id: The client id, or "" to set the default for client ids without a quota of their own.
+            timeout: The timeout in seconds.
+
+        Returns:
+            All limits of this quota after the change.
+
+        Raises:
+            ConfigError, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConnectionLost, RequestTimeout: The limits may have been changed.
+        """
+        return self._call(self._admin().set_quota(limits, user=user, client_id=client_id, timeout=timeout))

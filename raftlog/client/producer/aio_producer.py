@@ -1,0 +1,297 @@
+"""The asyncio producer, a thin wrapper that lets a task drive and await the core in ``client.producer``."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import logging
+import weakref
+from collections.abc import Iterable, Sequence
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Never, Self
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.handle import Handle, leaving, not_picklable
+from raftlog.client.cluster.waiting import Deadline, wait_until
+from raftlog.client.consumer.group_membership import positions_of
+from raftlog.client.producer.core import ProducerCore, warn_of_dropped
+from raftlog.client.producer.delivery import BatchDelivery, Delivery, when_all_done
+from raftlog.client.producer.queue_tasks import QueueTask, finish_in
+from raftlog.client.producer.routes import Pending
+from raftlog.client.producer.transaction_manager import TransactionManager
+from raftlog.config import ProducerConfig
+from raftlog.errors import (
+    CommitInDoubt,
+    InvalidTransaction,
+    RaftlogError,
+    StaleMember,
+)
+
+if TYPE_CHECKING:
+    from raftlog.client.consumer.aio_consumer import Consumer
+    from raftlog.record.arrow import Column
+
+log = logging.getLogger("raftlog.client")
+
+
+_cores: weakref.WeakSet[ProducerCore] = weakref.WeakSet()
+
+
+class Producer(Handle):
+    """The asyncio version of :class:`raftlog.Producer`, created by :meth:`Log.producer`."""
+
+    def __init__(self, cluster: ClusterClient, config: ProducerConfig) -> None:
+        super().__init__("producer")
+        loop = asyncio.get_running_loop()
+        self._core = ProducerCore(cluster, config, loop, loop.call_soon)
+        _cores.add(self._core)
+        self._transaction: Transaction | None = None
+        self._clock = loop.time
+
+    async def send(
+        self,
+        topic: str,
+        value: Any,
+        key: Any = None,
+        headers: Iterable[tuple[str, bytes | None]] = (),
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> Delivery:
+        """Buffer one record. See :meth:`raftlog.Producer.send`.
+
+        This method waits only for buffer space. Await the returned Delivery to wait for the acknowledgement.
+        """
+        if not self._usable:
+            self._check_open()
+        result = self._core.send(topic, value, key, headers, partition, timestamp_ms)
+        if type(result) is Delivery:
+            return result
+        assert isinstance(result, Pending), "a record is buffered or pending"
+        return await self._wait_and_send(result)
+
+    async def _wait_and_send(self, pending: Pending) -> Delivery:
+        core = self._core
+        deadline = Deadline(core.max_block_s, self._clock)
+        while True:
+            if pending.needs_topic:
+                await core.load_topic(pending.topic, deadline.left() or 0.0)
+            elif not await wait_until(core.accumulator.when_room, deadline.left()) or deadline.over():
+                raise core.buffer_full()
+            result = core.resume(pending)
+            if isinstance(result, Delivery):
+                return result
+            pending = result
+
+    async def send_batch(
+        self,
+        topic: str,
+        values: Sequence[Any] | Column,
+        keys: Sequence[Any] | Column | None = None,
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> BatchDelivery:
+        """Buffer many records, waiting only for buffer space. See :meth:`raftlog.Producer.send_batch`."""
+        self._check_open()
+        core = self._core
+        if not core.knows_topic(topic):
+            await core.load_topic(topic, core.max_block_s)
+        batches = []
+        for each in core.split(topic, values, keys, partition, timestamp_ms):
+            deadline = Deadline(core.max_block_s, self._clock)
+            while (batch := core.buffer_batch(each)) is None:
+                if not await wait_until(core.accumulator.when_room, deadline.left()) or deadline.over():
+                    raise core.buffer_full()
+            batches.append(batch)
+        return BatchDelivery(batches)
+
+    def transaction(self) -> Transaction:
+        """Create a transaction. See :meth:`raftlog.Producer.transaction`.
+
+        The first transaction takes over the transactional id, unless the producer's ``async with`` already
+        did.
+        """
+        self._check_open()
+        self._manager  # noqa: B018  raises ConfigError if there is none
+        return Transaction(self)
+
+    @property
+    def _manager(self) -> TransactionManager:
+        return self._core.transaction_manager
+
+    async def flush(self, timeout: float | None = None) -> None:
+        """Wait until all buffered records are acknowledged or have failed. See
+        :meth:`raftlog.Producer.flush`.
+        """
+        self._check_open()
+        await self._flush(timeout)
+
+    def _about(self) -> str:
+        return self._core.about()
+
+    async def _flush(self, timeout: float | None) -> None:
+        batches = self._core.accumulator.close_open_batches()
+        if batches and not await wait_until(partial(when_all_done, batches), timeout):
+            raise self._core.not_delivered(sum(batch.count for batch in batches if not batch.done), timeout)
+        self._core.raise_failures()
+
+    async def close(self, timeout: float | None = None) -> None:
+        """Flush and close the producer. See :meth:`raftlog.Producer.close`."""
+        self._begin_close()
+        core = self._core
+        if core.closed or not self._is_of_this_process():
+            return
+        await core.close(timeout)
+        if core.transactions is None:
+            core.raise_failures()
+
+    def __del__(self) -> None:
+        """Deliver the buffered records in the background, as :class:`raftlog.Producer` does."""
+        core: ProducerCore | None = getattr(self, "_core", None)
+        if core is None or core.closed or not self._is_of_this_process():
+            return
+        try:
+            core.accumulator.inbox.loop.call_soon_threadsafe(core.leave_soon)
+        except RuntimeError:  # the loop was closed
+            core.log_lost_records()
+            return
+        if self._usable and not core.has_owner:
+            warn_of_dropped(self, core)
+
+    async def __aenter__(self) -> Self:
+        self._check_open()
+        if self._core.transactions is not None:  # fence the previous owner of the transactional id
+            await self._core.transactions.recover(self._core.max_block_s)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        with leaving(error):
+            await self.close()
+
+
+class Transaction:
+    """The asyncio version of :class:`raftlog.client.producer.sync_producer.Transaction`. Use it with
+    ``async with``.
+    """
+
+    def __init__(self, producer: Producer) -> None:
+        self._producer = producer
+
+    async def begin(self) -> Self:
+        """Begin the transaction. See :meth:`raftlog.client.producer.sync_producer.Transaction.begin`."""
+        producer, manager = self._producer, self._producer._manager
+        producer._check_open()
+        while not manager.begin():
+            await manager.recover(producer._core.max_block_s)
+        producer._transaction = self
+        return self
+
+    async def send(
+        self,
+        topic: str,
+        value: Any,
+        key: Any = None,
+        headers: Iterable[tuple[str, bytes | None]] = (),
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> Delivery:
+        """Buffer one record in the transaction, waiting only for buffer space.
+
+        See :meth:`raftlog.client.producer.sync_producer.Transaction.send`.
+        """
+        self._check_current()
+        return await self._producer.send(topic, value, key, headers, partition, timestamp_ms)
+
+    async def send_batch(
+        self,
+        topic: str,
+        values: Sequence[Any] | Column,
+        keys: Sequence[Any] | Column | None = None,
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> BatchDelivery:
+        """Buffer many records in the transaction, waiting only for buffer space.
+
+        See :meth:`raftlog.client.producer.sync_producer.Transaction.send_batch`.
+        """
+        self._check_current()
+        return await self._producer.send_batch(topic, values, keys, partition, timestamp_ms)
+
+    async def send_offsets(self, consumer: Consumer) -> None:
+        """Commit the consumer's positions as part of the transaction.
+
+        See :meth:`raftlog.client.producer.sync_producer.Transaction.send_offsets`.
+        """
+        self._check_current()
+        try:
+            member, positions = positions_of(consumer)
+        except StaleMember as error:
+            await self._producer._manager.fail(error)
+            raise
+        await self._producer._manager.send_offsets(member, positions)
+
+    async def finish(self, *tasks: QueueTask) -> None:
+        """Finish queue tasks as part of the transaction.
+
+        See :meth:`raftlog.client.producer.sync_producer.Transaction.finish`.
+        """
+        self._check_current()
+        await finish_in(self._producer._core, tasks)
+
+    async def commit(self, timeout: float | None = None) -> None:
+        """Commit the transaction. See :meth:`raftlog.client.producer.sync_producer.Transaction.commit`."""
+        self._check_current()
+        await self._producer._manager.commit(timeout)
+        self._producer._transaction = None
+
+    async def abort(self, timeout: float | None = None) -> None:
+        """Abort the transaction. See :meth:`raftlog.client.producer.sync_producer.Transaction.abort`."""
+        self._check_current()
+        await self._producer._manager.abort(timeout)
+        self._producer._transaction = None
+
+    def _check_current(self) -> None:
+        if self._producer._transaction is not self:
+            raise InvalidTransaction(
+                "this transaction has not begun, or has already ended", hint="begin a new transaction"
+            )
+
+    async def __aenter__(self) -> Self:
+        return await self.begin()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._producer._transaction is not self:
+            return  # the with block already committed or aborted
+        if error is not None:
+            await self._abort_quietly()
+            return
+        try:
+            await self.commit()
+        except CommitInDoubt:
+            raise
+        except RaftlogError:
+            await self._abort_quietly()
+            raise
+
+    async def _abort_quietly(self) -> None:
+        """Abort the transaction, and only log a failure so that it does not hide the original exception."""
+        try:
+            await self.abort()
+        except RaftlogError as failure:
+            log.info(
+                "could not abort a transaction; it will be aborted on timeout or by the next transaction: %s",
+                failure,
+            )
+
+    def __reduce__(self) -> Never:
+        raise not_picklable("a Transaction", "the Log instead, and create the producer where it is used")
+
+
+@atexit.register
+def _at_exit() -> None:
+    for core in list(_cores):
+        core.log_lost_records()

@@ -1,0 +1,554 @@
+"""The blocking producer, a thin wrapper that lets a thread drive and wait for the core in
+``client.producer``.
+
+Records are encoded and buffered on the caller's thread. The I/O thread sends them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import weakref
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Concatenate, Never, ParamSpec, Self, TypeVar
+
+from raftlog.client.cluster import ending
+from raftlog.client.cluster.handle import Handle, leaving, not_picklable
+from raftlog.client.cluster.process_client import HasProcessClient, ProcessClient
+from raftlog.client.cluster.waiting import Deadline, block_until
+from raftlog.client.consumer.group_membership import positions_of
+from raftlog.client.producer.batches import ProducerBatch
+from raftlog.client.producer.core import ProducerCore, warn_of_dropped
+from raftlog.client.producer.delivery import BatchDelivery, Completion, Delivery
+from raftlog.client.producer.queue_tasks import QueueTask, finish_in
+from raftlog.client.producer.routes import EncodedBatch, Pending
+from raftlog.client.producer.transaction_manager import TransactionManager
+from raftlog.config import ProducerConfig
+from raftlog.errors import (
+    BufferFull,
+    CommitInDoubt,
+    DeliveryFailed,
+    InvalidTransaction,
+    RaftlogError,
+    StaleMember,
+)
+
+if TYPE_CHECKING:
+    from raftlog.client.consumer.sync_consumer import Consumer
+    from raftlog.record.arrow import Column
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+log = logging.getLogger("raftlog.client")
+
+
+class Producer(Handle):
+    """Sends records to topics. Thread-safe, and created by :meth:`raftlog.Log.producer`."""
+
+    def __init__(self, owner: HasProcessClient, client: ProcessClient, config: ProducerConfig) -> None:
+        super().__init__("producer")
+        self._owner = owner  # keep the Log alive: it closes its connections when garbage-collected
+        io = self._io = client.io
+        self._core = ProducerCore(client.cluster, config, io.loop, io.loop.call_soon_threadsafe)
+        self._current_transaction: weakref.ref[Transaction] | None = None
+        """A weak reference to the current transaction, or None if the last one has ended."""
+        if self._core.transactions is not None:  # fence the previous owner of the transactional id
+            io.call(self._core.transactions.recover(self._core.max_block_s))
+        elif ending.has_begun:
+            self._end()
+
+    def send(
+        self,
+        topic: str,
+        value: Any,
+        key: Any = None,
+        headers: Iterable[tuple[str, bytes | None]] = (),
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> Delivery:
+        """Buffer one record, and return its Delivery.
+
+        This method blocks only while the buffer is full, or while the topic's partitions are looked up for
+        the first time.
+
+        Args:
+            topic: The name of an existing topic.
+            value: Bytes, or an object for ``value_serializer``. None is a tombstone.
+            key: Bytes, or an object for ``key_serializer``. Records with equal keys go to the same partition,
+                in order.
+            headers: Pairs of (str, bytes or None).
+            partition: Send the record to this partition, regardless of its key.
+            timestamp_ms: The timestamp in milliseconds since the epoch. The default is now.
+
+        Raises:
+            InvalidRecord, SerializationError, RecordTooLarge: The record was not buffered.
+            UnknownTopic, InvalidTopic, UnknownPartition: The topic or partition does not exist.
+            BufferFull: The buffer stayed full for ``max_block_ms``. Inside a Delivery's callback, this is
+                raised without waiting.
+            InvalidTransaction: This producer has a transactional id, but no transaction is open.
+            Closed, UseAfterFork: This producer is closed, or belongs to the parent process.
+        """
+        if not self._usable:
+            self._check_open()
+            return self._deliver_now(Producer.send, topic, value, key, headers, partition, timestamp_ms)
+        result = self._core.send(topic, value, key, headers, partition, timestamp_ms)
+        if type(result) is Delivery:
+            return result
+        assert isinstance(result, Pending), "a record is buffered or pending"
+        return self._wait_and_send(result)
+
+    def _wait_and_send(self, pending: Pending) -> Delivery:
+        core = self._core
+        deadline = Deadline(core.max_block_s)
+        while True:
+            if pending.needs_topic and self._io.is_current():
+                return core.deferred_sends.send(pending)
+            if pending.needs_topic:
+                self._load_topic(pending.topic, deadline)
+            else:
+                self._wait_for_room(deadline)
+            result = core.resume(pending)
+            if isinstance(result, Delivery):
+                return result
+            pending = result
+
+    def _wait_for_room(self, deadline: Deadline) -> None:
+        core = self._core
+        if self._io.is_current():
+            raise BufferFull(
+                "the producer's buffer is full, and a callback on the I/O thread may not wait for room"
+            )
+        if not block_until(core.accumulator.when_room, deadline.left()) or deadline.over():
+            raise core.buffer_full()
+
+    def _load_topic(self, topic: str, deadline: Deadline) -> None:
+        left = deadline.left()
+        assert left is not None, "max_block_ms is a number"
+        self._io.call(self._core.load_topic(topic, left))
+
+    def send_batch(
+        self,
+        topic: str,
+        values: Sequence[Any] | Column,
+        keys: Sequence[Any] | Column | None = None,
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> BatchDelivery:
+        """Buffer many records at once, which is several times faster than calling ``send`` for each.
+
+        Without keys, whole batches go to the partitions in rotation. With keys, each record goes to its key's
+        partition. All records get the same timestamp, and no headers.
+
+        Args:
+            topic: The name of an existing topic.
+            values: A list of values as for ``send``, an iterator of such values (which is sent in chunks), or
+                a column. A column is an Arrow array or chunked array of binary or string type (null is a
+                tombstone), or a numpy array in which ``values[i].tobytes()`` is a record's value. Columns
+                require ``raftlog[data]``, bypass the serializers, and need no Python call per row.
+            keys: One key per value, as a list or a column. With None, no record has a key.
+            partition: Send all records to this partition.
+            timestamp_ms: The timestamp in milliseconds since the epoch. The default is now.
+
+        Raises:
+            Any error that :meth:`send` raises. After BufferFull, some of the batches may already have been
+            sent.
+        """
+        self._check_open()
+        if not self._usable:
+            return self._deliver_now(Producer.send_batch, topic, values, keys, partition, timestamp_ms)
+        core = self._core
+        deadline = Deadline(core.max_block_s)
+        if not core.knows_topic(topic):
+            if self._io.is_current():
+                return core.deferred_sends.send_batch(topic, values, keys, partition, timestamp_ms)
+            self._load_topic(topic, deadline)
+        split = core.split(topic, values, keys, partition, timestamp_ms)
+        return BatchDelivery([self._buffer(each) for each in split])
+
+    def _buffer(self, encoded: EncodedBatch) -> ProducerBatch:
+        """Buffer an encoded batch, blocking while the buffer is full."""
+        core = self._core
+        deadline = Deadline(core.max_block_s)
+        while (batch := core.buffer_batch(encoded)) is None:
+            self._wait_for_room(deadline)
+        return batch
+
+    def _send_encoded(self, topic: str, partition: int | None, encoded: bytes, records: int) -> BatchDelivery:
+        """Send a batch that another process has encoded. If ``partition`` is None, the producer chooses one.
+
+        Raises:
+            Any error that :meth:`send_batch` raises.
+        """
+        core = self._core
+        if not core.knows_topic(topic):
+            self._load_topic(topic, Deadline(core.max_block_s))
+        return BatchDelivery([self._buffer(core.encoded_elsewhere(topic, partition, encoded, records))])
+
+    def transaction(self) -> Transaction:
+        """Create a transaction. Readers of committed records see either all of its records or none::
+
+            with producer.transaction() as txn:
+                txn.send("orders", value)
+                txn.send_offsets(consumer)
+
+        Raises:
+            ConfigError: This producer has no transactional id.
+        """
+        self._check_open()
+        self._manager  # noqa: B018  raises ConfigError if there is none
+        return Transaction(self)
+
+    @property
+    def _manager(self) -> TransactionManager:
+        return self._core.transaction_manager
+
+    def flush(self, timeout: float | None = None) -> None:
+        """Send all buffered records now, and block until each is acknowledged or has failed.
+
+        Args:
+            timeout: The timeout in seconds. With None, the wait is limited only by ``delivery_timeout_ms``.
+
+        Raises:
+            DeliveryFailed: Records have failed, and their results were never checked. Each failure is
+                reported once.
+            RequestTimeout: Some records are still in flight. Their delivery continues.
+        """
+        self._check_open()
+        self._flush(timeout)
+
+    def _flush(self, timeout: float | None) -> None:
+        self._wait_for_all(timeout)
+        self._core.raise_failures()
+
+    def _wait_for_all(self, timeout: float | None) -> None:
+        core = self._core
+        core.accumulator.inbox.check_may_block()
+        batches: list[Completion] = []
+        if not block_until(partial(core.accumulator.when_flushed, batches), timeout):
+            raise core.not_delivered(sum(batch.count for batch in batches if not batch.done), timeout)
+
+    def _count_unacknowledged(self) -> int:
+        """Count the records that are in flight, plus the failed records that ``flush`` would report.
+
+        The failures then count as reported, so ``flush`` does not raise them again.
+        """
+
+        async def count() -> int:
+            in_flight = self._core.accumulator.count_unresolved()
+            try:
+                self._core.raise_failures()
+            except DeliveryFailed as error:
+                return in_flight + int(error.details.get("count", 0))
+            return in_flight
+
+        return self._io.call(count())
+
+    def close(self, timeout: float | None = None) -> None:
+        """Flush and close the producer, dropping any records that are not delivered within ``timeout``
+        seconds.
+
+        An open transaction is aborted. Closing twice does nothing. If the calling thread is interrupted,
+        closing continues in the background.
+
+        Raises:
+            Any error that :meth:`flush` raises.
+        """
+        core = self._core
+        if core.closed or not self._is_of_this_process():
+            self._begin_close()
+            return
+        self._begin_close()
+        if self._io.is_current():
+            self._io.spawn(core.leave())
+        core.accumulator.inbox.check_may_block()
+        self._io.call(core.close(timeout), keep=True)
+        if core.transactions is None:
+            core.raise_failures()
+
+    def _end(self) -> None:
+        """Switch to synchronous delivery at process exit, because no later flush will happen.
+
+        A transactional producer is closed instead. See
+        :class:`raftlog.client.cluster.process_client.Closable`.
+        """
+        self._usable = False
+        self._closed = self._core.transactions is not None
+
+    def _about(self) -> str:
+        return self._core.about()
+
+    def _check_open(self) -> None:
+        if self._closed or not ending.has_begun or not self._is_of_this_process():
+            super()._check_open()
+
+    def _deliver_now(
+        self, send: Callable[Concatenate[Producer, P], T], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Call ``send`` on a temporary producer, and wait for delivery. This is used during process exit."""
+        seconds = ending.patience.left()
+        config = self._core.config.model_copy(update={"max_block_ms": int(seconds * 1000)})
+        producer = Producer(self._owner, self._owner._connected(), config)
+        producer._usable = True
+        try:
+            return send(producer, *args, **kwargs)
+        finally:
+            with ending.patience:
+                producer.close(seconds)
+
+    def __enter__(self) -> Self:
+        self._check_open()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        with leaving(error):
+            self.close()
+
+    def __del__(self) -> None:
+        """Deliver the buffered records in the background, so that a function can create a producer, send and
+        return.
+        """
+        core: ProducerCore | None = getattr(self, "_core", None)
+        if core is None or core.closed or not self._is_of_this_process():
+            return
+        if self._usable and not core.has_owner:
+            warn_of_dropped(self, core)
+        self._io.spawn(core.leave())
+
+
+class Transaction:
+    """One transaction of a producer, created by :meth:`Producer.transaction`.
+
+    Leaving the ``with`` block commits the transaction. An exception in the block aborts it and propagates.
+    """
+
+    def __init__(self, producer: Producer) -> None:
+        self._producer = producer
+        self._interrupted = False
+        """True if the user's thread was interrupted in a call that changes the transaction. The next call
+        must then find out how far that call got.
+        """
+        self._commit_unreported = False
+        """True if the commit succeeded, but the call was interrupted before it could return to the user."""
+
+    def _run(self, work: Coroutine[Any, Any, None], keep: bool = False) -> None:
+        try:
+            self._producer._io.call(work, keep=keep)
+        except RaftlogError:
+            raise
+        except BaseException:  # such as Ctrl-C; re-raised below
+            self._interrupted = True
+            raise
+
+    def begin(self) -> Self:
+        """Begin the transaction, as entering a ``with`` block does.
+
+        If the previous transaction failed and has not been aborted yet, it is aborted first.
+
+        Raises:
+            InvalidTransaction: The producer has another open transaction.
+            ProducerFenced: Another producer has taken over the transactional id.
+            ConnectionLost, RequestTimeout, ConcurrentTransactions: The transaction could not begin within
+            ``max_block_ms``.
+        """
+        self._producer._check_open()
+        self._run(self._begin())
+        return self
+
+    async def _begin(self) -> None:
+        """Begin the transaction on the event loop, where all changes to a transaction are made."""
+        producer, manager = self._producer, self._producer._manager
+        if producer._current_transaction is not None:
+            before = producer._current_transaction()
+            # Clean up the previous transaction if the user cannot end it: either it was garbage-collected, or
+            # a call was interrupted and the user may not know that it began.
+            if before is None or before._interrupted:
+                await manager.clean_up_interrupted()
+        self._interrupted = self._commit_unreported = False
+        while not manager.begin():
+            await manager.recover(producer._core.max_block_s)
+        producer._current_transaction = weakref.ref(self)
+
+    def send(
+        self,
+        topic: str,
+        value: Any,
+        key: Any = None,
+        headers: Iterable[tuple[str, bytes | None]] = (),
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> Delivery:
+        """Buffer one record in the transaction, like :meth:`Producer.send`.
+
+        Readers of committed records see the record once the transaction has committed.
+
+        Raises:
+            TransactionAborted, TransactionTimedOut, ProducerFenced, InvalidTransaction: The transaction
+            accepts no more records.
+            Any error that :meth:`Producer.send` raises.
+        """
+        producer = self._producer
+        current = producer._current_transaction
+        if current is None or current() is not self:  # _is_current, inlined to save two calls per record
+            self._check_current()
+        return producer.send(topic, value, key, headers, partition, timestamp_ms)
+
+    def send_batch(
+        self,
+        topic: str,
+        values: Sequence[Any] | Column,
+        keys: Sequence[Any] | Column | None = None,
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> BatchDelivery:
+        """Buffer many records in the transaction, like :meth:`Producer.send_batch`."""
+        self._check_current()
+        return self._producer.send_batch(topic, values, keys, partition, timestamp_ms)
+
+    def send_offsets(self, consumer: Consumer) -> None:
+        """Commit the consumer's positions as part of the transaction.
+
+        The records that the consumer has returned count as consumed if, and only if, the transaction commits.
+
+        Args:
+            consumer: A consumer that is a member of a group.
+
+        Raises:
+            StaleMember: The consumer was removed from the group, or has lost a partition. Abort the
+                transaction.
+            TransactionAborted: The coordinator found the consumer to be stale, or the transaction has failed.
+            ConfigError: The consumer has no group.
+            InvalidTransaction: The transaction is not open.
+        """
+        self._check_current()
+        try:
+            member, positions = positions_of(consumer)
+        except StaleMember as error:
+            self._producer._io.call(self._producer._manager.fail(error))
+            raise
+        self._producer._io.call(self._producer._manager.send_offsets(member, positions))
+
+    def finish(self, *tasks: QueueTask) -> None:
+        """Finish queue tasks as part of the transaction, so that they are done if, and only if, it commits.
+
+        The ``result`` of each task, if set, is written in the same transaction.
+
+        Args:
+            tasks: Tasks returned by a :class:`raftlog.Queue`.
+
+        Raises:
+            InvalidRecord, SerializationError, RecordTooLarge: A result cannot be written.
+            TaskLost: One of the tasks now belongs to another worker, or has already ended. Abort the
+                transaction.
+            TransactionAborted: A broker found that a task was lost, or the transaction has failed.
+            InvalidTransaction: The transaction is not open.
+        """
+        self._check_current()
+        self._producer._io.call(finish_in(self._producer._core, tasks))
+
+    def commit(self, timeout: float | None = None) -> None:
+        """Deliver all records, and commit the transaction.
+
+        When this method returns, the commit is decided and durable. Readers of committed records see the
+        records a moment later, once the commit marker has reached each partition.
+
+        Args:
+            timeout: Seconds to wait for the coordinator's response. The default is ``delivery_timeout_ms``.
+
+        Raises:
+            TransactionAborted: The transaction failed or timed out (TransactionTimedOut), and readers of
+                committed records will see none of its records. The error's cause gives the reason. Abort the
+                transaction, or just begin the next one.
+            CommitInDoubt: The coordinator did not respond. Commit again to learn the outcome.
+            ProducerFenced: Another producer has taken over the transactional id, and this transaction was
+                aborted. If the error is ``indeterminate``, the transaction may have committed before the
+                takeover.
+        """
+        if self._commit_unreported:
+            self._commit_unreported = False
+            return
+        self._check_current()
+        self._run(self._commit(timeout), keep=True)
+        self._commit_unreported = False
+
+    async def _commit(self, timeout: float | None) -> None:
+        manager = self._producer._manager
+        if self._interrupted and manager.ending is not None:
+            await asyncio.wait([manager.ending])
+            if self._commit_unreported:
+                return
+        await manager.commit(timeout)
+        self._commit_unreported = True
+        self._producer._current_transaction = None
+
+    def abort(self, timeout: float | None = None) -> None:
+        """Abort the transaction, so that readers of committed records see none of its records.
+
+        Args:
+            timeout: Seconds to wait for the coordinator's response. The default is 10.
+
+        Raises:
+            ConnectionLost, RequestTimeout: The coordinator did not respond. Try again, or let the next
+                ``begin`` or the transaction's timeout abort it.
+            ProducerFenced: Another producer has taken over the transactional id, and this transaction was
+                aborted.
+        """
+        self._check_current()
+        self._run(self._abort(timeout), keep=True)
+
+    async def _abort(self, timeout: float | None) -> None:
+        manager = self._producer._manager
+        if self._interrupted and manager.ending is not None:
+            await asyncio.wait([manager.ending])
+        if self._is_current():
+            await manager.abort(timeout)
+            self._producer._current_transaction = None
+
+    def _is_current(self) -> bool:
+        current = self._producer._current_transaction
+        return current is not None and current() is self
+
+    def _check_current(self) -> None:
+        if not self._is_current():
+            raise InvalidTransaction(
+                "this transaction has not begun, or has already ended", hint="begin a new transaction"
+            )
+
+    def __enter__(self) -> Self:
+        return self.begin()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if not self._is_current():
+            return  # the with block already committed or aborted
+        try:
+            if error is not None:
+                self._abort_quietly()
+            else:
+                self.commit()
+        except CommitInDoubt:
+            raise
+        except RaftlogError:
+            self._abort_quietly()
+            raise
+        except BaseException:  # such as Ctrl-C; re-raised below
+            self._interrupted = True
+            raise
+
+    def _abort_quietly(self) -> None:
+        """Abort the transaction, and only log a failure so that it does not hide the original exception."""
+        try:
+            self.abort()
+        except RaftlogError as failure:
+            log.info(
+                "could not abort a transaction; it will be aborted on timeout or by the next transaction: %s",
+                failure,
+            )
+
+    def __reduce__(self) -> Never:
+        raise not_picklable("a Transaction", "the Log instead, and create the producer where it is used")

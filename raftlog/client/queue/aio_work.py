@@ -1,0 +1,152 @@
+"""Implements ``queue.work`` for ``raftlog.aio``, with asyncio tasks that each process one task at a time.
+
+A regular function is called on a thread, so that it cannot block the client's heartbeats. The thread is a
+daemon, so a task that overruns the stop timeout cannot keep the process alive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol
+
+from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
+from raftlog.client.queue.core import QueueCore
+from raftlog.client.queue.receiver import TaskReceiver
+from raftlog.client.queue.running import (
+    FLUSH_GRACE_S,
+    INTERRUPT_GRACE_S,
+    RUN_ALONE_WAIT_S,
+    Function,
+    RunningTasks,
+    final_flush,
+)
+from raftlog.client.queue.stop_signals import Stoppable, stopped_by_signals
+from raftlog.client.queue.task import Task
+from raftlog.errors import Closed, RaftlogError
+
+
+class WorkableQueue(Stoppable, Protocol):
+    """The parts of :class:`raftlog.aio.Queue` that this module uses."""
+
+    _core: QueueCore
+    _changed: Waiters
+
+    async def _iteration(self) -> tuple[AsyncIterator[Task], TaskReceiver] | None: ...
+
+    async def flush(self, timeout: float | None = None) -> None: ...
+
+
+class AioWork:
+    """Calls a function for each task of a queue, on the running event loop. This is the asyncio counterpart
+    of :class:`~raftlog.client.queue.sync_work.WorkThreads`.
+    """
+
+    def __init__(self, queue: WorkableQueue, fn: Function, count: int) -> None:
+        self._queue = queue
+        self._fn = fn
+        self._is_async = inspect.iscoroutinefunction(fn)
+        self._count = count
+        self._loop = asyncio.get_running_loop()
+        self._running = RunningTasks(queue._core, self._loop.call_soon, queue._changed, None)
+        self._workers: list[asyncio.Task[None]] = []
+        self._error: Exception | None = None
+        """The error that stopped the queue, if any. :meth:`run` raises it."""
+
+    async def run(self, stop_timeout: float | None) -> int:
+        """Process tasks until the queue is stopped. See :meth:`raftlog.aio.Queue.work`."""
+        with stopped_by_signals(self._queue):
+            self._workers = [self._loop.create_task(self._work(not each)) for each in range(self._count)]
+            try:
+                await self._wait(self._running.is_stopped, None)
+                cut_off = await self._stop(stop_timeout, FLUSH_GRACE_S)
+            except (asyncio.CancelledError, KeyboardInterrupt):
+                with suppress(RaftlogError):
+                    await self._stop(0.0, INTERRUPT_GRACE_S)
+                raise
+        if self._error is not None:
+            raise self._error
+        return cut_off
+
+    async def _stop(self, timeout: float | None, flush_grace_s: float) -> int:
+        self._queue.stop()
+        self._running.log_stopping(timeout)
+        flush_deadline = Deadline(None if timeout is None else timeout + flush_grace_s, self._loop.time)
+        await self._wait(self._running.is_empty, timeout)
+        left = self._running.cut_off(0.0)
+        for each in self._workers:
+            each.cancel()
+        with final_flush(left):
+            await self._queue.flush(flush_deadline.left())
+        await asyncio.wait(self._workers, timeout=INTERRUPT_GRACE_S)
+        return len(left)
+
+    async def _wait(self, condition: Callable[[], bool], timeout: float | None) -> None:
+        deadline = Deadline(timeout, self._loop.time)
+        while not condition() and await wait_until(partial(self._running.when, condition), deadline.left()):
+            pass
+
+    async def _work(self, is_first: bool) -> None:
+        running = self._running
+        try:
+            while not running.is_stopped():
+                await self._wait(running.may_start_tasks, None)
+                await self._iterate(logs_start=is_first and not running.has_paused)
+        except Closed:
+            pass
+        except Exception as error:  # noqa: BLE001  run() raises it
+            self._error = self._error or error
+        finally:
+            self._queue.stop()
+
+    async def _iterate(self, *, logs_start: bool) -> None:
+        """Process tasks until the queue is stopped or closed, or a task has to run alone."""
+        running, iteration = self._running, await self._queue._iteration()
+        if iteration is None:
+            return
+        if logs_start:
+            running.log_started(self._count)
+        tasks, receiver = iteration
+        running.receivers.add(receiver)
+        try:
+            async for task in tasks:
+                if not running.admit(task):
+                    return
+                try:
+                    await self._do(task)
+                finally:
+                    running.leave(task)
+        finally:
+            running.receivers.discard(receiver)
+
+    async def _do(self, task: Task) -> None:
+        running = self._running
+        if running.must_run_alone(task):
+            await self._wait(running.is_alone, RUN_ALONE_WAIT_S)
+            with suppress(RaftlogError):  # if the flush fails, some tasks may be repeated
+                await self._queue.flush(RUN_ALONE_WAIT_S)
+            if running.is_stopped():
+                return
+        work = running.call(self._fn, task) if self._is_async else await self._call_on_thread(task)
+        if work is not None:
+            await running.watch(task, work)
+
+    async def _call_on_thread(self, task: Task) -> Awaitable[Any] | None:
+        called: list[Awaitable[Any] | None] = []
+        ended = asyncio.Event()
+
+        def call() -> None:
+            try:
+                called.append(self._running.call(self._fn, task))
+            finally:
+                with suppress(RuntimeError):  # the event loop is already closed
+                    self._loop.call_soon_threadsafe(ended.set)
+
+        threading.Thread(None, contextvars.copy_context().run, "raftlog-task", (call,), daemon=True).start()
+        await ended.wait()
+        return called[0]

@@ -1,0 +1,230 @@
+"""Implements ``queue.work`` for the blocking queue, with threads that each process one task at a time.
+
+The threads are daemons, so a task that overruns the stop timeout cannot keep the process alive. Coroutines
+run on one separate event loop while their threads wait, so they cannot block the client's heartbeats.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import logging
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from typing import Any, Final, Protocol
+
+from raftlog.client.cluster.io_thread import IoThread
+from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
+from raftlog.client.queue.core import QueueCore
+from raftlog.client.queue.receiver import TaskReceiver
+from raftlog.client.queue.running import (
+    FLUSH_GRACE_S,
+    INTERRUPT_GRACE_S,
+    RUN_ALONE_WAIT_S,
+    FailureHandler,
+    Function,
+    RunningTasks,
+    final_flush,
+)
+from raftlog.client.queue.stop_signals import Stoppable, stopped_by_signals
+from raftlog.client.queue.task import Task
+from raftlog.errors import Closed, RaftlogError
+
+log = logging.getLogger("raftlog.client")
+
+PAUSE_S_MAX: Final = 60.0
+"""Maximum backoff after an error, for threads that retry instead of stopping the queue."""
+
+
+class WorkableQueue(Stoppable, Protocol):
+    """The parts of :class:`raftlog.Queue` that this module uses."""
+
+    _core: QueueCore
+    _io: IoThread
+    _changed: Waiters
+
+    def _iteration(self) -> tuple[Iterator[Task], TaskReceiver] | None: ...
+
+    def flush(self, timeout: float | None = None) -> None: ...
+
+
+class WorkThreads:
+    """Calls a function for each task of a queue on a pool of threads, until the queue is stopped or closed.
+
+    Args:
+        queue: the queue to process.
+        fn: the function to call; see :meth:`raftlog.Queue.work`.
+        count: the number of threads.
+        failed: settles a task whose function raised; see :class:`~raftlog.client.queue.running.RunningTasks`.
+        retries_on_error: if true, log errors from the queue and retry with backoff. Otherwise such an error
+            stops the queue.
+    """
+
+    def __init__(
+        self,
+        queue: WorkableQueue,
+        fn: Function,
+        count: int,
+        failed: FailureHandler | None = None,
+        *,
+        retries_on_error: bool = False,
+    ) -> None:
+        self._queue = queue
+        self._fn = fn
+        self._count = count
+        self._outlasts_errors = retries_on_error
+        self._running = RunningTasks(queue._core, queue._io.call_soon, queue._changed, failed)
+        self._coroutines = _Coroutines()
+        self._error: Exception | None = None
+        """The error that stopped the queue, if any. :meth:`run` raises it."""
+
+    def run(self, stop_timeout: float | None) -> int:
+        """Process tasks until the queue is stopped. See :meth:`raftlog.Queue.work`."""
+        with stopped_by_signals(self._queue):
+            try:
+                self.start()
+                self._wait(self._running.is_stopped, None)
+                cut_off = self.stop(stop_timeout)
+            except RaftlogError:  # raised by stop(), so the queue is already stopped
+                raise
+            except BaseException:  # re-raised below
+                with suppress(RaftlogError):
+                    self.stop(0.0, flush_grace_s=INTERRUPT_GRACE_S)
+                raise
+        if self._error is not None:
+            raise self._error
+        return cut_off
+
+    def start(self) -> None:
+        """Start the threads, and return without waiting for them."""
+        for number in range(self._count):
+            name = f"raftlog-task-{number}"
+            threading.Thread(target=self._work, args=(not number,), name=name, daemon=True).start()
+
+    def stop(self, timeout: float | None, delay: float = 0.0, flush_grace_s: float = FLUSH_GRACE_S) -> int:
+        """Stop the queue, and wait up to ``timeout`` seconds for the running tasks.
+
+        Return the number of tasks that did not finish in time. Other workers can restart them after ``delay``
+        seconds.
+
+        Raises:
+            RequestTimeout: the task outcomes were not committed within ``flush_grace_s`` seconds after the
+                timeout.
+            PermissionDenied: see :meth:`raftlog.Queue.flush`.
+        """
+        self._queue.stop()
+        self._running.log_stopping(timeout)
+        flush_deadline = Deadline(None if timeout is None else timeout + flush_grace_s)
+        self._wait(self._running.is_empty, timeout)
+        left = self._running.cut_off(delay)
+        self._coroutines.cancel()
+        with final_flush(left):
+            self._queue.flush(flush_deadline.left())
+        self._coroutines.join(INTERRUPT_GRACE_S)
+        return len(left)
+
+    def _wait(self, condition: Callable[[], bool], timeout: float | None) -> None:
+        deadline = Deadline(timeout)
+        while not condition() and not deadline.over():
+            block_until(partial(self._running.when, condition), deadline.left())
+
+    def _work(self, is_first: bool) -> None:
+        running, pause = self._running, 1.0
+        try:
+            while not running.is_stopped():
+                self._wait(running.may_start_tasks, None)
+                began = monotonic()
+                try:
+                    self._iterate(logs_start=is_first and not running.has_paused)
+                except Closed:
+                    return
+                except RaftlogError as error:
+                    if not self._outlasts_errors:
+                        raise
+                    if monotonic() - began > PAUSE_S_MAX:
+                        pause = 1.0
+                    if is_first:
+                        log.warning(
+                            "cannot receive tasks from %s, retrying in %.0f s: %s", self._queue, pause, error
+                        )
+                    self._wait(running.is_stopped, pause)
+                    pause = min(2 * pause, PAUSE_S_MAX)
+        except Exception as error:  # noqa: BLE001  run() raises it
+            self._error = self._error or error
+        finally:
+            self._queue.stop()
+
+    def _iterate(self, *, logs_start: bool) -> None:
+        """Process tasks until the queue is stopped or closed, or a task has to run alone."""
+        running, iteration = self._running, self._queue._iteration()
+        if iteration is None:
+            return
+        if logs_start:
+            running.log_started(self._count)
+        tasks, receiver = iteration
+        running.receivers.add(receiver)
+        try:
+            for task in tasks:
+                if not running.admit(task):
+                    return
+                try:
+                    self._do(task)
+                finally:
+                    running.leave(task)
+        finally:
+            running.receivers.discard(receiver)
+
+    def _do(self, task: Task) -> None:
+        running = self._running
+        if running.must_run_alone(task):
+            self._wait(running.is_alone, RUN_ALONE_WAIT_S)
+            with suppress(RaftlogError):  # if the flush fails, some tasks may be repeated
+                self._queue.flush(RUN_ALONE_WAIT_S)
+            if running.is_stopped():
+                return
+        work = running.call(self._fn, task)
+        if work is not None:
+            self._coroutines.run(partial(running.watch, task, work))
+
+
+class _Coroutines:
+    """Runs coroutines on an event loop in a background thread, which starts on first use."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._started: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
+        self._is_cancelled = False
+
+    def run(self, make: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run the coroutine that ``make`` returns, and block until it finishes or is cancelled."""
+        with self._lock:
+            if self._is_cancelled:
+                return
+            if self._started is None:
+                loop = asyncio.new_event_loop()
+                self._started = loop, threading.Thread(None, _run, "raftlog-async", (loop,), daemon=True)
+                self._started[1].start()
+            running = asyncio.run_coroutine_threadsafe(make(), self._started[0])
+        with suppress(concurrent.futures.CancelledError):
+            running.result()
+
+    def cancel(self) -> None:
+        """Cancel the running coroutines and shut down the event loop."""
+        with self._lock:
+            if self._started is not None and not self._is_cancelled:
+                self._started[0].call_soon_threadsafe(self._started[0].stop)
+            self._is_cancelled = True
+
+    def join(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds for the event loop's thread to exit."""
+        if self._started is not None:
+            self._started[1].join(timeout)
+
+
+def _run(loop: asyncio.AbstractEventLoop) -> None:
+    # On exit, the runner cancels all asyncio tasks and waits for them.
+    with asyncio.Runner(loop_factory=lambda: loop):
+        loop.run_forever()

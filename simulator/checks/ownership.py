@@ -1,0 +1,70 @@
+"""One owner per partition: what the group coordinator has recorded, compared with what members really
+consume.
+
+A member that has to give up a partition tells the coordinator when it has stopped. Only then may the
+coordinator assign the partition to another member. If a late copy of a message or a bug makes it assign the
+partition earlier, two members consume it. Clients do not notice that, but the simulator sees both sides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from raftlog.broker.coordinators.group_replica import GroupReplica
+from raftlog.state.groups import Group, Key, Member, keys_of
+from simulator.checks.observed_state import GroupKey, Violation
+
+
+class Ownership:
+    """Checks the partition owners of all groups of a cluster.
+
+    Attributes:
+        holds: member id -> the partitions that its consumer holds now. Empty for unknown members.
+    """
+
+    def __init__(self) -> None:
+        self.holds: Callable[[str], Iterable[Key]] = lambda _: ()
+        self._last: dict[GroupKey, tuple[int, dict[str, Group]]] = {}
+        """The newest state of each ``__groups`` partition that any replica has applied."""
+        self._epochs: dict[str, int] = {}
+
+    def applied(self, replica: GroupReplica) -> None:
+        """Check the groups after a replica has applied an entry.
+
+        Raises:
+            Violation: two members own a partition, or it counts as released while its member still holds it;
+                or a group's epoch, the generation of a classic group, decreased.
+        """
+        spec, machine = replica.log.spec, replica.machine
+        index, before = self._last.get((spec.topic_id, spec.partition), (0, {}))
+        if machine.applied_index <= index:
+            return
+        self._last[spec.topic_id, spec.partition] = machine.applied_index, dict(machine.groups)
+        try:
+            machine.check_invariants()
+        except AssertionError as error:
+            raise Violation(f"one owner: {error}") from error
+        for group_id, group in machine.groups.items():
+            last = self._epochs.get(group_id, 0)
+            if group.epoch < last:
+                raise Violation(f"generations: group {group_id} went from {last} to {group.epoch}")
+            self._epochs[group_id] = group.epoch
+        for group_id, old in before.items():
+            new = machine.groups.get(group_id)
+            if new is not None and new is not old:
+                for member in new.members.values():
+                    if member.member_id in old.members:
+                        self._check_released(group_id, old.members[member.member_id], member)
+
+    def _check_released(self, group_id: str, old: Member, new: Member) -> None:
+        if old is new:
+            return
+        released = {*keys_of(old.assigned), *keys_of(old.revoking)}
+        released.difference_update(keys_of(new.assigned), keys_of(new.revoking))
+        kept = released.intersection(self.holds(new.member_id)) if released else ()
+        if kept:
+            parts = sorted(partition for _, partition in kept)
+            raise Violation(
+                f"one owner: group {group_id} takes partitions {parts} for released, which member "
+                f"{new.member_id[:8]} still holds"
+            )

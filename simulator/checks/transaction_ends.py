@@ -1,0 +1,49 @@
+"""No transaction begins after its end: what the coordinators have recorded, compared with what is open in
+partitions.
+
+When all partitions have the marker of a transaction, its coordinator takes it for complete. If a late batch
+opened it again in a partition, nobody would end it, and readers of committed records would wait there until
+the producer's next abort.
+"""
+
+from __future__ import annotations
+
+from raftlog.broker.coordinators.transaction_replica import TransactionReplica
+from raftlog.broker.partitions.partition_replica import PartitionReplica
+from simulator.checks.observed_state import GroupKey, Violation
+
+
+class TransactionEnds:
+    """Checks the transactions of all partitions of a cluster."""
+
+    def __init__(self) -> None:
+        self._complete: dict[int, tuple[int, int]] = {}
+        """Producer id -> (epoch, number) of its last transaction that is complete."""
+        self._seen: dict[GroupKey, int] = {}
+        """The newest index of each partition that any replica has applied."""
+
+    def applied(self, replica: TransactionReplica | PartitionReplica) -> None:
+        """Check a partition after a replica has applied an entry, or learn what is complete.
+
+        Raises:
+            Violation: a transaction is open in the partition, and complete for its coordinator.
+        """
+        spec, machine = replica.log.spec, replica.machine
+        if machine.applied_index <= self._seen.get((spec.topic_id, spec.partition), 0):
+            return
+        self._seen[spec.topic_id, spec.partition] = machine.applied_index
+        if isinstance(replica, TransactionReplica):
+            for transaction in replica.machine.transactions.values():
+                ended = transaction.ended
+                if ended is not None and ended.is_complete:
+                    last = ended.identity.epoch, ended.number
+                    known = self._complete.get(ended.identity.producer_id, last)
+                    self._complete[ended.identity.producer_id] = max(known, last)
+            return
+        for producer_id, opened in replica.machine.open.items():
+            if (opened.epoch, opened.number) <= self._complete.get(producer_id, (-1, 0)):
+                raise Violation(
+                    f"ends of transactions: number {opened.number} of producer {producer_id}, epoch "
+                    f"{opened.epoch}, is complete, and open in {spec.topic}/{spec.partition} since offset "
+                    f"{opened.first_offset}"
+                )

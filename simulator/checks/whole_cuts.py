@@ -1,0 +1,112 @@
+"""Whether cuts are whole: each transaction, as far as its coordinator has decided it by then.
+
+For every cut it is known how far each log was. So the logs of the cluster that still runs say what a restore
+would have found (but for Kafka clients that keep their epoch, whose records do not tell their transactions
+apart):
+
+- a commit that is in the cut, and a record or position of that transaction that is not;
+- a marker that is in the cut, and the decision that it carries is not.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+from raftlog.archive.cuts import Group
+from raftlog.broker.replication.replica import Replica
+from raftlog.raft.types import Entry
+from raftlog.record.batch import BatchHeader
+from raftlog.record.control import decode_marker
+from raftlog.record.frame import BATCH, COMMAND, FRAME_HEADER_BYTES
+from raftlog.state import groups, transactions
+from simulator.environment.sim_cluster import SimCluster
+
+_READ_BYTES: Final = 1 << 20
+
+
+class Event(NamedTuple):
+    """What a log has of a transaction."""
+
+    group: Group
+    at: int
+    """Index of the log entry."""
+    is_end: bool
+    """A marker, and not a record or a position."""
+    commit: bool = False
+
+
+class Transactions:
+    """All that the logs of a cluster have of transactions."""
+
+    def __init__(self) -> None:
+        self.decisions: dict[tuple[int, int], Event] = {}
+        """(producer id, epoch) -> its coordinator's decision."""
+        self.events: dict[tuple[int, int], list[Event]] = defaultdict(list)
+        self._classic: set[tuple[int, int]] = set()
+
+    @classmethod
+    async def read(cls, cluster: SimCluster) -> Transactions:
+        """Read the logs of all leaders."""
+        found = cls()
+        for replica in _leaders(cluster):
+            spec, log = replica.log.spec, replica.log
+            index, end = log.first_index, replica.machine.applied_index
+            while index <= end:
+                for entry in await log.entries(index, end + 1, _READ_BYTES):
+                    found._note((spec.topic_id, spec.partition), spec.topic, entry)
+                    index = entry.index + 1
+        return found
+
+    def _note(self, group: Group, topic: str, entry: Entry) -> None:
+        if entry.kind == BATCH:
+            header = BatchHeader.parse(entry.frame, FRAME_HEADER_BYTES)
+            if header.is_control:
+                marker = decode_marker(entry.payload, header)
+                end = Event(group, entry.index, True, marker.commit)
+                self.events[marker.producer_id, marker.epoch].append(end)
+            elif header.is_transactional:
+                self.events[header.producer_id, header.producer_epoch].append(
+                    Event(group, entry.index, False)
+                )
+        elif entry.kind == COMMAND and topic == "__transactions":
+            command: Any = transactions.decode_command(entry.payload)
+            ended = getattr(getattr(command, "transaction", None), "ended", None)
+            if isinstance(command, transactions.PutNumberedTransaction) and ended is not None:
+                self._classic.add(tuple(ended.identity))
+            if ended is not None:
+                decision = Event(group, entry.index, True, ended.commit)
+                self.decisions.setdefault(tuple(ended.identity), decision)
+        elif entry.kind == COMMAND and topic == "__groups":
+            command = groups.CODEC.decode(entry.payload)
+            if isinstance(command, groups.StageOffsets):
+                self.events[command.producer_id, command.epoch].append(Event(group, entry.index, False))
+            elif isinstance(command, groups.EndOffsets):
+                end = Event(group, entry.index, True, command.commit)
+                self.events[command.producer_id, command.epoch].append(end)
+
+    def torn_in(self, ends: Mapping[Group, int]) -> str:
+        """What is torn in a cut; empty: nothing is.
+
+        Args:
+            ends: group -> index of the last log entry in the cut.
+        """
+        for identity, decision in self.decisions.items():
+            if identity in self._classic:
+                continue
+            is_decided = decision.at <= ends.get(decision.group, 0)
+            for event in self.events[identity]:
+                is_there = event.at <= ends.get(event.group, 0)
+                if not event.is_end and is_decided and decision.commit and not is_there:
+                    return f"the commit of {identity} is there, and {event} is not"
+                if event.is_end and event.commit and is_there and not is_decided:
+                    return f"{event} of {identity} is there, and its decision is not"
+        return ""
+
+
+def _leaders(cluster: SimCluster) -> Iterator[Replica[Any]]:
+    for broker in cluster.brokers.values():
+        for replica in broker.replicas:
+            if replica.staged is not None and replica.log.spec.topic != "__metadata":
+                yield replica

@@ -1,0 +1,90 @@
+"""Clocks that are wrong and set right again, and a cluster that rests: what must not make anything expire.
+
+No broker can tell the time from its own wall clock. It may be wrong since the start, as on a machine without
+a clock battery, or for a moment. Then another broker leads, which has not seen that.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from simulator.environment.sim_cluster import broker_name
+
+if TYPE_CHECKING:
+    from simulator.faults.nemesis import Nemesis
+
+_HOUR_MS: Final = 3_600_000
+_DAY_MS: Final = 24 * _HOUR_MS
+_WRONG_MS: Final = (-400 * _DAY_MS, -_HOUR_MS, 90_000, 6 * _HOUR_MS, 10 * _DAY_MS)
+"""How far clocks are ahead."""
+REST_SECONDS: Final = (70.0, 900.0)
+"""Longer than anything may be idle in a run before it expires."""
+_HOUSEKEEPING_SECONDS: Final = 6.0
+"""In this time every leader has looked for what has expired."""
+
+
+def draw_clocks(rng: random.Random, brokers: int) -> tuple[int, ...]:
+    """How far each broker's clock is ahead at the start, in milliseconds: all of them the same, each for
+    itself, or none."""
+    same = rng.choice(_WRONG_MS)
+    return rng.choice([(), (same,) * brokers, tuple(rng.choice(_WRONG_MS) for _ in range(brokers))])
+
+
+class ClockFaults:
+    """Injects faults of clocks.
+
+    Args:
+        nemesis: the nemesis that this is a part of.
+    """
+
+    def __init__(self, nemesis: Nemesis) -> None:
+        self._nemesis = nemesis
+        self._cluster = nemesis.cluster
+        self.faults: dict[str, Callable[[int], None]] = {
+            "clock jump": self._jump,
+            "clock leap": self._leap,
+        }
+
+    def _jump(self, broker_id: int) -> None:
+        """The clock jumps, and runs fast or slow from then on."""
+        rng = self._nemesis.random
+        jump = rng.choice([-1, 1]) * rng.choice([50, 5_000, 3_600_000])
+        self._cluster.loop.adjust_clock(broker_name(broker_id), jump_ms=jump, drift=rng.uniform(-0.2, 0.2))
+
+    def _leap(self, broker_id: int) -> None:
+        """The clock is wrong for some seconds. Then others lead, who have not seen that."""
+        rng, loop = self._nemesis.random, self._cluster.loop
+        loop.set_clock(broker_name(broker_id), ahead_ms=rng.choice(_WRONG_MS))
+        loop.run_for(rng.uniform(0.0, 2 * _HOUSEKEEPING_SECONDS))
+        loop.set_clock(broker_name(broker_id))
+        loop.run_for(rng.uniform(0.0, _HOUSEKEEPING_SECONDS))
+        if broker_id in self._cluster.brokers:
+            self._nemesis.hand_over(broker_id)
+            loop.run_for(_HOUSEKEEPING_SECONDS)
+
+    def set_right(self) -> None:
+        """All clocks are right from now on."""
+        for broker_id in sorted(self._cluster.disks):
+            self._cluster.loop.set_clock(broker_name(broker_id))
+
+    def rest(self) -> None:
+        """Nothing runs for a while, brokers and clients alike. Some clocks are set meanwhile, rightly or
+        not."""
+        rng, loop = self._nemesis.random, self._cluster.loop
+        brokers = rng.sample(sorted(self._cluster.brokers), len(self._cluster.brokers))
+        names = [name for name in loop.running() if name not in map(broker_name, self._cluster.disks)]
+        for name in names:
+            loop.pause(name)
+        end = rng.choice([self._cluster.stop_broker, self._cluster.kill_broker])
+        for broker_id in brokers:
+            end(broker_id)
+        loop.run_for(rng.uniform(*REST_SECONDS))
+        for broker_id in rng.sample(brokers, rng.choice([0, len(brokers)])):
+            loop.set_clock(broker_name(broker_id), ahead_ms=rng.choice([0, 0, *_WRONG_MS]))
+        for broker_id in brokers:
+            self._nemesis.start(broker_id)
+        for name in names:
+            loop.resume(name)
+        loop.run_for(_HOUSEKEEPING_SECONDS)

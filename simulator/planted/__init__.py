@@ -1,0 +1,1 @@
+"""Bugs that are planted on purpose, to prove that the simulator finds them. Start with ``catalogue``."""

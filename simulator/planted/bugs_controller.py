@@ -1,0 +1,65 @@
+"""Planted bugs of the controller and of reassignments; see ``catalogue``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from simulator.planted.mutation import Mutation
+
+_FAULTS: Final = ("move", "drain", "add broker", "kill controller", "two controllers", "kill", "isolate")
+_LOSSES: Final = ("wipe", "move", "kill controller", "two controllers")
+_FIVE: Final[Mapping[str, Any]] = {"brokers": 5, "replication": 3}
+_FIVE_FAR_APART: Final[Mapping[str, Any]] = {**_FIVE, "latency": (0.01, 0.06)}
+"""With a high latency, other faults happen during a reassignment."""
+
+CONTROLLER: Final = (
+    Mutation(
+        "a replica is deleted before it has left its group",
+        "raftlog.state.image",
+        "return Partition(replicas, leaving, self.initial_members, self.version + 1)",
+        "return Partition(replicas, (), self.initial_members, self.version + 1)",
+        _FAULTS,
+        _FIVE,
+    ),
+    Mutation(
+        "a reassignment is reported as done too early",
+        "raftlog.broker.replication.reconfiguration",
+        "if wanted is None or wanted.is_reached(node.conf):",
+        "if wanted is None or wanted.is_reached(node.conf) or not self._reached():",
+        _FAULTS,
+        _FIVE,
+    ),
+    Mutation(
+        "a replica id is assigned twice",
+        "raftlog.state.metadata",
+        "self.next_replica_id += not replica_id",
+        "self.next_replica_id += not (replica_id or replicas[:-1])",
+        _FAULTS,
+        _FIVE,
+    ),
+    Mutation(
+        "a new replica starts with a configuration of its own",
+        "raftlog.state.image",
+        "return Partition(replicas, leaving, self.initial_members, self.version + 1)",
+        "return Partition(replicas, leaving, tuple(each for each, _ in replicas), self.version + 1)",
+        _FAULTS,
+        _FIVE,
+    ),
+    Mutation(
+        "the replicas of a lost broker are not replaced",
+        "raftlog.controller.reconcile",
+        "if _is_data_lost(broker_id, broker.node_id, observed):",
+        "if False:",
+        _LOSSES,
+        _FIVE,
+    ),
+    Mutation(
+        "a reassignment that waits for a lost broker is not changed",
+        "raftlog.controller.reconcile",
+        "if move.reason is Reason.LOST:  # redirect the move, which is stuck on a lost broker",
+        "if False:",
+        _LOSSES,
+        _FIVE_FAR_APART,
+    ),
+)

@@ -1,0 +1,236 @@
+"""Planted bugs of groups and transactions; see ``catalogue``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from simulator.planted.mutation import Mutation
+from simulator.workloads.pipeline_profile import PipelineProfile
+
+_FAULTS: Final = ("client crash", "client pause", "kill coordinator", "isolate", "leader transfer")
+_BUSY: Final = PipelineProfile(
+    partitions=2,
+    feeders=3,
+    shares_ids=False,
+    transactions=16,
+    workers=3,
+    timeout_ms=(2_000,),
+    session_timeout_ms=1_000,
+    rebalance_timeout_ms=2_000,
+    stall=0.1,
+    late_duplicates=True,
+    large_values=0.4,
+)
+
+
+_PROFILE: Final = {"pipeline": _BUSY, "values": 20, "liveness": False}
+_FAR_APART: Final = _PROFILE | {"latency": (0.005, 0.04), "values": 5, "compacted": None, "total_loss": False}
+"""For bugs that need something to happen between a decision and its commit."""
+_ZOMBIES: Final = _FAR_APART | {
+    "producers": 1,
+    "queue": None,
+    "life": None,
+    "fault_count": 30,
+    "gap_seconds": (0.1, 0.5),
+    "pipeline": replace(
+        _BUSY,
+        timeout_ms=(10_000,),
+        stall=0.0,
+        feeders=1,
+        transactions=80,
+        large_values=0.0,
+        late_duplicates=False,
+    ),
+}
+"""Workers are paused often: too long for their group, and not for their transactions."""
+
+
+def _planted(name: str, module: str, old: str, new: str, profile: Mapping[str, Any] = _PROFILE) -> Mutation:
+    return Mutation(name, module, old, new, _FAULTS, profile)
+
+
+COORDINATION: Final = (
+    _planted(
+        "a late marker ends the transaction of a later epoch",
+        "raftlog.state.producers",
+        "if marker.epoch < known.epoch:",
+        "if False:",
+    ),
+    _planted(
+        "readers of committed records read into open transactions",
+        "raftlog.state.partition",
+        "for first in self.open.values():",
+        "for first in ():",
+    ),
+    _planted(
+        "the last stable offset is ahead of what is applied",
+        "raftlog.broker.requests.read_committed",
+        "    stable = machine.last_stable_offset\n",
+        "    stable = (replica.staged or machine).last_stable_offset\n",
+        _FAR_APART,
+    ),
+    _planted(
+        "the end offset for read_committed ignores open transactions",
+        "raftlog.broker.requests.offsets",
+        "if isolation == rpc.READ_COMMITTED and replica.machine.open:",
+        "if False:",
+    ),
+    _planted(
+        "readers are not told which transactions were aborted",
+        "raftlog.broker.requests.read_committed",
+        "return found, machine.aborted_in(offset, end) if end > offset else []",
+        "return found, []",
+    ),
+    _planted(
+        "an aborted transaction hides all batches of its producer",
+        "raftlog.client.consumer.assigned_partition",
+        "producer_id == batch.producer_id and first <= batch.base_offset < marker",
+        "producer_id == batch.producer_id",
+    ),
+    _planted(
+        "duplicates are recognised without regard to epochs",
+        "raftlog.state.producers",
+        "    if header.producer_epoch != known.epoch:\n        _check_epoch",
+        "    for each in known.batches:\n"
+        "        if (each.first_sequence, each.last_sequence) == (first, header.last_sequence):\n"
+        "            return Duplicate(each.base_offset, each.timestamp_ms)\n"
+        "    if header.producer_epoch != known.epoch:\n        _check_epoch",
+    ),
+    _planted(
+        "staged offsets are visible before the marker",
+        "raftlog.state.groups",
+        "        self.pending[command.producer_id] = Pending(command.epoch, offsets, number)",
+        "        self.pending[command.producer_id] = Pending(command.epoch, offsets, number)\n"
+        "        for (group_id, *key), each in offsets.items():\n"
+        "            self.offsets.setdefault(group_id, {})[key[0], key[1]] = each",
+    ),
+    Mutation(
+        "offsets are fetched while a transaction is about to commit others",
+        "raftlog.broker.coordinators.group_offsets",
+        "if pending and (request.partitions is None or not pending.isdisjoint(keys)):",
+        "if False:",
+        ("client pause",),
+        _ZOMBIES,
+    ),
+    _planted(
+        "offsets of an aborted transaction are committed",
+        "raftlog.state.groups",
+        "if pending is not None and command.commit:",
+        "if pending is not None:",
+    ),
+    Mutation(
+        "stale and unknown members commit offsets",
+        "raftlog.broker.coordinators.group_offsets",
+        "        raise stale_member(group_id, member_id, member)\n    for each in offsets:",
+        "        return\n    for each in offsets:",
+        _FAULTS,
+        _PROFILE | {"pipeline": replace(_BUSY, stall=0.2, offset_committers=2)},
+    ),
+    Mutation(
+        "a late commit moves offsets back",
+        "raftlog.state.groups",
+        "return 0 < order < self.order and",
+        "return False and",
+        _FAULTS,
+        _FAR_APART | {"pipeline": replace(_BUSY, offset_committers=1, workers=1)},
+    ),
+    _planted(
+        "any heartbeat of the current epoch releases partitions",
+        "raftlog.broker.coordinators.group_coordinator",
+        "elif request.member_epoch == member.epoch and request.revision == member.revision:",
+        "elif request.member_epoch == member.epoch:",
+        _FAR_APART | {"pipeline": replace(_BUSY, partitions=3, workers=4)},
+    ),
+    _planted(
+        "partitions that are being revoked are assigned to others",
+        "raftlog.broker.coordinators.group_update",
+        "                held.update(keys_of(other.revoking))\n",
+        "",
+    ),
+    _planted(
+        "adding partitions to a transaction forgets earlier ones",
+        "raftlog.broker.coordinators.transaction_coordinator",
+        "all_partitions = tuple(dict.fromkeys((*old.partitions, *partitions)))",
+        "all_partitions = tuple(partitions) or old.partitions",
+    ),
+    Mutation(
+        "a coordinator answers before its decision is durable",
+        "raftlog.broker.coordinators.transaction_replica",
+        "        self.log_and_reply(staged, commands, answer, done)",
+        "        self.log_and_reply(staged, commands, None, ignore_result)\n        done(answer, None)",
+        ("kill coordinator", "stale leader"),
+        _FAR_APART,
+    ),
+    _planted(
+        "a late request to end a transaction ends the next one",
+        "raftlog.broker.coordinators.transaction_coordinator",
+        "        _find_current(state, transactional_id, identity)\n        if old.is_ending and not (markers",
+        "        if old.is_ending and not (markers",
+    ),
+    _planted(
+        "the end of a transaction does not increase the epoch",
+        "raftlog.broker.coordinators.transaction_coordinator",
+        "            return Identity(identity.producer_id, identity.epoch + 1)\n        if new_producer_id",
+        "            return identity\n        if new_producer_id",
+    ),
+    _planted(
+        "the next transaction's records are appended without the marker sent with them",
+        "raftlog.broker.partitions.partition_replica",
+        "            self.write_marker(marker, ignore_result)",
+        "            del staged.open[header.producer_id]",
+    ),
+    _planted(
+        "a producer settles partitions to which it has not written",
+        "raftlog.broker.coordinators.transaction_replica",
+        "left.difference_update(self._targets(_all_partitions(request), request.groups))",
+        "left.clear()",
+    ),
+    _planted(
+        "a transaction loses partitions when the previous one completes",
+        "raftlog.broker.coordinators.transaction_coordinator",
+        "phase=phase, ended=_without_participants(ended)",
+        "phase=phase, ended=_without_participants(ended), partitions=old.partitions[:1]",
+    ),
+    _planted(
+        "a commit that begins the next transaction writes no markers",
+        "raftlog.broker.coordinators.transaction_coordinator",
+        "            ended=_outcome_of(old, True, Cause.PRODUCER),",
+        "            ended=_without_participants(_outcome_of(old, True, Cause.PRODUCER)),",
+    ),
+    _planted(
+        "a new producer does not abort its predecessor's transaction",
+        "raftlog.broker.coordinators.transaction_coordinator",
+        "        if old.phase is Phase.ONGOING:\n            cause",
+        "        if False:\n            cause",
+        _FAR_APART | {"pipeline": replace(_BUSY, shares_ids=True, stall=0.3)},
+    ),
+    _planted(
+        "a client writes before adding the partition to its transaction",
+        "raftlog.client.producer.transaction_manager",
+        "        if view not in self._enlisted_partitions:\n            return None\n        self._written",
+        "        self._written",
+    ),
+    _planted(
+        "a fetch session forgets quiet partitions after an answer",
+        "raftlog.broker.requests.fetch",
+        "            self.forget(numbers)\n",
+        "            self.forget(numbers and None)\n",
+    ),
+    _planted(
+        "a fetch session misses what comes between two requests",
+        "raftlog.broker.requests.fetch",
+        "if self._wanted.get(wanted.number) is wanted and self._is_ready_or_wait(wanted):",
+        "if self._poll is not None and self._is_ready_or_wait(wanted):",
+    ),
+    _planted(
+        "an answer is applied to a newer request",
+        "raftlog.client.consumer.fetcher",
+        "                self._forget(pending)\n            if not is_assigned",
+        "                if is_assigned:\n"
+        "                    asked.buffer = buffer\n"
+        "                    continue\n"
+        "                self._forget(pending)\n            if not is_assigned",
+    ),
+)

@@ -1,0 +1,63 @@
+"""Planted bugs about replicas that have lost what they acknowledged; see ``catalogue``."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from simulator.planted.mutation import Mutation
+
+_INTERVAL: Final = {
+    "topic": {"segment_bytes": 64 << 10, "flush": "interval", "flush_interval_ms": 5_000},
+    "liveness": False,
+}
+_SYNCED: Final = {
+    "topic": {"segment_bytes": 64 << 10},
+    "liveness": False,
+    "pipeline": None,
+    "is_restricted": False,
+}
+_VOTES: Final = _SYNCED | {"values": 5, "partitions": 3, "compacted": None, "latency": (0.05, 0.1)}
+"""Little is written, and slowly: what a disk has synced last is often a vote."""
+
+LOSSES: Final = (
+    Mutation(
+        "a journal within the same boot is taken for whole",
+        "raftlog.storage.recovery.replicas",
+        "is_whole = confirmed is not None and confirmed.written <= scan.end",
+        "is_whole = True",
+        ("lost file system", "depose leader", "isolate"),
+        _INTERVAL,
+    ),
+    Mutation(
+        "a damaged end of the journal is taken for a torn write",
+        "raftlog.storage.journal.scan",
+        "return self.write_end > self.end and",
+        "return False and",
+        ("damaged last write", "isolate"),
+        _SYNCED,
+    ),
+    Mutation(
+        "one in doubt votes like the others",
+        "raftlog.raft.election",
+        "    if message.consents:\n",
+        "    if False:\n",
+        ("damaged last write", "isolate"),
+        _SYNCED,
+    ),
+    Mutation(
+        "an older copy of a directory is taken for whole",
+        "raftlog.storage.journal.scan",
+        "and max(scan.end, scan.write_end) < confirmed.synced - SYNC_MARK_BYTES",
+        "and False",
+        ("older copy",),
+        _SYNCED,
+    ),
+    Mutation(
+        "terms and votes go with the damaged end of the journal",
+        "raftlog.storage.recovery.replicas",
+        "    if scan.is_doubtful:\n",
+        "    if False:\n",
+        ("damaged last write",),
+        _VOTES,
+    ),
+)

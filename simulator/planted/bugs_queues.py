@@ -1,0 +1,139 @@
+"""Planted bugs of queues of tasks; see ``catalogue``.
+
+Clients of a whole cluster cannot tell six others from bad luck, or hardly ever meet them. Tests find those
+(``tests/broker/queues/test_deliveries.py``, ``tests/state/test_queues.py``): a claim that counts whatever
+its attempt; a late acknowledgement that beats the present holder; the end of tasks without the marker of the
+transaction before; a snapshot without the attempts of failed tasks; a queue that moves when it is opened
+again; a producer that only finishes tasks, and is forgotten.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, Final
+
+from simulator.planted.mutation import Mutation
+from simulator.workloads.queue_workers import SLEEPER_S, QueueProfile
+
+_FAULTS: Final = ("client crash", "client pause", "isolate", "leader transfer", "kill")
+_BUSY: Final = QueueProfile(tasks=40, transactional=0.7, failures=0.1, aborted=0.3)
+_CALM: Final = QueueProfile(tasks=200, transactional=0.0, slow=1.0, failures=0.0, aborted=0.0, is_once=True)
+_RESULTS: Final = QueueProfile(
+    tasks=150, transactional=0.0, slow=1.0, failures=0.0, aborted=0.0, has_results=True
+)
+
+
+def _planted(
+    name: str, module: str, old: str, new: str, queue: QueueProfile = _BUSY, faults: tuple[str, ...] = _FAULTS
+) -> Mutation:
+    profile: dict[str, Any] = {
+        "queue": queue,
+        "producers": 1,
+        "values": 5,
+        "liveness": False,
+        "pipeline": None,
+        "compacted": None,
+        "clocks_ahead_ms": (),  # a delayed task would wait for as long as its leader's clock is behind
+    }
+    return Mutation(name, module, old, new, faults, profile)
+
+
+QUEUES: Final = (
+    _planted(
+        "a new leader of a queue waits for no claims",
+        "raftlog.broker.queues.deliveries",
+        "self._claims_below = claims_below\n",
+        "self._claims_below = 0\n",
+        _CALM,
+        ("leader transfer",),
+    ),
+    _planted(
+        "a commit forgets which tasks it finishes",
+        "raftlog.state.queues",
+        "            if commit:\n",
+        "            if False:\n",
+    ),
+    _planted(
+        "an abort finishes tasks",
+        "raftlog.state.queues",
+        "            if commit:\n",
+        "            if True:\n",
+    ),
+    _planted(
+        "a broken connection ends no lease",
+        "raftlog.broker.queues.task_queues",
+        """                self._end_wait(session)
+                session.end_after(BROKEN_SESSION_MS, self._end)
+
+""",
+        """                self._end_wait(session)
+
+""",
+        replace(_BUSY, failures=0.3),
+    ),
+    _planted(
+        "aborted tasks are given out",
+        "raftlog.broker.queues.task_finder",
+        "if is_marker(buffer, at) or is_gap(buffer, at) or (aborted and _is_aborted(buffer, at, aborted)):",
+        "if is_marker(buffer, at):",
+    ),
+    _planted(
+        "markers hold back the start of a queue",
+        "raftlog.broker.queues.deliveries",
+        "        if found:\n            self._replica.queue_command(",
+        "        if False:\n            self._replica.queue_command(",
+    ),
+    _planted(
+        "retention removes tasks that are not finished",
+        "raftlog.broker.partitions.partition_replica",
+        "start = start if kept_from is None else min(start, kept_from)",
+        "start = start",
+        replace(_BUSY, sleeper_s=SLEEPER_S, settings={"segment_bytes": 64 << 10, "retention_ms": 500}),
+    ),
+    _planted(
+        "a task that waits is removed with the finished ones behind it",
+        "raftlog.broker.queues.queue_compaction",
+        "done.add(0, queue.start)",
+        "done.add(0, queue.start + 1)",
+        replace(_BUSY, sleeper_s=SLEEPER_S, settings={"segment_bytes": 64 << 10, "retention_ms": 500}),
+    ),
+    _planted(
+        "a key is free before the marker of its task",
+        "raftlog.broker.queues.deliveries",
+        "TaskState.STAGED)\n        answered",
+        "Place.STAGED)\n"
+        "            if self.keys is not None:\n"
+        "                self._place(self.keys.finish(tasks))\n"
+        "        answered",
+        replace(_BUSY, is_ordered=True, transactional=1.0),
+    ),
+    _planted(
+        "two tasks of a key are given out at once",
+        "raftlog.broker.queues.key_order",
+        "        self.behind.update(Runs.of(behind))\n",
+        "",
+        replace(_BUSY, is_ordered=True),
+    ),
+    _planted(
+        "a new leader sends inherited results under an id of its own",
+        "raftlog.broker.queues.result_writer",
+        "        self._inherited = len(outbox.results)\n",
+        "        self._inherited = 0\n",
+        _RESULTS,
+        ("leader transfer", "kill"),
+    ),
+    _planted(
+        "a leader takes inherited results for written",
+        "raftlog.broker.queues.result_writer",
+        "        self._written = 0\n",
+        "        self._written = len(outbox.results)\n",
+        _RESULTS,
+        ("leader transfer", "kill"),
+    ),
+    _planted(
+        "a task is given to two workers",
+        "raftlog.broker.queues.task_table",
+        "        self.move(self.outside(tasks, TaskState.ENDING, TaskState.STAGED), TaskState.HELD)\n",
+        "",
+    ),
+)

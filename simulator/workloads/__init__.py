@@ -1,0 +1,1 @@
+"""The client programs of a run, with their final checks. Start with ``workload``."""

@@ -1,0 +1,480 @@
+"""A queue of tasks under faults: those who put tasks there, workers that do them, and their checks.
+
+Some workers end a task by itself, others together with an output, in a transaction. In some runs there are
+members of a share group among them, which speak Kafka's protocol. Now and then a worker fails, stalls or
+dies. At the end
+
+- each task whose ``put`` returned was done by a worker, was cancelled, or is a dead letter (*nothing lost*);
+- no output of a transaction is there twice, and no result (*finished once*); where all workers have results,
+  each task has one;
+- no task of an aborted transaction was begun, and none that was cancelled before anybody had it;
+- a dead letter has had all of its attempts, those of the share group's brokers too;
+- the queue's start has reached the end of the log, over all markers.
+
+Meanwhile a leader never has two leases of a task, or of a key where one task of a key is done at a time. If
+no process and no link fails, no task is begun twice, however often leaders change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+from raftlog import aio
+from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.client.queue.task import Task
+from raftlog.errors import RaftlogError
+from raftlog.record.runs import Runs
+from raftlog.state.metadata_commands import ChangeGroupSettings
+from simulator.checks.observed_state import Violation
+from simulator.environment.sim_cluster import SimCluster, broker_name
+
+TOPIC: Final = "jobs"
+OUT: Final = "jobs-out"
+RESULTS: Final = "jobs.results"
+GROUP: Final = "task-workers"
+SLEEPER_S: Final = 45.0
+"""Long enough for the finished tasks behind one to be removed."""
+_RETRIES: Final = 2
+_LOOK_SECONDS: Final = 0.05
+LETTERS: Final = "dlq.jobs"
+"""Dead letters of the share group."""
+_ATTEMPTS_MAX: Final = 5
+"""Of share groups."""
+_MEMBER_FAILS_BELOW: Final = 3
+"""Without dead letters members release no record that was given out so often."""
+
+
+@dataclass(frozen=True)
+class QueueProfile:
+    """The queue of one run."""
+
+    partitions: int = 2
+    putters: int = 2
+    tasks: int = 60
+    """Of each putter."""
+    workers: int = 3
+    transactional: float = 0.5
+    """Share of the workers that end their tasks in transactions."""
+    slow: float = 0.3
+    """Share of the tasks that take some time."""
+    failures: float = 0.05
+    """How often a worker fails, stalls or dies with a task."""
+    aborted: float = 0.2
+    """Share of the tasks that are put there in transactions which are then aborted."""
+    members: int = 0
+    """Workers that are Kafka clients. They know neither delays nor keys, so then there are none."""
+    buries: bool = False
+    """What they have failed to do gets dead letters."""
+    is_ordered: bool = False
+    """One task of a key is done at a time."""
+    is_once: bool = False
+    """Nothing fails in this run, so no task may be begun twice."""
+    sleeper_s: float = 0.0
+    """The first task of each putter is due after so long, and holds back retention meanwhile."""
+    has_results: bool = False
+    """Workers without transactions end their tasks with results."""
+    turns: dict[str, Any] = field(default_factory=dict)
+    """Settings of the queue for priorities and rates."""
+    settings: dict[str, Any] = field(default_factory=dict)
+    """Of the topic."""
+
+
+def draw_queue(seed: int) -> QueueProfile | None:
+    """Draw the queue of a seed. None: the seed has none."""
+    rng = random.Random(f"queue {seed}")
+    if rng.random() < 0.7:
+        return None
+    settings: dict[str, Any] = {"segment_bytes": 64 << 10}
+    if rng.random() < 0.5:
+        settings["retention_ms"] = rng.choice([500, 3_000])
+    profile = QueueProfile(
+        partitions=rng.randint(1, 3),
+        putters=rng.randint(1, 2),
+        tasks=rng.choice([30, 80]),
+        workers=rng.randint(1, 4),
+        transactional=rng.choice([0.0, 0.5, 1.0]),
+        failures=rng.choice([0.0, 0.05, 0.2]),
+        aborted=rng.choice([0.0, 0.3]),
+        is_ordered=rng.random() < 0.3,
+        settings=settings,
+    )
+    if not profile.is_ordered and random.Random(f"share group {seed}").random() < 0.5:
+        return replace(profile, members=rng.randint(1, 2), buries=random.Random(f"dlq {seed}").random() < 0.5)
+    rng = random.Random(f"turns {seed}")
+    turns: list[dict[str, Any]] = [{}, {"rate_limit": 100}, {"key_rate_limit": 30}, {"order": "priority"}]
+    profile = replace(
+        profile, has_results=rng.random() < 0.7, turns=rng.choice(turns[:3] if profile.is_ordered else turns)
+    )
+    has_sleeper = "retention_ms" in settings and random.Random(f"sleeper {seed}").random() < 0.5
+    return replace(profile, sleeper_s=SLEEPER_S) if has_sleeper else profile
+
+
+class QueueClients:
+    """The clients of one run that use the queue.
+
+    Args:
+        cluster: the cluster that they use.
+        profile: how many there are, and what they do.
+        rng: decides what they do.
+
+    Attributes:
+        counts: what has happened.
+    """
+
+    def __init__(self, cluster: SimCluster, profile: QueueProfile, rng: random.Random) -> None:
+        self.counts: Counter[str] = Counter()
+        self._cluster = cluster
+        self._profile = profile
+        self._random = rng
+        self._put: set[bytes] = set()
+        """Tasks whose ``put`` returned."""
+        self._forbidden: set[bytes] = set()
+        """Tasks that nobody may begin."""
+        self._begun: Counter[bytes] = Counter()
+        self._places: dict[tuple[int, int], bytes] = {}
+        """(partition, offset) -> the task there."""
+        self._spent: set[bytes] = set()
+        """Tasks that a member of the share group may have had for the last time: then they are given up."""
+        self._done: set[bytes] = set()
+        """Tasks that a worker without transactions has done, whether it could say so or not. Of the others,
+        their outputs show it."""
+        self._keys: dict[tuple[int, int], bytes | None] = {}
+        """Partition and offset of each task that was begun -> its key."""
+        self._broken: list[str] = []
+        """What workers have found. They cannot raise it: then the task would be tried again."""
+        self._putters: list[asyncio.Task[None]] = []
+        self._names = 0
+        self._workers: dict[str, asyncio.Task[None]] = {}
+
+    def start(self) -> None:
+        """Create the topics and start the clients."""
+        self._cluster.run(self._create(), node="admin")
+        if self._profile.buries:
+            broker_id, broker = min(self._cluster.brokers.items())
+            settings: dict[str, str | None] = {
+                "errors.deadletterqueue.topic.name": LETTERS,
+                "errors.deadletterqueue.copy.record.enable": "true",
+            }
+            change = broker.metadata.call(ChangeGroupSettings(GROUP, settings))
+            self._cluster.run(change, node=broker_name(broker_id))
+        loop = self._cluster.loop
+        for number in range(self._profile.putters):
+            node = f"putter-{number}"
+            self._putters.append(loop.run_as(node, self._fill(node)))
+        for _ in range(self._profile.workers + self._profile.members):
+            self._start_worker()
+        self._keeper = loop.run_as("queue-keeper", self._keep())
+
+    def are_putters_done(self) -> bool:
+        """Whether all tasks were put there."""
+        return all(task.done() for task in self._putters)
+
+    def finish(self, wait_until: Callable[[Callable[[], bool]], None]) -> None:
+        """Check the queue after all faults have ended.
+
+        Args:
+            wait_until: runs the cluster until a condition holds.
+
+        Raises:
+            Violation: a guarantee was broken.
+        """
+        for task in self._putters:
+            task.result()
+        wait_until(self._is_finished)
+        if self._keeper.done():
+            self._keeper.result()
+        self._check_leases()
+        self._cluster.loop.kill("queue-keeper")
+        for node in self._workers:
+            self._cluster.loop.kill(node)
+        wait_until(self._are_outputs_decided)
+        out, letters, buried = self._cluster.run(self._read(), node="queue-auditor", seconds=120.0)
+        twice = [value for value, count in Counter(out).items() if count > 1]
+        if twice:
+            raise Violation(f"queue: {twice[0].decode()} was finished by two transactions")
+        done = self._done | {value.removeprefix(b"done ") for value in out}
+        lost = self._put - done - letters.keys() - buried.keys() - self._spent
+        if lost:
+            raise Violation(f"queue: nobody has done {min(lost).decode()}, and {len(lost) - 1} others")
+        for value, attempts in letters.items():
+            if attempts < _RETRIES + 1:
+                raise Violation(f"queue: {value.decode()} is a dead letter after {attempts} attempts")
+        for value, attempts in buried.items():
+            if attempts < _ATTEMPTS_MAX:
+                raise Violation(f"queue: {value.decode()} was buried after {attempts} attempts")
+        if self._profile.has_results:
+            self._check_results()
+        self.counts["tasks done"] += len(done)
+        self.counts["dead letters"] += len(letters)
+        self.counts["dead letters of the share group"] += len(buried)
+
+    def _check_results(self) -> None:
+        results = self._cluster.run(self._read_results(), node="queue-auditor", seconds=120.0)
+        twice = [place for place, count in results.items() if count > 1]
+        if twice:
+            raise Violation(f"queue: task {twice[0]} has two results")
+        missing = self._places.keys() - results.keys()
+        if missing and not (self._profile.transactional or self._profile.members):
+            raise Violation(f"queue: task {min(missing)} has no result, nor have {len(missing) - 1} others")
+        self.counts["results of tasks"] += len(results)
+
+    async def _read_results(self) -> Counter[tuple[int, ...]]:
+        """(partition, offset) of a task -> how many results it has."""
+        async with self._log("queue-auditor") as log:
+            if RESULTS not in await log.topics():
+                return Counter()
+            async with log.consumer(RESULTS) as consumer:
+                keys = [record.key or b"" async for record in consumer.records(until="end")]
+        return Counter(tuple(map(int, key.split(b"-"))) for key in keys)
+
+    def _log(self, node: str) -> aio.Log:
+        return aio.Log(self._cluster.bootstrap, lambda _: self._cluster.client(node))
+
+    async def _create(self) -> None:
+        log = self._log("admin")
+        await log.create_topic(TOPIC, self._profile.partitions, config=self._profile.settings)
+        await log.create_topic(OUT)
+        if self._profile.buries:
+            await log.create_topic(LETTERS, config={"errors.deadletterqueue.group.enable": "true"})
+        async with log.queue(TOPIC, group=GROUP) as queue:
+            await queue.size()  # the queue begins with the first task, whoever comes first
+        await log.close()
+
+    async def _read(self) -> tuple[list[bytes], dict[bytes, int], dict[bytes, int]]:
+        """All outputs, and the dead letters of native workers and of the share group, with their attempts."""
+        async with self._log("queue-auditor") as log:
+            async with log.consumer(OUT) as consumer:
+                out = [record.value async for record in consumer.records(until="end")]
+            letters = await self._read_letters(log, f"{TOPIC}.dead", "dead.attempts")
+            buried = await self._read_letters(log, LETTERS, "__dlq.errors.delivery.count")
+        return out, letters, buried
+
+    async def _read_letters(self, log: aio.Log, topic: str, count: str) -> dict[bytes, int]:
+        if topic not in await log.topics():
+            return {}
+        async with log.consumer(topic) as consumer:
+            return {
+                record.value: int(dict(record.headers)[count] or 0)
+                async for record in consumer.records(until="end")
+            }
+
+    # -- those who put tasks there ---------------------------------------------------------------------------
+
+    async def _fill(self, node: str) -> None:
+        rng, profile = self._random, self._profile
+        async with self._log(node) as log:
+            queue = self._open(log)
+            producer = log.producer(transactional_id=node)
+            if profile.sleeper_s:
+                with suppress(RaftlogError):
+                    await queue.put(f"{node}/sleeper".encode(), None, profile.sleeper_s)
+                    self._put.add(f"{node}/sleeper".encode())
+            for number in range(profile.tasks):
+                value, key = f"{node}/{number}".encode(), b"k%d" % rng.randrange(4)
+                try:
+                    if rng.random() < profile.aborted:
+                        self._forbidden.add(value)
+                        transaction = producer.transaction()
+                        await transaction.begin()
+                        await transaction.send(TOPIC, value, key)
+                        await producer.flush()
+                        await transaction.abort()
+                    elif rng.random() < 0.1 and not profile.members:
+                        await self._put_and_cancel(queue, value, key)
+                    else:
+                        delay = 0 if profile.members else rng.choice([0, 0, 0, 0.5])
+                        priority = rng.randint(-1, 2) if "order" in profile.turns else 0
+                        partition, offset, *_ = (await queue.put(value, key, delay, priority=priority)).split(
+                            "-"
+                        )
+                        self._places[int(partition), int(offset)] = value
+                        self._put.add(value)
+                except RaftlogError:
+                    self.counts["tasks in doubt"] += 1
+                    await asyncio.sleep(rng.uniform(0.01, 0.5))
+                if rng.random() < 0.3:
+                    await asyncio.sleep(rng.uniform(0, 0.2))
+
+    async def _put_and_cancel(self, queue: aio.Queue, value: bytes, key: bytes) -> None:
+        """Delay a task for so long that nobody begins it before it is cancelled."""
+        task_id, is_in_doubt = await queue.put(value, key, 3_600), False
+        while True:
+            try:
+                if not await queue.cancel(task_id) and not is_in_doubt:
+                    raise Violation(f"queue: {value.decode()} was finished before it was due")
+                break
+            except RaftlogError:  # nobody can say whether it is cancelled, and the run does not last an hour
+                is_in_doubt = True
+                await asyncio.sleep(0.1)
+        self._forbidden.add(value)
+        self.counts["tasks cancelled"] += 1
+
+    # -- workers ---------------------------------------------------------------------------------------------
+
+    def _start_worker(self) -> None:
+        self._names += 1
+        node = f"queue-worker-{self._names}"
+        is_member = sum(name.startswith("queue-member") for name in self._workers) < self._profile.members
+        is_transactional = self._random.random() < self._profile.transactional
+        if is_member:
+            node = f"queue-member-{self._names}"
+            work = self._share(node)
+        else:
+            work = self._transact(node) if is_transactional else self._work(node)
+        self._workers[node] = self._cluster.loop.run_as(node, work)
+
+    async def _keep(self) -> None:
+        """Replace workers that have died, kill some, and look at the leaders' leases."""
+        rng, loop = self._random, self._cluster.loop
+        while True:
+            await asyncio.sleep(_LOOK_SECONDS)
+            for node, task in list(self._workers.items()):
+                if task.done() or (rng.random() < self._profile.failures * _LOOK_SECONDS):
+                    del self._workers[node]
+                    if task.done():
+                        task.result()
+                    loop.kill(node)
+                    self._start_worker()
+            self._check_leases()
+
+    def _begin(self, value: bytes) -> None:
+        self._begun[value] += 1
+        if value in self._forbidden:
+            self._broken.append(f"queue: {value.decode()} was begun, and was aborted or cancelled before")
+        if self._profile.is_once and self._begun[value] > 1:
+            self._broken.append(f"queue: {value.decode()} was begun twice, though nothing has failed")
+
+    async def _do(self, task: Task) -> None:
+        """The work on a task."""
+        rng = self._random
+        self._keys[task.partition, task.offset] = task.key
+        self._begin(bytes(task.value))
+        if rng.random() < self._profile.failures:
+            if rng.random() < 0.5:
+                raise _Failure
+            await asyncio.sleep(rng.choice([0.5, 3.0]))
+        elif rng.random() < self._profile.slow:
+            await asyncio.sleep(rng.choice([0.001, 0.05]))
+
+    def _open(self, log: aio.Log) -> aio.Queue:
+        turns: Any = {"order": "key" if self._profile.is_ordered else "none", **self._profile.turns}
+        return log.queue(TOPIC, group=GROUP, retries=_RETRIES, retry_delay=0.2, **turns)
+
+    async def _work(self, node: str) -> None:
+        """End each task by itself."""
+        async with self._log(node) as log:
+            while True:
+                try:
+                    async with self._open(log) as queue:
+                        async for task in queue:
+                            async with task:
+                                await self._do(task)
+                                self._done.add(bytes(task.value))
+                                task.result = task.value if self._profile.has_results else None
+                except RaftlogError:
+                    await asyncio.sleep(self._random.uniform(0.05, 0.5))
+
+    async def _transact(self, node: str) -> None:
+        """End each task together with an output."""
+        async with self._log(node) as log:
+            while True:
+                try:
+                    async with (
+                        self._open(log) as queue,
+                        log.producer(transactional_id=node, transaction_timeout_ms=3_000) as producer,
+                    ):
+                        async for task in queue:
+                            async with task:
+                                await self._do(task)
+                                async with producer.transaction() as txn:
+                                    await txn.send(OUT, b"done " + task.value)
+                                    await txn.finish(task)
+                except RaftlogError:
+                    await asyncio.sleep(self._random.uniform(0.05, 0.5))
+
+    async def _share(self, node: str) -> None:
+        """End tasks as a member of the share group."""
+        from simulator.kafka.client import KafkaClient  # with Kafka's schemas, whose loading takes a second
+        from simulator.kafka.invariants import KafkaInvariants
+        from simulator.kafka.share_member import ACCEPT, JAVA, RELEASE, ShareMember
+
+        cluster, rng = self._cluster, random.Random(self._random.getrandbits(64))
+        network, invariants = cluster.network.for_node(node, node), KafkaInvariants(cluster.invariants)
+        client = KafkaClient(network, node, JAVA, lambda: cluster.kafka_servers, rng, invariants)
+        member = ShareMember(client, GROUP, TOPIC)
+        while True:
+            for record in await member.poll():
+                self._begin(record.value)
+                may_fail = self._profile.buries or record.delivery < _MEMBER_FAILS_BELOW
+                if may_fail and rng.random() < self._profile.failures:
+                    member.end(record, RELEASE)
+                    continue
+                if rng.random() < 0.3:
+                    await asyncio.sleep(rng.choice([0.001, 0.05]))
+                self._done.add(record.value)
+                self.counts["tasks done by share consumers"] += 1
+                member.end(record, ACCEPT)
+
+    # -- leaders ---------------------------------------------------------------------------------------------
+
+    def _leaders(self, topic: str = TOPIC) -> list[PartitionReplica]:
+        """The replicas that lead partitions of the topic; while leaders change, there may be several."""
+        return [
+            replica
+            for _, broker in sorted(self._cluster.brokers.items())
+            for replica in broker.replicas
+            if isinstance(replica, PartitionReplica)
+            and replica.log.spec.topic == topic
+            and replica.staged is not None
+        ]
+
+    def _check_leases(self) -> None:
+        if self._broken:
+            raise Violation(self._broken[0])
+        for replica in self._leaders():
+            queue = replica.queues.get(GROUP)
+            if queue is None:
+                continue
+            partition = replica.log.spec.partition
+            spent = () if self._profile.buries else replica.machine.queues.queue(GROUP).returned.items()
+            self._spent.update(
+                self._places[partition, offset]
+                for offset, (attempts, _) in spent
+                if attempts >= _ATTEMPTS_MAX - 1 and (partition, offset) in self._places
+            )
+            leased, keys = Runs(), Counter[bytes]()
+            for tasks in queue.leases.values():
+                if tasks.common(leased):
+                    raise Violation(f"queue: {replica.name} has given {tasks.common(leased)} to two workers")
+                leased.update(tasks)
+            if self._profile.is_ordered:
+                known = ((replica.log.spec.partition, each) for each in leased.offsets())
+                keys.update(key for each in known if (key := self._keys.get(each)) is not None)
+                if max(keys.values(), default=0) > 1:
+                    raise Violation(f"queue: {replica.name} has two tasks of {keys.most_common(1)} under way")
+
+    def _is_finished(self) -> bool:
+        """Whether all partitions have a leader that knows each offset of the queue to be finished."""
+        leaders = {replica.log.spec.partition: replica.machine for replica in self._leaders()}
+        return len(leaders) == self._profile.partitions and all(
+            GROUP in machine.queues.by_group
+            and machine.queues.queue(GROUP).start == machine.next_offset
+            and not machine.queues.outbox.results
+            for machine in leaders.values()
+        )
+
+    def _are_outputs_decided(self) -> bool:
+        """Whether all transactions with outputs have ended. A killed worker's is open until it times out, and
+        hides those behind it from readers."""
+        leaders = [replica.machine for topic in (OUT, RESULTS) for replica in self._leaders(topic)]
+        return bool(leaders) and all(each.last_stable_offset == each.next_offset for each in leaders)
+
+
+class _Failure(Exception):
+    """What a worker raises."""

@@ -1,0 +1,584 @@
+"""One run: producers with unique values, consumers, a nemesis, and the final checks.
+
+Invariants are checked after every event (:mod:`simulator.checks.invariants`). At the end all faults end,
+every replica is read, and the checker compares that with what clients were told.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from raftlog.broker.partitions.assigned_replica import AssignedReplica
+from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.client.admin.topics import Admin
+from raftlog.client.consumer.core import ConsumerCore
+from raftlog.client.producer.core import ProducerCore
+from raftlog.client.producer.delivery import Delivery
+from raftlog.config import ConsumerConfig, ProducerConfig
+from raftlog.errors import CorruptFrame, DamagedData, OffsetOutOfRange, RaftlogError, RecordTooLarge
+from raftlog.record.batch import BatchHeader
+from raftlog.record.codec import decode_batch
+from raftlog.record.frame import FrameKind
+from simulator.checks.checker import check
+from simulator.checks.history import History, Outcome, Place, Read, Send
+from simulator.checks.observed_state import Violation
+from simulator.environment.loop import NoProgress
+from simulator.environment.sim_cluster import KAFKA_PORT, SimCluster, broker_name
+from simulator.faults.archive import read_archived
+from simulator.faults.last_voters import LastVoters
+from simulator.faults.nemesis import Nemesis
+from simulator.faults.total_loss import TotalLoss
+from simulator.life.profile import LifeProfile
+from simulator.swarm import Profile
+from simulator.workloads.compacted_topic import TOPIC as COMPACTED
+from simulator.workloads.compacted_topic import CompactedTopic
+from simulator.workloads.next_cluster import go_on_elsewhere
+from simulator.workloads.pipeline import IN, OUT, Pipeline
+from simulator.workloads.queue_workers import LETTERS, QueueClients
+from simulator.workloads.queue_workers import TOPIC as QUEUE
+from simulator.workloads.restricted_client import RestrictedClient
+
+if TYPE_CHECKING:
+    from simulator.kafka.clients import KafkaClients
+    from simulator.life.run import Life
+
+TOPIC: Final = "work"
+RUSH: Final = "rush"
+RUSH_PARTITIONS: Final = 60
+VISITORS: Final = 6
+QUIET_SECONDS: Final = 120.0
+PROGRESS_SECONDS: Final = 30.0
+"""Within this time a healed quorum must acknowledge a write to every partition."""
+SETTLE_SECONDS: Final = 4.0
+"""Time for the effects of past faults to end: stalls, clogs, elections."""
+RESTART_SECONDS: Final = 0.1
+"""How soon a broker that ended is restarted."""
+POLL_SECONDS: Final = 0.01
+"""How often to check whether the cluster has come to rest. A check after every callback would take longer
+than the run itself."""
+STABLE_SECONDS: Final = 3.0
+_READ_BYTES: Final = 1 << 20
+
+
+class Workload:
+    """One run.
+
+    Args:
+        profile: its settings.
+    """
+
+    def __init__(self, profile: Profile) -> None:
+        self.profile = profile
+        config = profile.config
+        if profile.kafka is not None or (profile.queue is not None and profile.queue.members):
+            config = config.model_copy(update={"kafka_port": KAFKA_PORT})
+        storage = profile.storage
+        if profile.unflushed_bytes_max:
+            storage = replace(storage, unflushed_bytes_max=profile.unflushed_bytes_max)
+        self.cluster = SimCluster(
+            profile.seed,
+            profile.brokers,
+            config=config,
+            storage=storage,
+            sync_seconds=profile.sync_seconds,
+            latency=profile.latency,
+        )
+        self.history = History()
+        self.random = random.Random(self.cluster.random.getrandbits(64))
+        self.nemesis = Nemesis(
+            self.cluster, profile, self._crash_client, self._random_client, self._committing
+        )
+        self.pipeline: Pipeline | None = None
+        """Clients of groups and transactions, if the profile has any."""
+        if profile.pipeline is not None:
+            rng = random.Random(f"pipeline of {profile.seed}")
+            self.pipeline = Pipeline(self.cluster, profile.pipeline, profile.replication, self.history, rng)
+        self.kafka = self._kafka_clients()
+        """Kafka clients, if the profile has any."""
+        self.compacted: CompactedTopic | None = None
+        """Clients of a compacted topic, if the profile has any."""
+        if profile.compacted is not None:
+            rng = random.Random(f"compacted topic of {profile.seed}")
+            self.compacted = CompactedTopic(self.cluster, profile.compacted, profile.replication, rng)
+        self.queue: QueueClients | None = None
+        """Clients of a queue of tasks, if the profile has any."""
+        if profile.queue is not None:
+            rng = random.Random(f"queue clients of {profile.seed}")
+            self.queue = QueueClients(self.cluster, profile.queue, rng)
+        self.restricted: RestrictedClient | None = None
+        """A user without permissions, if the profile has one."""
+        if profile.is_restricted:
+            rng, counts = random.Random(f"user of {profile.seed}"), self.cluster.invariants.counts
+            self.restricted = RestrictedClient(self.cluster, self.history, rng, counts)
+        self.life: Life | None = None
+        """The life of another cluster, if the profile has one and it has begun."""
+        self.shown = self.cluster
+        """The cluster whose events explain a failure."""
+        self._clients: dict[str, asyncio.Task[None]] = {}
+        self._incarnations: Counter[str] = Counter()
+
+    def _kafka_clients(self) -> KafkaClients | None:
+        profile, pipeline = self.profile, self.profile.pipeline
+        if profile.kafka is None:
+            return None
+        from simulator.kafka.clients import KafkaClients  # loads Kafka's schemas
+
+        committed = () if pipeline is None else (IN, OUT)
+        rng = random.Random(f"Kafka clients of {profile.seed}")
+        return KafkaClients(self.cluster, profile.kafka, (TOPIC,), committed, self.history, rng)
+
+    # -- the run ---------------------------------------------------------------------------------------------
+
+    def run(self) -> History:
+        """Start the cluster, run clients under faults, heal everything, and check the result.
+
+        Raises:
+            Violation: a guarantee was broken.
+            NoProgress: a healed cluster made no progress.
+            SimulationError: the run did not end.
+        """
+        profile, cluster = self.profile, self.cluster
+        cluster.invariants.calm = True
+        for broker_id, ahead_ms in enumerate(profile.clocks_ahead_ms):
+            cluster.loop.set_clock(broker_name(broker_id), ahead_ms=ahead_ms)
+        for broker_id, drift in enumerate(profile.clock_drifts):
+            cluster.loop.adjust_clock(broker_name(broker_id), drift=drift)
+        if profile.is_large:
+            cluster.zones = {broker_id: f"zone-{broker_id // 2 % 3}" for broker_id in cluster.disks}
+            cluster.transient = set(range(1, profile.brokers, 3))
+        if profile.life is not None:
+            self._live(profile.life)
+        if profile.total_loss:
+            TotalLoss(profile.seed, cluster.invariants.counts).run()
+        cluster.start()
+        if profile.work_seconds:
+            self._rush()
+        if profile.last_voters:
+            cluster.invariants.calm = False
+            LastVoters(cluster, random.Random(f"last voters of {profile.seed}")).run()
+        cluster.run(self._create(), node="admin")
+        for number in range(profile.producers):
+            self._start_client(f"client-{number}")
+        self._start_client("reader")
+        if self.pipeline is not None:
+            self.pipeline.start()
+        if self.kafka is not None:
+            self.kafka.start()
+            if self.pipeline is not None:
+                self.pipeline.kafka_groups = self.kafka.groups
+        if self.compacted is not None:
+            self.compacted.start()
+        if self.queue is not None:
+            self.queue.start()
+        if self.restricted is not None:
+            # Brokers have got their producer ids by then. So the ACLs are the last command in their logs, of
+            # which a broker does not know after a restart whether it is committed.
+            cluster.loop.run_for(POLL_SECONDS)
+            self.restricted.start()
+        for number in range(profile.fault_count):
+            self.nemesis.step(number)
+        cluster.invariants.calm = False
+        if profile.liveness:
+            self._check_liveness()
+        self.nemesis.heal()
+        if self.restricted is not None:
+            self.restricted.stop()
+        self._finish()
+        for group in cluster.invariants.groups.values():
+            if not group.internal:
+                self.history.starts[group.name] = group.starts
+        if profile.config.archive is not None:
+            self._go_on_elsewhere()
+        anomalies = check(self.history)
+        if anomalies:
+            raise Violation("; ".join(str(anomaly) for anomaly in anomalies[:5]))
+        return self.history
+
+    def _live(self, profile: LifeProfile) -> None:
+        from simulator.life.run import Life  # loads Ray's package, for the product's plan of a start
+
+        life = self.life = Life(self.profile.seed, profile)
+        try:
+            life.run(self.profile.fault_count, self.profile.skip)
+        except BaseException:
+            self.shown = life.site.cluster
+            raise
+        finally:
+            self.cluster.loop.note(b"%d" % life.site.cluster.loop.trace)
+            life.site.close()
+
+    def _go_on_elsewhere(self) -> None:
+        """Shut the cluster down, and read everything from one that goes on from its archive."""
+        successor = go_on_elsewhere(self.cluster, self.profile.seed)
+        try:
+            successor.run(self._audit(successor, "heir"), node="heir", seconds=QUIET_SECONDS)
+            for group in successor.invariants.groups.values():
+                if not group.internal:
+                    self.history.starts[group.name] += group.starts[1:]
+            self.cluster.invariants.counts["went on from an archive"] += 1
+        finally:
+            successor.close()
+
+    def close(self) -> None:
+        """End the simulation."""
+        if self.pipeline is not None:
+            self.pipeline.close()
+        self.cluster.close()
+
+    def _finish(self) -> None:
+        """Wait until the cluster has come to rest, then read and check everything."""
+        loop = self.cluster.loop
+        producers = [task for name, task in self._clients.items() if name.startswith("client")]
+        self._wait_until(lambda: all(task.done() for task in producers))
+        for task in producers:
+            task.result()
+        if self.kafka is not None:
+            self._wait_until(self.kafka.are_writers_done)
+        if self.pipeline is not None:
+            self.pipeline.finish(self._wait_until)
+        if self.compacted is not None:
+            self._wait_until(self.compacted.are_writers_done)
+        if self.queue is not None:
+            self._wait_until(self.queue.are_putters_done)
+            loop = self.cluster.loop
+            for name in map(broker_name, sorted(self.cluster.disks)):
+                if loop.wall_ms(name) < loop.wall_ms():  # delayed tasks would wait for it
+                    loop.set_clock(name)
+            self.queue.finish(self._wait_until)
+        self._wait_until(self._all_equal)
+        self._check_stable_leaders()
+        if self.compacted is not None:
+            self.compacted.finish(self._wait_until, self.nemesis.damaged_volumes)
+        self.cluster.run(self._audit(self.cluster, "auditor"), node="auditor", seconds=QUIET_SECONDS)
+        if self.kafka is not None:
+            self.cluster.run(self.kafka.audit(), node="auditor", seconds=QUIET_SECONDS)
+            self.kafka.stop()
+        for broker_id in sorted(self.cluster.brokers):
+            self.cluster.run(self._audit_broker(broker_id), node=broker_name(broker_id))
+        reader = self._clients["reader"]
+        assert not reader.done() or reader.exception() is None, reader.exception()
+        loop.kill("reader")
+        self._wait_until(self._all_equal)  # again: there may have been an election
+        self._check_replicas()
+
+    def _wait_until(self, condition: Callable[[], bool]) -> None:
+        """Run until the condition holds. Meanwhile restart brokers that end by themselves, and replaced ones
+        that only now learn of their removal."""
+        loop, nemesis = self.cluster.loop, self.nemesis
+        until = loop.time() + QUIET_SECONDS
+        while not condition():
+            if loop.time() > until:
+                raise NoProgress(f"not within {QUIET_SECONDS:.0f} s: {condition.__qualname__}")
+            if nemesis.has_ended_processes:
+                nemesis.heal()
+                loop.run_for(RESTART_SECONDS)
+            else:
+                loop.run_for(POLL_SECONDS)
+
+    def _check_stable_leaders(self) -> None:
+        """Without faults and without work there must be no elections."""
+        loop = self.cluster.loop
+        loop.run_for(SETTLE_SECONDS)
+        self._wait_until(self._all_equal)  # leadership may still return to the preferred broker after a clog
+        before = self.cluster.invariants.counts["elections"]
+        loop.run_for(STABLE_SECONDS)
+        elections = self.cluster.invariants.counts["elections"] - before
+        if elections:
+            raise NoProgress(f"{elections} elections in a cluster without faults in {STABLE_SECONDS:.0f} s")
+
+    def _check_liveness(self) -> None:
+        """Heal a random quorum while the other brokers stay broken: it must make progress."""
+        self.nemesis.heal_quorum()
+        loop = self.cluster.loop
+        work = loop.run_as("prober", self._probe())
+        until = loop.time() + PROGRESS_SECONDS
+        while not work.done():
+            loop.run_for(0.5)
+            self.nemesis.restart_ended()
+            if loop.time() > until:
+                up = sorted(set(self.cluster.brokers) - self.nemesis.isolated)
+                raise NoProgress(
+                    f"brokers {up} are a quorum and acknowledged nothing in {PROGRESS_SECONDS:.0f} s"
+                )
+        work.result()
+
+    # -- clients ---------------------------------------------------------------------------------------------
+
+    def _start_client(self, node: str) -> None:
+        self._incarnations[node] += 1
+        name = f"{node}.{self._incarnations[node]}"
+        work = self._consume(name, node) if node == "reader" else self._produce(name, node)
+        self._clients[node] = self.cluster.loop.run_as(node, work)
+
+    def _random_client(self) -> str:
+        """The node of a random client."""
+        others = [*self.pipeline.clients] if self.pipeline is not None else []
+        if self.kafka is not None:
+            others += self.kafka.clients
+        return self.random.choice(sorted([*self._clients, *others]))
+
+    def _committing(self) -> list[str]:
+        """The nodes of clients that wait for the answer to a commit."""
+        committing = set() if self.pipeline is None else self.pipeline.committing
+        return sorted(committing if self.kafka is None else committing | self.kafka.committing)
+
+    def _crash_client(self) -> None:
+        """Kill a random client and start another one in its place."""
+        node = self._random_client()
+        if self.pipeline is not None and node in self.pipeline.clients:
+            self.pipeline.restart(node)
+        elif self.kafka is not None and node in self.kafka.clients:
+            self.kafka.restart(node)
+        else:
+            self.cluster.loop.kill(node)
+            self._start_client(node)
+
+    def _rush(self) -> None:
+        """Give the brokers more to do than they can at once: dozens of partitions, clients that all come
+        together, and restarts of brokers."""
+        cluster, profile = self.cluster, self.profile
+        cluster.work_seconds = profile.work_seconds
+        rng = random.Random(f"rush {profile.seed}")
+        admin = Admin(cluster.client("admin"))
+        work = admin.create_topic(RUSH, RUSH_PARTITIONS, profile.replication, None, False, 60.0)
+        cluster.run(work, node="admin")
+        visits = [cluster.loop.run_as(f"visitor-{number}", self._visit(number)) for number in range(VISITORS)]
+        cluster.loop.run_for(rng.uniform(0, SETTLE_SECONDS))
+        restarted = rng.sample(sorted(cluster.brokers), rng.choice([0, 1, len(cluster.brokers)]))
+        together = rng.random() < 0.5
+        for broker_id in restarted:
+            cluster.stop_broker(broker_id)
+            if not together:
+                cluster.start_broker(broker_id)
+                self._wait_until(self._is_settled)  # else the next one may end a majority or an election
+        for broker_id in restarted if together else ():
+            cluster.start_broker(broker_id)
+        self._wait_until(lambda: all(visit.done() for visit in visits))
+        for visit in visits:
+            visit.result()
+        cluster.loop.run_for(SETTLE_SECONDS)
+        cluster.run(admin.delete_topic(RUSH, 60.0), node="admin")
+        cluster.loop.kill("admin")
+        cluster.work_seconds = 0.0
+
+    async def _visit(self, number: int) -> None:
+        """Write to some partitions, and read from all until something comes."""
+        loop = asyncio.get_running_loop()
+        client = self.cluster.client(f"visitor-{number}")
+        producer = ProducerCore(client, ProducerConfig(linger_ms=0), loop, loop.call_soon)
+        await producer.load_topic(RUSH, 60.0)
+        pending = []
+        for partition in range(number, RUSH_PARTITIONS, VISITORS):
+            delivery = producer.send(RUSH, b"", None, (), partition, None)
+            assert isinstance(delivery, Delivery), delivery
+            pending.append(delivery)
+        consumer = ConsumerCore(client, ConsumerConfig(), (RUSH,), loop, loop.call_soon)
+        await consumer.start()
+        found = 0
+        while not found:
+            found = len(consumer.take(1000))
+            await asyncio.sleep(POLL_SECONDS)
+        await asyncio.gather(*pending)
+        producer.sender.stop()
+        await consumer.close()
+        await client.close()
+
+    async def _create(self) -> None:
+        client = self.cluster.client("admin")
+        profile = self.profile
+        await Admin(client).create_topic(
+            TOPIC, profile.partitions, profile.replication, profile.topic, False, 60.0
+        )
+        await client.close()
+
+    async def _produce(self, name: str, node: str) -> None:
+        loop = asyncio.get_running_loop()
+        rng = self.random
+        client = self.cluster.client(node)
+        config = ProducerConfig(
+            linger_ms=rng.choice([0, 1, 20]),
+            batch_bytes=rng.choice([1 << 10, 256 << 10]),
+            delivery_timeout_ms=rng.choice([3_000, 30_000]),
+            request_timeout_ms=rng.choice([300, 2_000]),
+            compression=rng.choice(["none", "lz4", "zstd"]),
+            max_in_flight=rng.choice([1, 5]),
+        )
+        producer = ProducerCore(client, config, loop, loop.call_soon)
+        await producer.load_topic(TOPIC, 60.0)
+        pending = []
+        for number in range(self.profile.values):
+            for partition in range(self.profile.partitions):
+                value = self._value(name, partition, number)
+                send = self.history.sends[value] = Send(name, _place(partition), value)
+                try:
+                    delivery = producer.send(TOPIC, value, None, (), partition, None)
+                except RecordTooLarge:
+                    send.outcome, send.ended = Outcome.FAILED, loop.time()
+                    continue
+                assert isinstance(delivery, Delivery), delivery
+                pending.append(loop.create_task(self._note(send, delivery)))
+            if rng.random() < 0.5:
+                await asyncio.sleep(rng.uniform(0, 0.3))
+        await asyncio.gather(*pending)
+        producer.sender.stop()
+        await client.close()
+
+    def _value(self, name: str, partition: int, number: int) -> bytes:
+        value = b"%s/%d/%d" % (name.encode(), partition, number)
+        if self.random.random() < self.profile.large_values:
+            value += self.random.randbytes(self.random.randrange(self.profile.value_bytes_max))
+        return value
+
+    async def _note(self, send: Send, delivery: Awaitable[Any]) -> None:
+        try:
+            metadata = await delivery
+        except RaftlogError as error:
+            send.outcome = Outcome.UNKNOWN if error.indeterminate else Outcome.FAILED
+        else:
+            send.outcome, send.offset = Outcome.OK, metadata.offset
+            assert _place(metadata.partition) == send.place
+        send.ended = asyncio.get_running_loop().time()
+
+    async def _consume(self, name: str, node: str) -> None:
+        """Consume the topic until the client is killed."""
+        loop = asyncio.get_running_loop()
+        history, rng = self.history, self.random
+        client = self.cluster.client(node)
+        config = ConsumerConfig(prefetch_bytes=rng.choice([64 << 10, 32 << 20]))
+        consumer = ConsumerCore(client, config, (TOPIC,), loop, loop.call_soon)
+        await consumer.start()
+        limit, pause = rng.choice([5, 100]), rng.choice([0.02, 0.1, 0.5])
+        while True:
+            for record in consumer.take(limit):
+                value = bytes(record.value or b"")
+                history.polled((name, _place(record.partition)), [(record.offset, value)], loop.time())
+            await asyncio.sleep(pause)
+
+    async def _probe(self) -> None:
+        """Write once to every partition, however many attempts it takes."""
+        loop = asyncio.get_running_loop()
+        client = self.cluster.client("prober")
+        config = ProducerConfig(linger_ms=0, request_timeout_ms=2_000, delivery_timeout_ms=120_000)
+        producer = ProducerCore(client, config, loop, loop.call_soon)
+        await producer.load_topic(TOPIC, 60.0)
+        for partition in range(self.profile.partitions):
+            value = b"prober/%d" % partition
+            send = self.history.sends[value] = Send("prober", _place(partition), value)
+            delivery = producer.send(TOPIC, value, None, (), partition, None)
+            assert isinstance(delivery, Delivery), delivery
+            await self._note(send, delivery)
+        producer.sender.stop()
+        await client.close()
+
+    # -- the accounts ----------------------------------------------------------------------------------------
+
+    async def _audit(self, cluster: SimCluster, reader: str) -> None:
+        """Read everything from the beginning with a new client."""
+        loop = asyncio.get_running_loop()
+        client = cluster.client(reader)
+        consumer = ConsumerCore(client, ConsumerConfig(), (TOPIC,), loop, loop.call_soon)
+        await consumer.start()
+        consumer.assignment.begin_reading(None, await consumer.assignment.end_offsets())
+        rows: dict[int, list[Read]] = {partition: [] for partition in range(self.profile.partitions)}
+        while not consumer.all_stopped():
+            for record in consumer.take(1000):
+                rows[record.partition].append((record.offset, bytes(record.value or b"")))
+            await asyncio.sleep(0.01)
+        await consumer.close()
+        await client.close()
+        for partition, row in rows.items():
+            self.history.finals[reader, _place(partition)] = row
+
+    async def _audit_broker(self, broker_id: int) -> None:
+        """Read everything that the replicas of a broker hold."""
+        for replica in self._replicas(broker_id):
+            if not isinstance(replica, PartitionReplica) or _has_own_checks(replica.log.spec.topic):
+                continue
+            while True:
+                first = replica.log.first_index
+                try:
+                    row = await read_archived(replica) + await self._read(replica, first)
+                except (DamagedData, CorruptFrame):
+                    await asyncio.sleep(RESTART_SECONDS)  # nobody had noticed this damage; now it is repaired
+                except OffsetOutOfRange:
+                    pass  # retention dropped it meanwhile
+                else:
+                    if replica.log.first_index == first:
+                        break
+            self.history.finals[f"broker {broker_id}", _name(replica)] = row
+
+    async def _read(self, replica: PartitionReplica, index: int) -> list[Read]:
+        row: list[Read] = []
+        while index <= replica.node.applied:
+            if index < replica.log.first_index:
+                raise OffsetOutOfRange(f"retention has dropped entry {index}")
+            for entry in await replica.log.entries(index, replica.node.applied + 1, _READ_BYTES):
+                index = entry.index + 1
+                if entry.kind != FrameKind.BATCH:
+                    continue
+                header = BatchHeader.parse(entry.payload)
+                if header.is_control:
+                    self.history.markers.setdefault(_name(replica), set()).add(header.base_offset)
+                    continue
+                records = decode_batch(entry.payload, TOPIC, replica.log.spec.partition)
+                row += [(record.offset, bytes(record.value or b"")) for record in records]
+        return row
+
+    def _replicas(self, broker_id: int) -> list[AssignedReplica[Any]]:
+        return [
+            replica
+            for replica in self.cluster.brokers[broker_id].replicas
+            if isinstance(replica, AssignedReplica)
+            and replica.fault is None
+            and replica.replica_id in replica.assignment.wanted
+        ]
+
+    def _by_partition(self) -> dict[Place, list[AssignedReplica[Any]]]:
+        found: dict[Place, list[AssignedReplica[Any]]] = {}
+        for broker_id in sorted(self.cluster.brokers):
+            for replica in self._replicas(broker_id):
+                found.setdefault(_name(replica), []).append(replica)
+        return found
+
+    def _all_equal(self) -> bool:
+        """Whether all reassignments are done, and all replicas have applied their whole log, which is equally
+        long."""
+        return self.nemesis.reassignments.all_moves_done() and all(
+            len({replica.node.applied for replica in replicas}) == 1
+            and all(replica.node.applied == replica.node.last_index for replica in replicas)
+            for replicas in self._by_partition().values()
+        )
+
+    def _is_settled(self) -> bool:
+        """Whether also every partition has a leader that serves."""
+        return self._all_equal() and all(
+            any(replica.staged is not None for replica in replicas)
+            for replicas in self._by_partition().values()
+        )
+
+    def _check_replicas(self) -> None:
+        for place, replicas in self._by_partition().items():
+            first = replicas[0]
+            for other in replicas[1:]:
+                if other.node.last_crc != first.node.last_crc:
+                    raise Violation(f"replicas of {place} hold different bytes")
+                if other.machine != first.machine:
+                    raise Violation(f"replicas of {place} are in different states")
+
+
+def _has_own_checks(topic: str) -> bool:
+    """Whether the clients of a topic check it, because its values are written more than once."""
+    return topic in (COMPACTED, LETTERS) or topic.startswith(QUEUE)
+
+
+def _place(partition: int) -> Place:
+    return f"{TOPIC}/{partition}"
+
+
+def _name(replica: AssignedReplica[Any]) -> Place:
+    return f"{replica.log.spec.topic}/{replica.log.spec.partition}"

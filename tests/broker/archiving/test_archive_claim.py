@@ -1,0 +1,220 @@
+"""An archive can be left, moved and copied."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from raftlog.archive.cuts import cut_name, newest_cut
+from raftlog.archive.ownership import find_cut, record_archive_move, take
+from raftlog.broker.archiving.restore.archive_claim import ArchiveClaim, Claim
+from raftlog.broker.bootstrap.metadata_logs import newest, read_metadata_log
+from raftlog.client.admin.health import archive_problems
+from raftlog.errors import (
+    ArchiveInUse,
+    ArchiveTaken,
+    ArchiveUnavailable,
+    ConfigError,
+    DataNotNew,
+    NeedsUpgrade,
+)
+from raftlog.state.metadata_commands import MoveArchive
+from simulator.environment.sim_cluster import broker_name
+from tests.broker.archiving.archive_kit import Site, close_clusters
+
+pytestmark = pytest.mark.usefixtures(close_clusters.__name__)
+
+ALL = list(range(40)), []
+
+
+def stopped(brokers: int = 1, **config: Any) -> Site:
+    """A cluster with 40 records, most of them in volumes, whose brokers were killed."""
+    site = Site(1, brokers)
+    site.create("orders", segment_bytes=1 << 20, **config)
+    site.write("orders", range(40), 60_000)
+    site.cluster.loop.run_for(30)
+    site.save()
+    site.kill()
+    return site
+
+
+def claim(site: Site, *, take_over: bool = False, **changes: Any) -> ArchiveClaim:
+    cluster, logs = site.cluster, []
+    for broker_id, disk in cluster.disks.items():
+        logs.append(cluster.run(read_metadata_log(disk)))
+        cluster.disks[broker_id] = disk.kill()
+    log = replace(newest(logs), **changes)
+    return ArchiveClaim(site.folder, cluster.plan.cluster_id, log, take_over=take_over)
+
+
+def start(site: Site, found: Claim, url: str) -> None:
+    """As the metadata actor does."""
+    cluster = site.cluster
+    cluster.config = cluster.config.model_copy(update={"archive": url or None})
+    cluster.start_all()
+    if found.move is not None:
+        cluster.run(cluster.brokers[0].metadata.call(found.move), node=broker_name(0))
+    if found.left is not None:
+        site.run(record_archive_move(found.left, cluster.plan.cluster_id, url or "none", 0))
+    site.url, site.bucket = url, site.folder(url)
+
+
+def copy(site: Site, to: str) -> None:
+    objects = site.store.objects
+    objects.update({name.replace("a/", f"{to}/", 1): each for name, each in objects.items()})
+
+
+def test_disks_start_without_the_store_when_told_to() -> None:
+    site = stopped()
+    site.store.is_away = True
+    with pytest.raises(ArchiveUnavailable, match=r"--take-over.*--move-archive"):
+        site.run(claim(site).keep("", 0))
+    found = site.run(claim(site, take_over=True).keep("", 0))
+    assert found.warnings[0].startswith("the cluster runs without its archive")
+    start(site, found, "sim://a")
+    assert site.read("orders") == ALL
+    site.write("orders", [40])
+    site.store.is_away = False
+    site.save()
+
+
+def test_nothing_is_written_where_an_archive_may_not_be_mounted() -> None:
+    """The cluster would go on counting from there, and a restore would take the cut with the old number."""
+    site = stopped()
+    site.store.objects.clear()
+    assert "is empty" in site.run(claim(site, take_over=True).keep("", 0)).warnings[0]
+    assert not site.store.objects
+    assert site.run(claim(site).move("sim://a", 0)) == Claim()
+    assert site.newest().number == 1
+
+
+def test_another_address_is_no_move_and_takes_nothing() -> None:
+    site = stopped()
+    site.run(take(site.folder("sim://b"), "other", None, 0))
+    before = dict(site.store.objects)
+    with pytest.raises(ConfigError, match="--move-archive sim://b"):
+        site.run(claim(site, take_over=True).keep("sim://b", 0))
+    with pytest.raises(DataNotNew):
+        site.run(claim(site, take_over=True).move("sim://b", 0))
+    with pytest.raises(ConfigError, match=r"that sim://c/sim/ lacks.*copy the folder first"):
+        site.run(claim(site).move("sim://c", 0))
+    with pytest.raises(NeedsUpgrade, match="raftlog upgrade"):
+        site.run(claim(site, level=6).move("sim://c", 0))
+    assert site.store.objects == before
+
+
+def test_the_cluster_goes_on_with_a_copy() -> None:
+    site = stopped(3, local_retention_bytes=0)
+    copy(site, "b")
+    found = site.run(claim(site).move("sim://b", 0))
+    assert not found.warnings
+    start(site, found, "sim://b")
+    with pytest.raises(ArchiveInUse, match="continued with the archive sim://b"):
+        site.run(find_cut(site.folder("sim://a"), "next", has_data=False, take_over=False))
+    for name in [name for name in site.store.objects if name.startswith("a/")]:
+        del site.store.objects[name]
+    assert site.read("orders") == ALL
+    site.write("orders", [40])
+    site.save()
+    assert not [name for name in site.store.objects if name.startswith("a/")]
+    following = site.next()
+    assert following.restore() == ()
+    assert following.read("orders") == (list(range(41)), [])
+
+
+@pytest.mark.slow_cases("compacted")
+@pytest.mark.parametrize("config", [{}, {"cleanup_policy": "compact"}], ids=["plain", "compacted"])
+def test_the_bucket_is_gone_and_the_disks_fill_another_one(config: dict[str, Any]) -> None:
+    site = stopped(3, **config)
+    site.store.objects.clear()
+    found = site.run(claim(site).move("sim://b", 0))
+    assert "is empty" in found.warnings[0]
+    start(site, found, "sim://b")
+    site.cluster.loop.run_for(100)
+    site.save()
+    following = site.next()
+    assert following.restore() == ()
+    assert following.read("orders") == ALL
+
+
+def test_a_broker_that_was_away_follows() -> None:
+    site = stopped(3)
+    copy(site, "b")
+    start(site, Claim(), "sim://a")
+    site.cluster.kill_broker(2)
+    site.run(take(site.folder("sim://b"), site.cluster.plan.cluster_id, None, 0))
+    site.cluster.run(site.cluster.brokers[0].metadata.call(MoveArchive("sim://b")), node=broker_name(0))
+    site.cluster.start_broker(2)
+    site.url, site.bucket = "sim://b", site.folder("sim://b")
+    site.write("orders", [40])
+    site.save()
+    assert {broker.archive.bucket.url for broker in site.cluster.brokers.values()} == {site.bucket.url}
+
+
+def test_an_archive_is_left() -> None:
+    """Readers are told of the records that only it had."""
+    site = stopped(local_retention_bytes=0)
+    with pytest.raises(ConfigError, match="--take-over"):
+        site.run(claim(site).move("", 0))
+    start(site, site.run(claim(site, take_over=True).move("", 0)), "")
+    before = dict(site.store.objects)
+    site.write("orders", [40])
+    numbers, missing = site.read("orders")
+    assert missing[0][0] == 0
+    assert numbers == list(range(missing[-1][1], 41))
+    site.cluster.loop.run_for(100)
+    assert site.store.objects == before
+    assert not list(archive_problems(site.ask(lambda log: log.describe_cluster())))
+
+
+def test_topics_that_wait_for_an_archive_keep_it() -> None:
+    site = Site(1)
+    site.save()
+    site.create("payments", flush="archive")
+    site.kill()
+    with pytest.raises(ConfigError, match="'payments' has flush='archive'"):
+        site.run(claim(site, take_over=True).move("", 0))
+
+
+def test_a_copy_is_opened_elsewhere() -> None:
+    site = stopped(local_retention_bytes=0)
+    copy(site, "b")
+    original = {name: each for name, each in site.store.objects.items() if name.startswith("a/")}
+    there = site.next(2, "sim://b")
+    assert there.restore() == ()
+    assert there.read("orders") == ALL
+    there.write("orders", [40])
+    assert there.save().cluster_id == there.cluster.plan.cluster_id
+    assert {name: each for name, each in there.store.objects.items() if name.startswith("a/")} == original
+
+
+def test_disks_start_although_the_newest_cut_is_damaged() -> None:
+    site = stopped()
+    site.flip(cut_name(site.newest().number), 30)
+    start(site, site.run(claim(site).keep("", 0)), "sim://a")
+    site.save()
+
+
+def test_health_says_since_when_another_cluster_may_have_taken_over() -> None:
+    site = Site(1)
+    site.save()
+    site.cluster.loop.run_for(30)  # at rest no cut is made
+    site.store.is_away = True
+    site.cluster.loop.run_for(120)
+    described = site.ask(lambda log: log.describe_cluster())
+    assert 150 <= described.brokers[0].archive_claimed_s <= 155
+    what = next(archive_problems(described)).what
+    assert "another cluster may have taken over the archive since " in what
+    assert what.endswith(" UTC")
+
+
+def test_a_cluster_that_was_taken_over_goes_on_elsewhere() -> None:
+    site = stopped()
+    site.run(take(site.bucket, "other", None, 0, take_over=True))
+    with pytest.raises(ArchiveTaken):
+        site.run(claim(site).keep("", 0))
+    start(site, site.run(claim(site, take_over=True).move("sim://b", 0)), "sim://b")
+    site.write("orders", [40])
+    assert site.run(newest_cut(site.folder("sim://a"))).cluster_id == "other"

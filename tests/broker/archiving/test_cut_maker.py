@@ -1,0 +1,679 @@
+"""Cuts of a cluster that runs: when there are some, what they have, and what becomes of them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine, Sequence
+from typing import Any, TypeVar
+
+import pytest
+from msgspec.structs import replace
+
+from raftlog import aio
+from raftlog.archive import cut_retention
+from raftlog.archive.bucket import ListedObject
+from raftlog.archive.cuts import RUNNING, Cut, CutIndex, newest_cut, read_cut, read_pieces
+from raftlog.archive.ownership import find_cut, take
+from raftlog.broker.archiving.cuts import cut_maker, cut_participant
+from raftlog.broker.archiving.volumes import archiver
+from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.config import BrokerConfig
+from raftlog.errors import ArchiveTaken, Busy, RaftlogError
+from raftlog.net.rpc_archive import HoldRequest, MarkRequest, WriteTailRequest
+from raftlog.state.metadata import METADATA_TOPIC_ID
+from simulator.environment.bucket import SimBucket
+from simulator.environment.sim_cluster import SimCluster
+from tests.broker.host_kit import SEGMENT_BYTES, TOPIC, VALUE_BYTES, Host
+
+FOLDER = "folder/sim"
+T = TypeVar("T")
+
+
+class Cutting(Host):
+    """A cluster with an archive, and one topic."""
+
+    def __init__(self, seed: int, brokers: int = 3, **settings: Any) -> None:
+        settings = {"archive_interval_ms": 1000, "internal_partitions": 1, **settings}
+        super().__init__(seed, brokers, archive="sim://folder", **settings)
+        self.bucket = SimBucket(self.cluster.store, FOLDER)
+
+    def log(self, node: str) -> aio.Log:
+        return aio.Log(self.cluster.bootstrap, lambda _: self.cluster.client(node))
+
+    @property
+    def numbers(self) -> list[int]:
+        """Of the cuts that there are."""
+        names = sorted(name for name in self.cluster.store.objects if "/cuts/" in name)
+        return [int(name.rpartition("/")[2], 16) for name in names]
+
+    @property
+    def tails(self) -> set[str]:
+        names = self.cluster.store.objects
+        return {name.removeprefix(f"{FOLDER}/") for name in names if "/tails/" in name}
+
+    async def create_alone(self) -> None:
+        """A topic with a partition on each broker, and no other replicas."""
+        client = self.client("admin")
+        await Admin(client).create_topic("alone", len(self.cluster.disks), 1, None, False, 60.0)
+        await client.close()
+
+    def wait_for_cut(self, seconds: float = 60.0) -> None:
+        """One that has all that is in the topic."""
+        self.wait(lambda: len(set(last_indexes(self))) == 1, seconds)
+
+    def newest(self) -> Cut:
+        if not self.numbers:
+            return Cut(0, b"", "", 5, RUNNING, 0, ())
+        return at_once(newest_cut(StillBucket(self.cluster.store, FOLDER)))
+
+    def pieces(self) -> CutIndex:
+        """Of the newest cut."""
+        found, bucket = CutIndex(self.bucket), StillBucket(self.cluster.store, FOLDER)
+        for tail in self.newest().tails:
+            found.add(tail, at_once(read_pieces(bucket, tail)))
+        return found
+
+    def metadata_leader(self) -> int:
+        (broker_id,) = [
+            broker_id
+            for broker_id, broker in self.cluster.brokers.items()
+            if broker.metadata.replica.staged is not None
+        ]
+        return broker_id
+
+
+class StillBucket(SimBucket):
+    """Answers at once, so that a test can look while the cluster stands still."""
+
+    async def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
+        data = self._store.objects[self._folder + name][0]
+        return data[start : None if size is None else start + size]
+
+    async def list(self, folder: str, after: str = "") -> AsyncIterator[Sequence[ListedObject]]:
+        names = sorted(name for name in self._store.objects if name.startswith(f"{self._folder}{folder}/"))
+        yield [ListedObject(name.removeprefix(self._folder), 0, 0) for name in names]
+
+
+def at_once(work: Coroutine[Any, Any, T]) -> T:
+    """The result of a coroutine that waits for nothing."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("it waits")
+
+
+def last_indexes(host: Cutting) -> tuple[int, int]:
+    """Of the partition's log: in the newest cut, and at its leader."""
+    spec = host.leader.log.spec
+    return host.pieces().end(spec.topic_id, 0)[0], host.leader.machine.applied_index
+
+
+def test_what_is_written_is_in_the_next_cut() -> None:
+    host = Cutting(1)
+    for _ in range(3):
+        host.produce(5)
+        host.wait_for_cut()
+    spec = host.leader.log.spec
+    _, entries = host.cluster.run(host.pieces().contents(spec.topic_id, 0))
+    assert sum(b"14:x" in bytes(entry.frame) for entry in entries) == 1
+    assert host.pieces().has(METADATA_TOPIC_ID, 0)
+    host.close()
+
+
+def test_with_the_same_seed_cuts_have_the_same_names() -> None:
+    """Brokers tell each other how their tails are called, so else no simulated run with an archive would
+    repeat."""
+
+    def written() -> tuple[list[str], int]:
+        host = Cutting(3)
+        host.produce(5)
+        host.wait_for_cut()
+        names, trace = sorted(host.cluster.store.objects), host.cluster.loop.trace
+        host.close()
+        return names, trace
+
+    assert written() == written()
+
+
+@pytest.mark.slow
+def test_what_is_written_fast_goes_to_the_archive_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In volumes, which are made before each cut, and hardly in the tails that cuts write."""
+    monkeypatch.setattr(archiver, "SEGMENT_BYTES", 8 * SEGMENT_BYTES)
+    host = Cutting(40, archive_interval_ms=10_000, topic={"segment_bytes": 64 * SEGMENT_BYTES})
+    host.wait_for_cut()
+    before = set(host.cluster.store.objects)
+    for _ in range(60):
+        host.produce(10)
+        host.loop.run_for(1.0)
+    sizes = {name: len(data) for name, (data, _) in host.cluster.store.objects.items() if name not in before}
+    in_volumes = sum(size for name, size in sizes.items() if "/volumes/" in name)
+    in_tails = sum(size for name, size in sizes.items() if "/tails/" in name)
+    assert in_volumes > 500 * VALUE_BYTES
+    assert in_tails < in_volumes / 2
+    host.close()
+
+
+@pytest.mark.slow
+def test_a_cluster_at_rest_makes_a_cut_a_minute_and_writes_nothing_else() -> None:
+    host = Cutting(2)
+    host.produce(1)
+    host.loop.run_for(60.0)
+    before, tails = len(host.numbers), host.tails
+    host.loop.run_for(600.0)
+    assert 9 <= len(host.numbers) - before <= 11
+    assert host.tails == tails
+    host.close()
+
+
+def test_the_next_leader_of_the_metadata_goes_on() -> None:
+    host = Cutting(3)
+    host.produce(20)
+    host.wait_for_cut()
+    host.cluster.kill_broker(host.metadata_leader())
+    host.wait(lambda: host.leader_id is not None)
+    host.produce(5)
+    before = host.tails
+    host.wait_for_cut()
+    sizes = [len(host.cluster.store.objects[f"{FOLDER}/{name}"][0]) for name in host.tails - before]
+    assert sum(sizes) < 15 * 4000  # the first 20 records were not written again
+    host.close()
+
+
+@pytest.mark.slow
+def test_a_partition_without_a_leader_is_left_out_after_a_minute() -> None:
+    host = Cutting(4)
+    host.cluster.run(host.create_alone(), node="admin")
+    host.produce(1)
+    host.wait_for_cut()
+    victim = next(each for each in host.cluster.brokers if each != host.metadata_leader())
+    host.cluster.cut_power(victim)
+    began, number = host.loop.time(), host.numbers[-1]
+    host.wait(lambda: host.numbers[-1] > number + 1, 200.0)
+    assert host.loop.time() - began > cut_maker.OMIT_PARTITION_AFTER_S
+    ((topic_id, partition),) = host.newest().left_out
+    assert host.pieces().has(topic_id, partition)  # what was there before
+    host.cluster.start_broker(victim)
+    host.wait(lambda: not host.newest().left_out, 200.0)
+    host.close()
+
+
+@pytest.mark.slow
+def test_a_former_leader_begins_anew_to_wait_for_a_partition(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Cutting(4)
+    host.cluster.run(host.create_alone(), node="admin")
+    host.produce(1)
+    host.wait_for_cut()
+    victim = next(each for each in host.cluster.brokers if each != host.metadata_leader())
+    host.cluster.cut_power(victim)
+    host.loop.run_for(20.0)
+    with monkeypatch.context() as patch:  # meanwhile another broker leads the metadata group
+        patch.setattr(cut_maker.CutMaker, "_is_responsible", False)
+        host.cluster.start_broker(victim)
+        host.loop.run_for(100.0)
+        host.cluster.cut_power(victim)
+        began = host.loop.time()
+    host.wait(lambda: host.newest().left_out, 200.0)
+    assert host.loop.time() - began > cut_maker.OMIT_PARTITION_AFTER_S
+    host.close()
+
+
+def test_while_the_store_is_away_there_is_none_and_then_there_is() -> None:
+    host = Cutting(5)
+    host.wait_for_cut()
+    host.cluster.store.is_away = True
+    host.loop.run_for(5.0)
+    before = host.numbers
+    host.produce(5)
+    host.loop.run_for(60.0)
+    assert len(host.numbers) <= len(before) + 1  # one may have been under way
+    host.cluster.store.is_away = False
+    host.wait_for_cut(120.0)
+    host.close()
+
+
+@pytest.mark.slow
+def test_what_no_cut_needs_goes_after_an_hour(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cut_retention, "KEPT_MS", 30_000)
+    monkeypatch.setattr(cut_maker, "SCAN_INTERVAL_S", 10.0)
+    monkeypatch.setattr(cut_maker, "TAILS_MAX", 10)
+    host = Cutting(6)
+    for _ in range(60):
+        host.produce(1)
+        host.loop.run_for(1.5)
+        for number in host.numbers[-15:]:  # all of the last half minute can be read
+            cut = at_once(read_cut(StillBucket(host.cluster.store, FOLDER), f"cuts/{number:016x}"))
+            assert {tail.name for tail in cut.tails} <= host.tails
+    assert len(host.numbers) < 45
+    assert len(host.tails) < 150
+    assert len(host.newest().tails) <= 2 * 10 + 3
+    host.close()
+
+
+@pytest.mark.slow
+def test_many_small_tails_are_joined(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As of clusters that are saved four times a second."""
+    monkeypatch.setattr(cut_maker, "MERGE_AFTER_TAILS", 10)
+    host, sizes = Cutting(23, topic={"segment_bytes": 8 << 20}), dict[str, int]()
+    for number in range(60):
+        host.produce(1)
+        host.wait(lambda number=number: host.newest().number > number)
+        for name in host.tails:
+            sizes.setdefault(name, len(host.cluster.store.objects[f"{FOLDER}/{name}"][0]))
+    host.wait_for_cut()
+    spec = host.leader.log.spec
+    _, entries = host.cluster.run(host.pieces().contents(spec.topic_id, 0))
+    assert [entry.index for entry in entries] == list(range(1, host.leader.log.last_index + 1))
+    assert len(host.newest().tails) < 30
+    assert sum(sizes.values()) < 3 * 60 * 4000  # each record was written twice, and not a dozen times
+    host.close()
+
+
+@pytest.mark.slow
+def test_a_cluster_that_is_taken_over_refuses_writes_and_can_be_read() -> None:
+    host = Cutting(7)
+    host.produce(5)
+    host.wait_for_cut()
+
+    async def take_over() -> None:
+        found = await find_cut(host.bucket, "other", has_data=False, take_over=True)
+        await take(host.bucket, "other", found, 0, take_over=True)
+
+    host.cluster.run(take_over())
+    number = host.numbers[-1]
+    host.wait(lambda: all(each.archive.taken_by for each in host.cluster.brokers.values()), 100.0)
+    with pytest.raises(ArchiveTaken, match="cluster other has gone on"):
+        host.produce(1)
+    assert len(host.consume()) == 5
+    host.loop.run_for(100.0)
+    assert host.numbers[-1] == number
+    host.close()
+
+
+def test_a_hold_that_takes_too_long_ends_by_itself() -> None:
+    host = Cutting(8)
+    host.wait_for_cut()
+    slow = next(each for each in host.cluster.brokers if each != host.metadata_leader())
+    part = host.cluster.brokers[slow].cut_participant
+    mark = part.mark
+
+    def answer_late(request: Any) -> Any:
+        marks = mark(request)
+        host.loop.spend(1.0)
+        return marks
+
+    part.mark = answer_late  # type: ignore[method-assign]
+    host.produce(1)
+    before = host.numbers
+    host.loop.run_for(3.0)
+    assert not any(each.cut_participant.is_held for each in host.cluster.brokers.values())
+    assert len(host.numbers) <= len(before) + 1
+    part.mark = mark  # type: ignore[method-assign]
+    host.wait_for_cut()
+    host.close()
+
+
+def test_after_a_broker_that_does_not_answer_the_next_cut_is_soon() -> None:
+    host = Cutting(21)
+    host.wait_for_cut()
+    slow = next(each for each in host.cluster.brokers if each != host.metadata_leader())
+    part = host.cluster.brokers[slow].cut_participant
+    serve = part.serve
+
+    async def hang(request: Any) -> Any:
+        await asyncio.sleep(1000.0)
+
+    part.serve = hang  # type: ignore[method-assign]
+    host.loop.run_for(7.0)
+    part.serve = serve  # type: ignore[method-assign]
+    host.produce(1)
+    host.wait_for_cut(20.0)
+    host.close()
+
+
+def test_a_tail_that_is_gone_is_written_anew() -> None:
+    host = Cutting(22)
+    host.produce(3)
+    host.wait_for_cut()
+    for name in host.tails:
+        del host.cluster.store.objects[f"{FOLDER}/{name}"]
+    host.cluster.kill_broker(host.metadata_leader())
+    number = host.numbers[-1]
+    host.wait(lambda: host.numbers[-1] > number, 60.0)
+    spec = host.leader.log.spec
+    _, entries = host.cluster.run(host.pieces().contents(spec.topic_id, 0))
+    assert sum(b"2:x" in bytes(entry.frame) for entry in entries) == 1
+    host.close()
+
+
+def check_newest(host: Cutting) -> None:
+    """The newest cut has every group whole, up to where its log was."""
+    pieces, topics = host.pieces(), host.cluster.brokers[host.metadata_leader()].image.topics.values()
+    for group in [(topic.topic_id, index) for topic in topics for index in range(len(topic.partitions))]:
+        assert pieces.has(*group)
+        host.cluster.run(pieces.contents(*group))
+    assert len(set(last_indexes(host))) == 1
+
+
+def lose_tail(host: Cutting, number: int, *, kept: int = 0) -> str:
+    """Remove a tail of the newest cut, or all but its first bytes. Returns its name."""
+    name = f"{FOLDER}/{host.newest().tails[number].name}"
+    data, time_ms = host.cluster.store.objects.pop(name)
+    if kept:
+        host.cluster.store.objects[name] = data[:kept], time_ms
+    return name
+
+
+@pytest.mark.slow_cases("100")
+@pytest.mark.parametrize("kept", [0, 100])
+def test_a_tail_that_is_lost_while_the_cluster_rests_is_written_again(
+    kept: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That costs what the tail had."""
+    monkeypatch.setattr(cut_maker, "SCAN_INTERVAL_S", 20.0)
+    host = Cutting(24, topic={"segment_bytes": 8 << 20})
+    for _ in range(4):
+        host.produce(20)
+        host.wait_for_cut()
+    before = host.tails
+    name = lose_tail(host, -2, kept=kept)
+    host.wait(lambda: name not in {f"{FOLDER}/{each.name}" for each in host.newest().tails}, 100.0)
+    check_newest(host)
+    sizes = [len(host.cluster.store.objects[f"{FOLDER}/{each}"][0]) for each in host.tails - before]
+    assert 20 * VALUE_BYTES < sum(sizes) < 60 * VALUE_BYTES  # of 80 records
+    archive = host.cluster.brokers[host.metadata_leader()].archive
+    assert archive is not None
+    assert archive.losses.rewritten == 1
+    assert not archive.losses.count
+    host.close()
+
+
+@pytest.mark.parametrize("kept", [0, 100])
+def test_after_a_restart_of_all_a_lost_tail_costs_what_it_had(kept: int) -> None:
+    host = Cutting(25, topic={"segment_bytes": 8 << 20})
+    for _ in range(4):
+        host.produce(20)
+        host.wait_for_cut()
+    before, number = host.tails, host.numbers[-1]
+    lose_tail(host, -1, kept=kept)
+    for broker_id in list(host.cluster.brokers):
+        host.cluster.cut_power(broker_id)
+        host.cluster.start_broker(broker_id)
+    host.cluster.exchange_addresses()
+    host.wait(lambda: host.leader_id is not None)
+    host.wait(lambda: host.numbers[-1] > number, 60.0)
+    host.wait_for_cut()
+    check_newest(host)
+    sizes = [len(host.cluster.store.objects[f"{FOLDER}/{each}"][0]) for each in host.tails - before]
+    assert sum(sizes) < 50 * VALUE_BYTES  # of 80 records
+    host.close()
+
+
+def test_a_damaged_cut_does_not_end_all_cuts() -> None:
+    """Whoever leads next reads the one before."""
+    host = Cutting(26)
+    host.produce(3)
+    host.wait_for_cut()
+    name = max(name for name in host.cluster.store.objects if "/cuts/" in name)
+    data, time_ms = host.cluster.store.objects[name]
+    host.cluster.kill_broker(host.metadata_leader())
+    host.cluster.store.objects[name] = data[:-1], time_ms
+    number = host.numbers[-1]
+    host.wait(lambda: host.numbers[-1] > number, 60.0)
+    host.wait(lambda: host.leader_id is not None)
+    host.wait_for_cut()
+    check_newest(host)
+    host.close()
+
+
+@pytest.mark.slow
+def test_a_cut_that_one_broker_refuses_is_not_uploaded_by_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As long as older records are not in volumes yet, which may take hours."""
+    monkeypatch.setattr(cut_participant, "TAIL_BYTES", 4000)
+    monkeypatch.setattr(cut_participant, "_READ_BYTES", 4000)
+    host = Cutting(31, topic={"segment_bytes": 8 << 20})
+    host.wait_for_cut()
+    other = next(each for each in host.cluster.brokers if each != host.leader_id)
+    part = host.cluster.brokers[other].cut_participant
+    write = part.write
+
+    async def refuse(request: WriteTailRequest) -> Any:
+        await write(replace(request, wanted=()))
+        if request.is_cut:
+            raise Busy("not all volumes are in the archive yet")
+        return []
+
+    part.write = refuse  # type: ignore[method-assign]
+    host.produce(100)
+    before = host.tails
+    host.loop.run_for(60.0)
+    assert len(host.tails - before) < 30  # a whole upload are 100
+    part.write = write  # type: ignore[method-assign]
+    host.wait_for_cut()
+    host.close()
+
+
+@pytest.mark.slow
+def test_a_cut_that_takes_long_gets_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first one has all that is not in volumes, and the store may be slow."""
+    monkeypatch.setattr(cut_maker, "_TRY_S", 3.0)
+    monkeypatch.setattr(cut_participant, "TAIL_BYTES", 4000)
+    monkeypatch.setattr(cut_participant, "_READ_BYTES", 4000)
+    host = Cutting(32, topic={"segment_bytes": 8 << 20}, archive_interval_ms=100_000)
+    host.wait_for_cut()
+    host.produce(100)
+    host.wait_for_cut(300.0)
+    host.close()
+
+
+class Saving(Cutting):
+    """With a topic whose records are acknowledged when the archive has them."""
+
+    def __init__(self, seed: int, brokers: int = 3, **settings: Any) -> None:
+        super().__init__(seed, brokers, archive_interval_ms=10_000, **settings)
+        self.wait(lambda: all(each.image.archive for each in self.cluster.brokers.values()))
+        self.cluster.run(self.log("admin").create_topic("safe", config={"flush": "archive"}), node="admin")
+
+    def values_in_cut(self) -> bytes:
+        """All that the newest cut has, as bytes."""
+        names = [f"{FOLDER}/{tail.name}" for tail in self.newest().tails]
+        return b"".join(self.cluster.store.objects[name][0] for name in names)
+
+
+def test_a_record_is_acknowledged_when_the_archive_has_it() -> None:
+    host = Saving(9)
+
+    async def write() -> list[float]:
+        took = []
+        async with host.log("writer").producer(linger_ms=0, compression="none") as producer:
+            for number in range(10):
+                began = host.loop.time()
+                await (await producer.send("safe", b"record %d." % number))
+                took.append(host.loop.time() - began)
+                assert b"record %d." % number in host.values_in_cut()
+        return took
+
+    took = host.cluster.run(write(), node="writer", seconds=100.0)
+    assert sorted(took)[5] < 1.0  # the simulated store takes up to 0.1 s for a request
+    host.close()
+
+
+def test_a_topic_with_that_may_be_created_at_once() -> None:
+    """The metadata have the archive a moment after the start."""
+    cluster = SimCluster(14, 1, config=BrokerConfig(archive="sim://folder"))
+    cluster.start()
+    assert not cluster.brokers[0].image.archive
+    log = aio.Log(cluster.bootstrap, lambda _: cluster.client("admin"))
+    cluster.run(log.create_topic("safe", config={"flush": "archive"}), node="admin")
+    cluster.close()
+
+
+def test_a_commit_waits_if_its_transaction_wrote_there() -> None:
+    host = Saving(10)
+
+    async def write() -> tuple[float, float]:
+        took = []
+        for topic in ("safe", TOPIC):
+            async with (
+                host.log("writer").producer(transactional_id=topic) as producer,
+                producer.transaction() as transaction,
+            ):
+                await transaction.send(topic, b"in " + topic.encode())
+                await producer.flush()
+                began = host.loop.time()
+                await transaction.commit()
+                took.append(host.loop.time() - began)
+        return took[0], took[1]
+
+    safe, other = host.cluster.run(write(), node="writer", seconds=100.0)
+    assert other < 0.05 < safe
+    host.close()
+
+
+def test_nobody_is_told_of_success_while_the_store_is_away() -> None:
+    host = Saving(11)
+    host.cluster.store.is_away = True
+
+    async def write() -> None:
+        async with host.log("writer").producer(linger_ms=0, delivery_timeout_ms=5_000) as producer:
+            await (await producer.send("safe", b"lost?"))
+
+    with pytest.raises(RaftlogError):
+        host.cluster.run(write(), node="writer", seconds=100.0)
+    host.cluster.store.is_away = False
+    host.close()
+
+
+def test_a_repeated_record_waits_like_the_first() -> None:
+    """The leader dies after it has written the record, and before there is a cut."""
+    host = Saving(12)
+    host.cluster.store.is_away = True
+
+    async def write() -> None:
+        async with host.log("writer").producer(linger_ms=0, compression="none") as producer:
+            await (await producer.send("safe", b"once"))
+        assert b"once" in host.values_in_cut()
+
+    task = host.loop.run_as("writer", write())
+    host.loop.run_for(3.0)
+    host.cluster.kill_broker(host.metadata_leader())
+    host.loop.run_for(3.0)
+    assert not task.done()
+    host.cluster.store.is_away = False
+    host.wait(task.done, 100.0)
+    task.result()
+    host.close()
+
+
+def test_a_task_is_not_finished_while_a_cut_is_made() -> None:
+    """Its result may be in another partition, of which the cut has only what was there before."""
+    host = Saving(13)
+
+    async def work() -> float:
+        log = host.log("worker")
+        await log.create_topic("tasks")
+        async with log.queue("tasks") as queue:
+            await queue.put(b"a task")
+            (task,) = await queue.take()
+            for broker in host.cluster.brokers.values():
+                broker.cut_participant.hold(HoldRequest(1 << 40, 1, 700))
+            began = host.loop.time()
+            task.done()
+            await queue.flush()
+            return host.loop.time() - began
+
+    assert 0.6 < host.cluster.run(work(), node="worker", seconds=100.0) < 2.0
+    host.close()
+
+
+def test_other_topics_go_on_while_many_wait_for_the_store() -> None:
+    """What waits counts among the bytes that a broker takes from all of its clients."""
+    host = Saving(33, 1, connection_bytes_max=1 << 20, broker_bytes_max=2 << 20)
+    host.cluster.store.is_away = True
+
+    async def write() -> None:
+        async with host.log("writer").producer(linger_ms=0, compression="none") as producer:
+            for _ in range(20):
+                await producer.send("safe", b"x" * 50_000)
+
+    task = host.loop.run_as("writer", write())
+    host.loop.run_for(60.0)
+    began = host.loop.time()
+    host.produce(5)
+    assert host.loop.time() - began < 5.0
+    host.cluster.store.is_away = False
+    host.wait(task.done, 100.0)
+    task.result()
+    host.close()
+
+
+@pytest.mark.slow
+def test_a_commit_succeeds_when_the_store_is_back() -> None:
+    host = Saving(35)
+    host.cluster.store.is_away = True
+
+    async def write() -> None:
+        async with (
+            host.log("writer").producer(transactional_id="writer") as producer,
+            producer.transaction() as transaction,
+        ):
+            await transaction.send("safe", b"once")
+
+    task = host.loop.run_as("writer", write())
+    host.loop.run_for(25.0)
+    assert not task.done()
+    host.cluster.store.is_away = False
+    host.wait(lambda: b"once" in host.values_in_cut(), 60.0)
+    host.cluster.store.is_away = True
+    host.loop.run_for(25.0)  # it waits for the commit now
+    assert not task.done()
+    host.cluster.store.is_away = False
+    host.wait(task.done, 100.0)
+    task.result()
+    host.close()
+
+
+def test_a_topic_that_is_created_meanwhile_waits_for_the_next_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its leader knows it sooner than the metadata group's leader, which applies nothing."""
+    monkeypatch.setattr(cut_maker, "HOLD_MS", 2000)
+    host = Saving(41)
+    leader, ask = host.metadata_leader(), cut_maker.CutMaker._ask
+    host.wait(lambda: host.newest().tails)
+    host.wait(lambda: not any(each.cut_participant.is_held for each in host.cluster.brokers.values()))
+
+    async def mark_late(self: Any, requests: Any) -> Any:
+        if any(isinstance(each, MarkRequest) for each in requests.values()):
+            monkeypatch.setattr(cut_maker.CutMaker, "_ask", ask)
+            await asyncio.sleep(1.0)
+        return await ask(self, requests)
+
+    async def create() -> None:
+        config = {"flush": "archive"}
+        await host.log("admin").create_topic("new", partitions=3, replication_factor=1, config=config)
+
+    async def write() -> None:
+        others = [address for address in host.cluster.bootstrap.addresses if address[0] != f"broker-{leader}"]
+        found = replace(host.cluster.bootstrap, addresses=tuple(others))
+        log = aio.Log(
+            found, lambda _: ClusterClient(host.cluster.runtime("writer", "writer"), found, "writer")
+        )
+        async with log.producer(linger_ms=0, compression="none") as producer:
+            await (await producer.send(TOPIC, b"it has a number now"))
+            await is_there.wait()
+            await (await producer.send("new", b"early", partition=(leader + 1) % 3))
+        assert b"early" in host.values_in_cut()
+
+    is_there = asyncio.Event()
+    writing = host.loop.run_as("writer", write())
+    host.loop.run_for(0.5)
+    monkeypatch.setattr(cut_maker.CutMaker, "_ask", mark_late)
+    host.wait(lambda: all(each.cut_participant.is_held for each in host.cluster.brokers.values()))
+    task = host.loop.run_as("admin", create())
+    host.loop.run_for(0.2)
+    is_there.set()
+    host.wait(lambda: task.done() and writing.done(), 100.0)
+    task.result()
+    writing.result()
+    host.close()

@@ -1,0 +1,29 @@
+"""When one group of a restore fails, the writes of the others are given up. That is no further error."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftlog.broker.archiving.restore.archive_restore import restore_broker
+from raftlog.storage.store import BrokerStore
+from tests.broker.archiving.archive_kit import Site
+
+
+def test_a_write_ends_quietly_for_which_nobody_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    first = Site(1)
+    first.save()
+    site = first.next()
+    cut = site.run(site.takeover().take(0, take_over=True))
+    start_write = BrokerStore.start_write
+
+    def give_up(store: BrokerStore) -> None:
+        start_write(store)
+        monkeypatch.undo()
+        asyncio.current_task().cancel()
+
+    monkeypatch.setattr(BrokerStore, "start_write", give_up)
+    with pytest.raises(asyncio.CancelledError):  # the simulation ends at errors that nobody handles
+        site.run(restore_broker(site.cluster.disks[0], site.cluster.plan, 0, site.bucket, cut))
+    site.cluster.close()

@@ -1,0 +1,76 @@
+"""What a cluster says that the loss of all disks would cost is never less than it would."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftlog.cli.status import archive_line
+from raftlog.client.admin.descriptions import ClusterDescription
+from raftlog.client.admin.health import archive_problems, unsaved_s
+from tests.broker.archiving.test_cut_maker import Cutting
+
+AWAY_S = 80
+
+
+def describe(host: Cutting) -> ClusterDescription:
+    async def ask() -> ClusterDescription:
+        async with host.log("admin") as log:
+            return await log.describe_cluster()
+
+    return host.cluster.run(ask(), node="admin")
+
+
+def without_store(seed: int) -> Cutting:
+    """A cluster with records that the archive has lacked for long."""
+    host = Cutting(seed)
+    host.produce(1)
+    host.wait_for_cut()
+    host.cluster.store.is_away = True
+    host.produce(1)
+    host.loop.run_for(AWAY_S)
+    return host
+
+
+def restart(host: Cutting, *brokers: int) -> None:
+    for each in brokers:
+        host.cluster.kill_broker(each)
+    for each in brokers:
+        host.cluster.start_broker(each)
+    host.loop.run_for(10.0)
+
+
+def test_a_broker_that_has_just_started_does_not_make_the_archive_young() -> None:
+    host = without_store(1)
+    restart(host, 0)
+    cluster = describe(host)
+    assert (unsaved_s(cluster) or 0) >= AWAY_S
+    assert any("lacks what was acknowledged" in str(each) for each in archive_problems(cluster))
+    host.close()
+
+
+@pytest.mark.slow
+def test_after_a_start_of_all_it_is_at_least_the_time_since_the_first() -> None:
+    host = without_store(2)
+    restart(host, 0, 1, 2)
+    host.loop.run_for(40.0)
+    restart(host, 0)
+    cluster = describe(host)
+    assert (unsaved_s(cluster) or 0) >= 40
+    assert "at least the last" in (archive_line(cluster) or "")
+    host.cluster.store.is_away = False
+    host.loop.run_for(60.0)
+    assert "now, the last" in (archive_line(describe(host)) or "")
+    host.close()
+
+
+@pytest.mark.slow
+def test_partitions_stay_left_out_while_nothing_changes() -> None:
+    host = Cutting(4)
+    host.cluster.run(host.create_alone(), node="admin")
+    host.produce(1)
+    host.wait_for_cut()
+    host.cluster.cut_power(next(each for each in host.cluster.brokers if each != host.metadata_leader()))
+    host.wait(lambda: host.newest().left_out, 200.0)
+    host.loop.run_for(10.0)
+    assert max(each.left_out for each in describe(host).brokers) == 1
+    host.close()

@@ -1,0 +1,152 @@
+"""Workers of a simulated queue that send single requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from raftlog.errors import RaftlogError, from_wire
+from raftlog.net.connection import RpcConnection
+from raftlog.net.rpc_queues import (
+    NO_WORKER,
+    DescribeQueuesRequest,
+    DescribeQueuesResponse,
+    HeldTasks,
+    QueueRow,
+    SettledTasks,
+    SettleTasksRequest,
+    SettleTasksResponse,
+    TakeTasksRequest,
+    TakeTasksResponse,
+)
+from raftlog.record.codec import encode_batch
+from raftlog.record.control import Marker
+from raftlog.record.runs import Runs
+from simulator.environment.sim_cluster import broker_name
+from tests.broker.broker_kit import World, batch, values_of
+
+GROUP = "workers"
+
+
+def runs(*offsets: int) -> tuple[int, ...]:
+    return Runs.of(offsets).packed()
+
+
+def offsets(packed: Iterable[int]) -> list[int]:
+    return list(Runs.unpack(tuple(packed)).offsets())
+
+
+class Tasks:
+    """What one answer brought.
+
+    Attributes:
+        taken: the offsets of the tasks.
+        values: of all records that came.
+        lost: the offsets that are not the worker's any more.
+        errors: of partitions.
+    """
+
+    def __init__(self, answer: TakeTasksResponse, payload: Any) -> None:
+        self.taken = [each for row in answer.partitions for each in offsets(row.tasks)]
+        self.lost = [each for row in answer.partitions for each in offsets(row.lost)]
+        self.failed = {offset: count for row in answer.partitions for offset, count in row.failed}
+        self.errors = [row.error.name for row in answer.partitions if row.error is not None]
+        self.values = values_of(payload)
+        self.more = answer.more
+
+
+class Worker:
+    """A worker with a connection of its own.
+
+    Args:
+        world: the cluster.
+        broker_id: the broker that it asks.
+        name: its id.
+    """
+
+    def __init__(self, world: World, broker_id: int, name: str, **options: Any) -> None:
+        self.world = world
+        self.name = name
+        self.connection: RpcConnection = world.dial(broker_id)
+        self._options = options
+
+    def ask(self, room: int = 1, wait_ms: int = 0, held: Sequence[HeldTasks] = (), **options: Any) -> Any:
+        """Send a request; the task has its answer."""
+        request = TakeTasksRequest(
+            self.world.topic_id,
+            GROUP,
+            self.name,
+            room,
+            1 << 20,
+            wait_ms,
+            held=held,
+            **{**self._options, **options},
+        )
+        return self.world.ask(self.connection, request)
+
+    def answer(self, asked: asyncio.Task[Any]) -> Tasks:
+        return Tasks(*self.world.answer(asked))
+
+    def take(self, room: int = 1, wait_ms: int = 1_000, **options: Any) -> Tasks:
+        """Take tasks, and wait for the answer."""
+        return self.answer(self.ask(room, wait_ms, **options))
+
+    def settle(self, *done: int, returned: Sequence[tuple[int, int, int]] = (), **options: Any) -> list[int]:
+        """Finish tasks and give others back; returns those that are refused."""
+        row = SettledTasks(0, runs(*done), returned)
+        request = SettleTasksRequest(self.world.topic_id, GROUP, self.name, [row], **options)
+        answer: SettleTasksResponse = self.world.call(self.connection, request)[0]
+        error = answer.partitions[0].error
+        if error is not None:
+            raise from_wire(error.name, error.message, error.details)
+        return offsets(answer.partitions[0].refused)
+
+
+def describe(world: World, broker_id: int, *tasks: int) -> tuple[QueueRow, dict[int, str]]:
+    """The queue in partition 0, and the state of these tasks."""
+    request = DescribeQueuesRequest([world.topic_id], [GROUP], [(0, each) for each in tasks])
+    answer: DescribeQueuesResponse = world.call(world.dial(broker_id), request)[0]
+    return answer.queues[0], {row.offset: row.state for row in answer.tasks}
+
+
+def cancel(world: World, broker_id: int, *tasks: int) -> None:
+    """Finish tasks, whoever has them."""
+    assert Worker(world, broker_id, NO_WORKER).settle(*tasks) == []
+
+
+def put(world: World, broker_id: int, count: int, *, size: int = 1) -> None:
+    """Write tasks, ``size`` of them in each batch."""
+    connection = world.dial(broker_id)
+    for number in range(0, count, size):
+        world.written(connection, batch(*(b"%d" % each for each in range(number, number + size))))
+
+
+def end_transaction(world: World, broker_id: int, producer_id: int, epoch: int, *, commit: bool) -> None:
+    """Write the marker of a transaction."""
+
+    async def end() -> None:
+        written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        def done(_: object, error: RaftlogError | None) -> None:
+            assert error is None, error
+            written.set_result(None)
+
+        world.replica(broker_id).write_marker(Marker(producer_id, epoch, 1, commit), done)
+        await written
+
+    world.cluster.run(end(), node=broker_name(broker_id))
+
+
+def keyed(*keys: bytes | None) -> bytes:
+    """A batch of records with these keys."""
+    return encode_batch([b"v"] * len(keys), keys, 1_000)
+
+
+def refusal(call: Any) -> type[RaftlogError]:
+    """The error that a call raises."""
+    try:
+        call()
+    except RaftlogError as error:
+        return type(error)
+    raise AssertionError("it was not refused")

@@ -1,0 +1,674 @@
+"""The leader of a partition gives each task of a queue to one worker, until it is finished."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.queues import deliveries, task_finder, task_times
+from raftlog.broker.queues.deliveries import CLAIM_MS
+from raftlog.broker.queues.task_queues import BROKEN_SESSION_MS, SILENT_SESSION_MS, TaskQueue
+from raftlog.errors import Busy, ConnectionLost, GroupNotEmpty, TaskLost
+from raftlog.net.rpc import CommittedBefore
+from raftlog.net.rpc_cluster import OFFSET_END, DeleteRecordsRequest
+from raftlog.net.rpc_queues import DELETE, FINISHED, MOVE, RUNNING, WAITING, AlterQueueRequest, HeldTasks
+from raftlog.net.server import ServerConnection
+from raftlog.record.runs import Runs
+from raftlog.storage.segments.segment import batch_base_offset
+from simulator.environment.sim_cluster import broker_name
+from tests.broker.broker_kit import World, batch
+from tests.broker.queues.queue_kit import (
+    GROUP,
+    Worker,
+    cancel,
+    describe,
+    end_transaction,
+    keyed,
+    put,
+    refusal,
+    runs,
+)
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    with World(3) as world:
+        yield world
+
+
+def now_ms(world: World) -> float:
+    return world.loop.time() * 1000
+
+
+def test_each_task_goes_to_one_worker(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 6, size=3)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    first = ann.take(2)
+    assert (first.taken, first.values) == ([0, 1], [b"0", b"1", b"2"]), "whole batches"
+    assert first.more
+    assert bob.take(10).taken == [2, 3, 4, 5]
+    assert ann.take(10, wait_ms=50).taken == []
+    assert ann.settle(0, 1) == []
+    assert bob.settle(3, 2) == []
+    assert ann.settle(0) == [], "it may be repeated"
+    row, states = describe(world, leader, 2, 4, 6)
+    assert (row.start, row.waiting, row.running, row.end) == (4, 0, 2, 6)
+    assert states == {2: FINISHED, 4: RUNNING, 6: ""}
+
+
+def test_whoever_waits_gets_new_tasks_at_once_and_in_fair_shares(world: World) -> None:
+    leader = world.leader()
+    workers = [Worker(world, leader, name) for name in ("ann", "bob", "eve")]
+    asked = [each.ask(10, wait_ms=10_000) for each in workers]
+    world.loop.run_for(0.5)
+    assert not any(each.done() for each in asked)
+    before = now_ms(world)
+    connection = world.dial(leader)
+    world.written(connection, batch(*(b"%d" % each for each in range(7))))
+    taken = [worker.answer(each).taken for worker, each in zip(workers, asked, strict=True)]
+    assert sorted(taken) == [[0, 1, 2], [3, 4], [5, 6]]
+    assert now_ms(world) - before < 50
+
+
+def test_whoever_waits_gets_new_tasks_in_the_step_that_commits_them(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = world.leader()
+    put(world, leader, 1)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob", limit_ms=500)
+    assert ann.take().taken == [0]
+
+    async def fail(self: task_finder.TaskFinder, offset: int) -> list[Any]:
+        raise AssertionError("nothing has to be read")
+
+    monkeypatch.setattr(task_finder.TaskFinder, "read", fail)
+    for room, size, expected in ((1, 1, [1]), (5, 3, [2, 3, 4])):
+        asked = bob.ask(room, wait_ms=5_000)
+        world.loop.run_for(0.1)
+        put(world, leader, size, size=size)
+        assert bob.answer(asked).taken == expected
+    monkeypatch.undo()
+    row, _ = describe(world, leader)
+    assert (row.waiting, row.running) == (0, 5)
+    assert bob.settle(1, 2) == []
+    assert bob.take(0, wait_ms=2_000).lost == [3, 4], "he has had them for too long"
+    assert ann.take(5).taken == [3], "one of them may have taken so long"
+
+
+def test_new_tasks_wait_for_older_ones_and_for_the_end_of_their_transaction(world: World) -> None:
+    leader = world.leader()
+    connection = world.dial(leader)
+    ann = Worker(world, leader, "ann")
+    asked = ann.ask(wait_ms=5_000)
+    world.loop.run_for(0.1)
+    world.written(connection, batch(b"open", producer=7, epoch=0, sequence=0, transactional=True))
+    world.written(connection, batch(b"behind it"))
+    world.loop.run_for(0.1)
+    assert not asked.done()
+    end_transaction(world, leader, 7, 0, commit=False)
+    assert ann.answer(asked).taken == [1]
+    asked = ann.ask(5, wait_ms=5_000)
+    world.loop.run_for(0.1)
+    put(world, leader, 1)
+    assert ann.answer(asked).taken == [3], "the marker is no task"
+
+
+def test_idle_workers_cost_little(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader, given, give = world.leader(), list[str](), TaskQueue._give
+
+    async def counted(self: TaskQueue, session: Any, poll: Any) -> None:
+        given.append(session.worker)
+        await give(self, session, poll)
+
+    workers = [Worker(world, leader, f"worker-{each}") for each in range(10)]
+    asked = [each.ask(wait_ms=10_000) for each in workers]
+    world.loop.run_for(0.5)
+    monkeypatch.setattr(TaskQueue, "_give", counted)
+    put(world, leader, 1)
+    world.until(lambda: any(each.done() for each in asked), 1.0)
+    assert len(given) < 4, "nobody asks for the others when there is nothing left"
+    put(world, leader, 9)
+    world.until(lambda: all(each.done() for each in asked), 1.0)
+
+
+def test_a_failed_task_comes_again_after_its_pause(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 2)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    assert ann.take(2).taken == [0, 1]
+    assert ann.settle(returned=[(0, 1, 700), (1, 0, 0)]) == []
+    before = now_ms(world)
+    again = bob.take(5)
+    assert (again.taken, again.failed) == ([1], {}), "it was not begun"
+    again = bob.take(5)
+    assert (again.taken, again.failed) == ([0], {0: 1})
+    assert 650 < now_ms(world) - before < 800
+    assert describe(world, leader)[0].failed == 1
+
+
+def test_a_dead_worker_s_tasks_go_to_others_after_a_second(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 4)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    assert ann.take(3).taken == [0, 1, 2]
+    asked = bob.ask(10, wait_ms=10_000)
+    assert bob.answer(asked).taken == [3]
+    before = now_ms(world)
+    ann.connection.close()
+    taken = [bob.take(10, wait_ms=5_000) for _ in range(3)]
+    assert [each.taken for each in taken] == [[0], [1], [2]], "one of them may have killed it"
+    assert [each.failed for each in taken] == [{0: 1}, {1: 1}, {2: 1}]
+    assert BROKEN_SESSION_MS <= now_ms(world) - before < BROKEN_SESSION_MS + 200
+
+
+def test_a_worker_that_comes_back_in_time_keeps_its_tasks(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 2)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    assert ann.take(1).taken == [0]
+    ann.connection.close()
+    world.loop.run_for(0.6)
+    back = Worker(world, leader, "ann")
+    held = [HeldTasks(0, [(1, runs(0))])]
+    assert back.take(0, wait_ms=0, held=held).lost == []
+    assert bob.take(5, wait_ms=5_000).taken == [1]
+    assert bob.take(5, wait_ms=2_000).taken == []
+    assert back.settle(0) == []
+
+
+def test_a_silent_worker_is_given_up_and_its_late_end_refused(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 1)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    assert ann.take().taken == [0]
+    world.loop.run_for(SILENT_SESSION_MS / 1000 + 0.1)
+    assert bob.take().taken == [0]
+    assert ann.settle(0) == [0]
+    assert ann.take(0, wait_ms=0, held=[HeldTasks(0, [(1, runs(0))])]).lost == [0]
+    assert bob.settle(0) == []
+
+
+@pytest.mark.slow
+def test_a_silent_worker_keeps_its_task_while_its_machine_answers(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may be in a library that lets no other thread of its process run."""
+    leader = world.leader()
+    put(world, leader, 1)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    assert ann.take().taken == [0]
+    with monkeypatch.context() as patched:
+        patched.setattr(ServerConnection, "is_reachable", True)
+        world.loop.run_for(10 * SILENT_SESSION_MS / 1000)
+        assert bob.take().taken == []
+    world.loop.run_for(SILENT_SESSION_MS / 1000)
+    assert bob.take().taken == [0]
+
+
+def test_a_late_end_counts_while_nobody_else_has_the_task(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 1)
+    ann = Worker(world, leader, "ann")
+    assert ann.take().taken == [0]
+    world.loop.run_for(SILENT_SESSION_MS / 1000 + 0.1)
+    assert ann.settle(0) == []
+    assert Worker(world, leader, "bob").take(wait_ms=100).taken == []
+
+
+def test_a_goodbye_gives_tasks_back_as_they_were(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 3)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    assert ann.take(3).taken == [0, 1, 2]
+    ann.take(-1)
+    again = bob.take(3)
+    assert (again.taken, again.failed) == ([0, 1, 2], {})
+
+
+def test_a_task_that_takes_too_long_goes_to_others(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 1)
+    ann, bob = Worker(world, leader, "ann", limit_ms=500), Worker(world, leader, "bob")
+    assert ann.take().taken == [0]
+    asked, before = ann.ask(0, wait_ms=10_000), now_ms(world)
+    again = bob.take(wait_ms=5_000)
+    assert (again.taken, again.failed) == ([0], {0: 1})
+    assert 450 < now_ms(world) - before < 600
+    assert ann.answer(asked).lost == [0]
+    assert ann.settle(0) == [0]
+
+
+def test_a_cancelled_task_is_taken_away(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 3)
+    ann = Worker(world, leader, "ann")
+    assert ann.take().taken == [0]
+    asked = ann.ask(0, wait_ms=10_000)
+    cancel(world, leader, 0, 1)
+    assert ann.answer(asked).lost == [0]
+    assert ann.take(5).taken == [2]
+
+
+def test_a_new_leader_asks_who_has_what(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 4)
+    ann = Worker(world, leader, "ann")
+    assert ann.take(2).taken == [0, 1]
+    assert ann.settle(0) == []
+    asked = ann.ask(0, wait_ms=10_000)
+    heir = (leader + 1) % 3
+    world.hand_over(heir)
+    before = now_ms(world)
+    assert ann.answer(asked).errors == ["NotLeader"]
+    put(world, heir, 1)
+    bob = Worker(world, heir, "bob")
+    assert bob.take(5).taken == [4], "new tasks need not wait"
+    again = Worker(world, heir, "ann")
+    assert again.take(0, wait_ms=0, held=[HeldTasks(0, [(1, runs(1))])]).lost == []
+    assert bob.take(5, wait_ms=10_000).taken == [2, 3]
+    assert now_ms(world) - before >= CLAIM_MS
+    assert again.settle(1) == []
+    assert describe(world, heir)[0].start == 2
+
+
+def test_a_worker_that_was_replaced_claims_its_task_in_vain(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 1)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    assert ann.take().taken == [0]
+    world.loop.run_for(SILENT_SESSION_MS / 1000 + 0.1)
+    assert bob.take().taken == [0]
+    heir = (leader + 1) % 3
+    world.hand_over(heir)
+    first, second = (HeldTasks(0, [(attempt, runs(0))]) for attempt in (1, 2))
+    assert Worker(world, heir, "ann").take(0, wait_ms=0, held=[first]).lost == [0], "it comes first"
+    assert Worker(world, heir, "bob").take(0, wait_ms=0, held=[second]).lost == []
+
+
+def test_what_nobody_claims_is_given_out_again(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 2)
+    ann = Worker(world, leader, "ann")
+    assert ann.take(2).taken == [0, 1]
+    world.cluster.kill_broker(leader)
+    heir = world.leader(but=leader)
+    bob = Worker(world, heir, "bob")
+    assert bob.take(2, wait_ms=10_000).taken == [0, 1]
+    late = Worker(world, heir, "ann")
+    assert late.take(0, wait_ms=0, held=[HeldTasks(0, [(1, runs(0, 1))])]).lost == [0, 1]
+
+
+def test_markers_and_aborted_records_are_no_tasks(world: World) -> None:
+    leader = world.leader()
+    connection = world.dial(leader)
+    machine = world.replica(leader).machine
+    world.written(connection, batch(b"a", b"b"))
+    world.written(connection, batch(b"no", producer=7, epoch=0, sequence=0, transactional=True))
+    world.written(connection, batch(b"c"))
+    ann = Worker(world, leader, "ann")
+    assert ann.take(9).taken == [0, 1], "the transaction is open"
+    asked = ann.ask(9, wait_ms=10_000)
+    end_transaction(world, leader, 7, 0, commit=False)
+    assert ann.answer(asked).taken == [3]
+    ann.settle(0, 1, 3)
+    world.until(lambda: machine.queues.queue(GROUP).start == 5)
+    assert not machine.queues.queue(GROUP).done
+
+
+@pytest.mark.parametrize("is_beside", [True, False])
+def test_what_is_no_task_is_finished_although_the_leader_was_busy(
+    world: World, monkeypatch: pytest.MonkeyPatch, is_beside: bool
+) -> None:
+    leader = world.leader()
+    connection = world.dial(leader)
+    world.written(connection, batch(b"no", producer=7, epoch=0, sequence=0, transactional=True))
+    end_transaction(world, leader, 7, 0, commit=False)
+    world.written(connection, batch(b"a"))
+    ann = Worker(world, leader, "ann")
+    assert ann.take().taken == [2]
+    queue, machine = world.replica(leader).queues[GROUP], world.replica(leader).machine
+
+    def refuse(*_: object) -> None:
+        raise Busy("leadership is being transferred")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(PartitionReplica, "queue_command", refuse)
+        assert refusal(lambda: ann.settle(2) if is_beside else queue.finish_non_tasks()) is Busy
+    assert ann.settle(2) == []
+    world.until(lambda: machine.queues.queue(GROUP).start == 3)
+
+
+def test_a_transaction_finishes_tasks_if_it_commits(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 3)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    assert ann.take(2).taken == [0, 1]
+    assert bob.take(1).taken == [2]
+    assert ann.settle(0, 1, producer=(7, 0)) == []
+    assert refusal(lambda: bob.settle(2, 1, producer=(8, 0))) is TaskLost
+    assert describe(world, leader, 0)[1] == {0: RUNNING}
+    end_transaction(world, leader, 7, 0, commit=False)
+    assert bob.take(1, wait_ms=100).taken == [], "ann still has them"
+    assert ann.settle(0, producer=(7, 1)) == []
+    ann.connection.close()
+    assert bob.take(5, wait_ms=5_000).taken == [1]
+    end_transaction(world, leader, 7, 1, commit=True)
+    assert bob.take(5, wait_ms=100).taken == []
+    assert describe(world, leader, 0, 1)[1] == {0: FINISHED, 1: RUNNING}
+
+
+@pytest.mark.parametrize("commit", [False, True])
+def test_tasks_that_end_before_the_marker_of_their_transaction_do_not_stay_with_their_worker(
+    world: World, commit: bool
+) -> None:
+    """An abort is answered before its markers are written, and the worker gives its task back at once."""
+    leader = world.leader()
+    put(world, leader, 2)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    assert ann.take(2).taken == [0, 1]
+    assert ann.settle(0, 1, producer=(7, 0)) == []
+    assert ann.settle(1, returned=[(0, 1, 0)]) == [1], "the transaction decides whether it is finished"
+    assert bob.take(2, wait_ms=100).taken == []
+    end_transaction(world, leader, 7, 0, commit=commit)
+    again = bob.take(2, wait_ms=100)
+    assert (again.taken, again.failed) == (([], {}) if commit else ([0, 1], {0: 1}))
+    assert describe(world, leader)[0].failed == (not commit)
+
+
+def test_the_marker_of_a_transaction_is_no_old_task(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 1)
+    ann = Worker(world, leader, "ann")
+    assert ann.take().taken == [0]
+    assert ann.settle(0, producer=(7, 0)) == []
+    end_transaction(world, leader, 7, 0, commit=True)
+    row, _ = describe(world, leader)
+    assert (row.end, row.waiting, row.running, row.oldest_ms) == (2, 0, 0, -1)
+
+
+def test_the_next_transaction_brings_the_end_of_the_one_before(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 2)
+    ann = Worker(world, leader, "ann")
+    assert ann.take(2).taken == [0, 1]
+    assert ann.settle(0, producer=(7, 0)) == []
+    assert ann.settle(1, producer=(7, 1), before=CommittedBefore(0, 1)) == []
+    assert describe(world, leader, 0, 1)[1] == {0: FINISHED, 1: RUNNING}
+
+
+def test_tasks_of_a_dead_worker_wait_for_the_end_of_its_transaction(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 1)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    assert ann.take().taken == [0]
+    assert ann.settle(0, producer=(7, 0)) == []
+    ann.connection.close()
+    assert bob.take(wait_ms=5_000).taken == []
+    asked = bob.ask(wait_ms=5_000)
+    end_transaction(world, leader, 7, 0, commit=False)
+    assert bob.answer(asked).taken == [0]
+
+
+def test_one_task_of_a_key_at_a_time(world: World) -> None:
+    leader = world.leader()
+    world.written(world.dial(leader), keyed(b"a", b"b", b"a", b"a", None, None, b"b"))
+    ann = Worker(world, leader, "ann", by_key=True)
+    assert ann.take(9).taken == [0, 1, 4, 5]
+    assert ann.settle(5, 0) == []
+    assert ann.take(9).taken == [2]
+    assert ann.settle(returned=[(1, 1, 300)]) == []
+    assert ann.take(9, wait_ms=5_000).taken == [1], "the next one of b waits while it is tried again"
+    assert ann.settle(1, 2) == []
+    assert ann.take(9).taken == [3, 6]
+
+
+def test_what_compaction_removes_at_the_last_moment_holds_up_nobody(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = world.leader()
+    connection = world.dial(leader)
+    for key in (b"a", b"a", b"b", b"a"):
+        world.written(connection, keyed(key))
+    ann = Worker(world, leader, "ann", by_key=True)
+    assert ann.take(9).taken == [0, 2], "the leader has looked at all of them"
+    batches = task_finder.batches_of
+    monkeypatch.setattr(
+        deliveries,
+        "batches_of",
+        lambda found: (each for each in batches(found) if batch_base_offset(*each) != 1),
+    )
+    assert ann.settle(0) == []
+    assert ann.take(1, wait_ms=5_000).taken == [3], "task 1 is gone, and the next one of its key begins"
+    assert ann.settle(2, 3) == []
+    world.until(lambda: world.replica(leader).machine.queues.queue(GROUP).start == 4)
+    assert describe(world, leader)[0].running == 0
+
+
+def test_with_too_many_gaps_only_the_oldest_tasks_are_given_out(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(deliveries, "GAPS_MAX", 3)
+    leader = world.leader()
+    put(world, leader, 20, size=10)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    assert ann.take(10).taken == list(range(10))
+    assert ann.settle(1, 3, 5) == []
+    assert describe(world, leader)[0].is_full
+    assert bob.take(5, wait_ms=100).taken == []
+    assert ann.settle(0, 2) == []
+    assert bob.take(5).taken == [10, 11, 12, 13, 14]
+
+
+def test_a_queue_is_moved_or_deleted_when_nobody_has_tasks(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 4)
+    ann = Worker(world, leader, "ann")
+    assert ann.take(3).taken == [0, 1, 2]
+    connection = world.dial(leader)
+
+    def alter(action: str, start: int = 0) -> None:
+        world.call(connection, AlterQueueRequest(world.topic_id, 0, GROUP, action, start))
+
+    assert refusal(lambda: alter(DELETE)) is GroupNotEmpty
+    assert refusal(lambda: alter(MOVE)) is GroupNotEmpty
+    ann.settle(0, 1, 2)
+    alter(MOVE, 1)
+    assert ann.take(9).taken == [1, 2, 3]
+    ann.settle(1, 2, 3)
+    alter(MOVE, OFFSET_END)
+    assert describe(world, leader, 3)[1] == {3: FINISHED}
+    assert refusal(lambda: alter(DELETE)) is GroupNotEmpty, "ann would get all of them again"
+    ann.take(-1)
+    alter(DELETE)
+    assert ann.take(9).taken == [0, 1, 2, 3], "a new queue begins at the first record"
+
+
+def test_retention_spares_tasks_that_are_not_finished() -> None:
+    with World(3, topic_config={"retention_ms": 1_000, "segment_bytes": 64 << 10}) as world:
+        leader = world.leader()
+        connection = world.dial(leader)
+        ann = Worker(world, leader, "ann")
+        ann.take(wait_ms=0)
+        for _ in range(8):
+            world.written(connection, batch(b"x" * 30_000))
+        world.loop.run_for(60)
+        assert world.replica(leader).machine.log_start == 0
+        assert ann.take(5).taken == [0, 1, 2, 3, 4]
+        assert ann.settle(0, 1, 2, 4) == []
+        world.until(lambda: world.replica(leader).machine.log_start > 0, 60)
+        assert 0 < world.replica(leader).machine.log_start <= 3
+        assert describe(world, leader, 3)[1] == {3: RUNNING}
+
+
+def test_waiting_tasks_are_counted(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 5)
+    ann = Worker(world, leader, "ann")
+    assert ann.take(1).taken == [0]
+    assert ann.settle(returned=[(0, 0, 60_000)]) == []
+    assert ann.take(1).taken == [1]
+    world.loop.run_for(2)
+    row, states = describe(world, leader, 1, 2)
+    assert (row.waiting, row.running, row.delayed) == (3, 1, 1)
+    assert states == {1: RUNNING, 2: WAITING}
+    assert 2_000 <= describe(world, leader)[0].oldest_ms < 3_000
+    assert list(row.workers.values()) == [1]
+
+
+def test_a_closing_connection_gets_no_tasks(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its end is noted a moment later. Until then its worker seems to wait."""
+    leader = world.leader()
+    put(world, leader, 1)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    assert bob.take().taken == [0]
+    asked = ann.ask(wait_ms=10_000)
+    world.loop.run_for(0.5)
+    give, given = deliveries.Deliveries.give, itertools.count(1)
+
+    async def counted(
+        self: deliveries.Deliveries, *args: Any, **options: Any
+    ) -> deliveries.DeliveredTasks | None:
+        assert next(given) < 10, "it is given out and taken back for ever"
+        return await give(self, *args, **options)
+
+    async def close() -> None:
+        broker = world.broker(leader)
+        world.replica(leader).queues[GROUP].end_leases("bob", has_begun=False)
+        broker.queues.queue(world.topic_id, GROUP)._sessions["ann"].connection.close()  # type: ignore[union-attr]
+
+    monkeypatch.setattr(deliveries.Deliveries, "give", counted)
+    world.cluster.run(close(), node=broker_name(leader))
+    assert refusal(lambda: ann.answer(asked)) is ConnectionLost
+    assert bob.take().taken == [0]
+
+
+def test_a_goodbye_counts_while_tasks_are_read_for_the_worker(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = world.leader()
+    put(world, leader, 1)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    read = task_finder.TaskFinder.read
+
+    async def slow(self: task_finder.TaskFinder, offset: int) -> list[Any]:
+        await asyncio.sleep(0.1)
+        return await read(self, offset)
+
+    monkeypatch.setattr(task_finder.TaskFinder, "read", slow)
+    ann.ask(wait_ms=1_000)
+    world.loop.run_for(0.05)
+    assert ann.take(-1).taken == []
+    assert bob.take(wait_ms=3_000).taken == [0]
+
+
+def test_whoever_is_gone_sets_no_limit_to_the_tasks_of_others(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = world.leader()
+    put(world, leader, 1)
+    ann = Worker(world, leader, "ann", limit_ms=2_000)
+    read, pauses = task_finder.TaskFinder.read, itertools.chain([0.0, 0.2], itertools.repeat(0.0))
+
+    async def slow(self: task_finder.TaskFinder, offset: int) -> list[Any]:
+        await asyncio.sleep(next(pauses))
+        return await read(self, offset)
+
+    monkeypatch.setattr(task_finder.TaskFinder, "read", slow)
+    ann.ask(wait_ms=1_000)
+    world.loop.run_for(0.1)
+    queue = world.replica(leader).queues[GROUP]
+    assert "ann" in queue.leases, "her task is being read"
+    ann.ask(-1)
+    world.loop.run_for(0.05)
+    asked = world.loop.run_as(broker_name(leader), queue.give("bob", 1, 1_000, 0))
+    world.loop.run_until(asked.done, 1.0)
+    assert asked.result() is not None
+    world.loop.run_for(5)
+    assert "bob" in queue.leases, "he has it without a limit"
+
+
+def test_tasks_that_were_lost_on_their_way_go_to_others(world: World) -> None:
+    leader = world.leader()
+    put(world, leader, 2)
+    ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
+    assert ann.take().taken == [0]
+    assert ann.take().taken == [1], "this answer does not arrive"
+    ann.connection.close()
+    world.loop.run_for(0.2)
+    back = Worker(world, leader, "ann")
+    back.ask(0, wait_ms=10_000, held=[HeldTasks(0, [(1, runs(0))])])
+    again = bob.take(2, wait_ms=5_000)
+    assert (again.taken, again.failed) == ([1], {})
+    assert back.settle(0) == []
+
+
+def test_the_time_limits_of_many_workers_end_together(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = world.leader()
+    put(world, leader, 1_000, size=1_000)
+    assert Worker(world, leader, "first", limit_ms=5_000).take(10).taken == list(range(10))
+    queue = world.replica(leader).queues[GROUP]
+
+    async def take() -> None:
+        for number in range(1, 100):
+            assert await queue.give(f"worker-{number}", 10, 1, 5_000) is not None
+
+    world.cluster.run(take(), node=broker_name(leader))
+    assert len(queue.leases) == 100
+    asked, contains = itertools.count(), Runs.__contains__
+
+    def counted(self: Runs, offset: int) -> bool:
+        next(asked)
+        return contains(self, offset)
+
+    monkeypatch.setattr(Runs, "__contains__", counted)
+    world.loop.run_for(6)
+    assert (len(queue.leases), queue.counts) == (0, (1_000, 0, 0))
+    assert next(asked) < 10_000, "not each task is looked for at each worker"
+
+
+def test_a_time_limit_holds_under_the_next_leader(world: World) -> None:
+    old = world.leader()
+    put(world, old, 1)
+    assert Worker(world, old, "ann", limit_ms=5_000).take().taken == [0]
+    new = (old + 1) % 3
+    world.hand_over(new)
+    ann, bob = Worker(world, new, "ann", limit_ms=5_000), Worker(world, new, "bob")
+    asked = ann.ask(0, wait_ms=15_000, held=[HeldTasks(0, [(1, runs(0))])])
+    again = bob.take(wait_ms=10_000)
+    assert (again.taken, again.failed) == ([0], {0: 1})
+    assert ann.answer(asked).lost == [0]
+
+
+def test_finished_tasks_leave_no_time_limits(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(task_times, "OUTDATED_MAX", 5)
+    leader = world.leader()
+    put(world, leader, 60, size=60)
+    ann = Worker(world, leader, "ann", limit_ms=3_600_000)
+    for offset in range(59):
+        assert ann.take().taken == [offset]
+        assert ann.settle(offset) == []
+    assert len(world.replica(leader).queues[GROUP]._lease_deadlines) < 10
+    ann = Worker(world, leader, "ann", limit_ms=2_000)
+    assert ann.take().taken == [59]
+    assert Worker(world, leader, "bob").take(wait_ms=3_000).taken == [59], "the others still count"
+
+
+@pytest.mark.parametrize("by_key", [False, True])
+def test_deleted_records_hold_nothing_up(world: World, by_key: bool) -> None:
+    leader = world.leader()
+    connection = world.dial(leader)
+    world.written(connection, keyed(b"a", b"b", b"c", b"a"))
+    world.written(connection, keyed(b"a", b"b"))
+    ann = Worker(world, leader, "ann", by_key=by_key)
+    assert ann.take().taken == [0]
+    world.cluster.invariants.groups[world.topic_id, 0].requested_starts.add(4)
+    world.call(connection, DeleteRecordsRequest(world.topic_id, 0, 4))
+    assert ann.take(10).lost == [0]
+    left = ann.take(10)
+    assert (left.taken, left.errors) == ([4, 5], [])

@@ -1,0 +1,98 @@
+"""Tests for the blocking ``log.table``, including the copies that a process gets by unpickling."""
+
+from __future__ import annotations
+
+import pickle
+import threading
+import uuid
+from collections.abc import Iterator
+
+import pytest
+from waiting import until
+
+import raftlog
+from raftlog.client.consumer import sync_table as tables
+from raftlog.errors import Closed, UnknownTopic
+from raftlog.testing import LocalCluster
+
+
+@pytest.fixture(scope="module")
+def log() -> Iterator[raftlog.Log]:
+    with LocalCluster(brokers=1) as cluster:
+        yield cluster.log
+
+
+@pytest.fixture
+def topic(log: raftlog.Log) -> str:
+    name = f"t-{uuid.uuid4().hex}"
+    log.create_topic(name, partitions=2, config={"cleanup_policy": "compact"})
+    return name
+
+
+@pytest.mark.slow
+def test_copies_share_what_the_process_has_loaded(
+    log: raftlog.Log, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    table = log.table(topic, key_serde=raftlog.serde.string)
+    assert "not loaded" in repr(table)
+    with log.producer() as producer:
+        producer.send(topic, b"1", key=b"k").result()
+        with table:
+            assert dict(table) == {"k": b"1"}
+            first, second = (pickle.loads(pickle.dumps(table)) for _ in range(2))
+            table.catch_up(producer.send(topic, b"2", key=b"k").result())
+            assert first["k"] == second["k"] == b"2"
+            assert first._loaded is table._loaded
+            first.close()
+        assert second["k"] == b"2", "it is open"
+        with pytest.raises(Closed):
+            table["k"]
+        rows = second._loaded
+        second.close()
+        third = pickle.loads(pickle.dumps(table))
+        assert third["k"] == b"2"
+        assert third._loaded is rows, "what one task has loaded, the next one has"
+        monkeypatch.setattr(tables, "KEEP_UNUSED_ROWS_S", 0.0)
+        del third
+        until("the rows are dropped", lambda: rows.follower.error is not None)
+
+
+@pytest.mark.slow
+def test_rows_may_change_while_other_threads_look_at_them(log: raftlog.Log, topic: str) -> None:
+    stop = threading.Event()
+    failures: list[BaseException] = []
+
+    def look(table: raftlog.Table) -> None:
+        try:
+            while not stop.is_set():
+                found = dict(table.items())
+                assert all(key == value for key, value in found.items())
+                assert len(list(table)) >= len(found) or not found
+        except BaseException as error:  # noqa: BLE001  the test raises it
+            failures.append(error)
+
+    with log.table(topic) as table, log.producer() as producer:
+        threads = [threading.Thread(target=look, args=(table,)) for _ in range(2)]
+        for thread in threads:
+            thread.start()
+        for start in range(0, 20_000, 1000):
+            keys = [b"%d" % each for each in range(start, start + 1000)]
+            producer.send_batch(topic, keys, keys)
+        producer.flush()
+        table.catch_up()
+        stop.set()
+        for thread in threads:
+            thread.join()
+        assert len(table) == 20_000
+    assert not failures
+
+
+def test_closing_the_log_closes_its_tables(log: raftlog.Log, topic: str) -> None:
+    other = pickle.loads(pickle.dumps(log))
+    table = other.table(topic)
+    assert len(table) == 0
+    other.close()
+    with pytest.raises(Closed):
+        len(table)
+    with pytest.raises(UnknownTopic):
+        log.table("missing")
