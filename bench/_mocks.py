@@ -78,7 +78,9 @@ class Mock:
         """Answer heartbeats and the metadata group."""
         if type(message) is rpc.BrokerHeartbeat:
             now_ms = int(asyncio.get_running_loop().time() * 1000)
-            answer = rpc.BrokerHeartbeat([], False, now_ms, message.sent_ms, rpc.RARELY, message.pause_ms)
+            answer = rpc.BrokerHeartbeat(
+                [], False, now_ms, message.sent_ms, rpc.HEARTBEAT_RATE_MINIMAL, message.pause_ms
+            )
             self._peers.tell(_REAL, answer)
         elif type(message) is rpc.RaftMessages:
             for each in decode_messages(message, payload):

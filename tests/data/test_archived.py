@@ -17,7 +17,7 @@ from waiting import until
 import raftlog
 from raftlog import aio
 from raftlog.archive import volumes
-from raftlog.archive.cuts import Place
+from raftlog.archive.cuts import ObjectRange
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.ownership import take
 from raftlog.archive.topics import NewestRecords
@@ -148,7 +148,7 @@ def test_what_was_removed_since_a_dataset_was_created_is_no_end_of_it(tmp_path: 
 
     left = leave_archive(tmp_path, write, stops=False)
     (span,) = spans_in(left, "orders")
-    old = replace(span, volumes=(), newest=NewestRecords((Place("tails/gone", 0, 100),), ()))
+    old = replace(span, volumes=(), newest=NewestRecords((ObjectRange("tails/gone", 0, 100),), ()))
     assert numbers(read_archive([old])) == [*range(span.start, 200)]
     with pytest.raises(OffsetOutOfRange, match=f"now has offsets {span.start} to 200, but the read needs 0"):
         read_archive([replace(old, start=0)])

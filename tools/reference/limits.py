@@ -22,7 +22,7 @@ _LIMITS: Final = {
     "Lengths of names": {
         "A topic": "{raftlog.util.names._NAME_CHARS_MAX} of `a-z A-Z 0-9 . _ -`",
         "A group, member or transactional id": "{raftlog.util.names.ID_LENGTH_MAX} characters",
-        "A task's own id": "{queue.own_ids.ID_CHARS_MAX} characters",
+        "A task's own id": "{queue.custom_ids.ID_CHARS_MAX} characters",
         "A schedule": "{scheduler.NAME_CHARS_MAX} characters",
         "A run": "{runs.core.NAME_LENGTH_MAX} characters",
     },
