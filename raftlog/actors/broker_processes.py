@@ -242,6 +242,10 @@ class RayBrokerProcesses:
         # A usable node is probed only once, because every task resets the autoscaler's idle timer.
         for node_id in self._nodes.keys() - self._brokers_on_node.keys() - draining.keys():
             self._run_once(node_id, self._probe_node(node_id))
+        # A draining node accepts no probe. If this actor has just started, go by the brokers that run there.
+        for node_id in draining.keys() - self._brokers_on_node.keys():
+            if here := {each for each, (_, info) in self.running.items() if info.node_id == node_id}:
+                self._brokers_on_node[node_id] = here
         for known in (self._brokers_on_node, self._unusable_reasons):
             for node_id in known.keys() - self._nodes.keys():
                 del known[node_id]

@@ -180,7 +180,9 @@ def _run(
             )
     except RaftlogError as error:
         only_recovers = may_replace and error.details.pop("only_recovers", False)
-        if only_recovers and not _should_replace_actor(
+        # An actor that Ray has not restarted has never run its cluster, so a new start may always replace it.
+        is_waiting = only_recovers and error.details.pop("was_restarted")
+        if is_waiting and not _should_replace_actor(
             spec, _call(actor, "spec", timeout=START_TIMEOUT_S), default_dir, error
         ):
             raise  # the actor stays, and starts the cluster as soon as enough nodes are back
@@ -210,8 +212,10 @@ def _should_replace_actor(
 ) -> bool:
     """Return whether a start should replace a metadata actor that is waiting for its cluster's data.
 
-    A start that merely repeats the original one leaves the actor in place. Otherwise a job that is submitted
-    while the nodes are still returning could bootstrap an empty cluster on the first new node.
+    A plain start with the same settings leaves the actor in place. Otherwise a job that is submitted while
+    the nodes are still returning could bootstrap an empty cluster on the first new node. The actor is
+    replaced only if the start asks for something that the actor may not do by itself, such as taking over,
+    or restoring from the archive when no node has any data.
     """
     return bool(
         spec.asked_by == waiting.asked_by  # the actor died during this very call

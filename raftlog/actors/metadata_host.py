@@ -107,7 +107,8 @@ class ClusterHost:
         self._is_stopped = False
         self._client: ClusterClient | None = None
         self._retry: asyncio.TimerHandle | None = None
-        self._is_user_requested = not _was_restarted()
+        self._was_restarted = _was_restarted()
+        self._is_user_requested = not self._was_restarted
         """True only during the attempt to start the cluster that a user has just requested."""
         self._try_to_start()
         self._controller_task: asyncio.Task[None] | None = None
@@ -156,6 +157,7 @@ class ClusterHost:
         try:
             await asyncio.shield(self._started)
         except RaftlogError as error:
+            error.details["was_restarted"] = self._was_restarted
             error.details["only_recovers"] = not is_requested  # read by ``launch._run``
             raise
         return self._bootstrap()

@@ -43,8 +43,12 @@ def draining_nodes() -> Mapping[str, int]:
 
 
 def is_stopping(deadline_ms: int) -> bool:
-    """Return whether a node with this drain deadline is about to stop."""
-    return bool(deadline_ms) and _seconds_until(deadline_ms) <= _STOPPING_S
+    """Return whether a node with this drain deadline is about to stop.
+
+    Ray does not enforce the deadline of ``ray drain-node``. A node that outlives it stops counting as
+    stopping after a while, so that its closed broker is replaced like any other that stays away.
+    """
+    return bool(deadline_ms) and abs(_seconds_until(deadline_ms)) <= _STOPPING_S
 
 
 def _seconds_until(deadline_ms: int) -> float:

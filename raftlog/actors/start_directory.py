@@ -14,7 +14,6 @@ import ray.util.client
 from raftlog.actors.options import head_task_options
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.environment import Environment, default_data_dir
-from raftlog.errors import ConfigError
 
 
 class StartDirectory(NamedTuple):
@@ -32,15 +31,17 @@ def choose_directory(options: StartOptions, environment: Environment) -> StartDi
 
     A Ray Client runs on another machine, so its home and temporary folders mean nothing to the nodes. The
     defaults then come from the head node.
-
-    Raises:
-        ConfigError: The directory is a relative path, and this process is a Ray Client.
     """
+
+    def read_defaults(cluster: str) -> tuple[str, str, str]:
+        # A nested function is pickled by value, so it also runs on a head whose release lacks this module.
+        return str(Environment.read().data_dir or ""), str(default_data_dir(cluster)), tempfile.gettempdir()
+
     is_remote = ray.util.client.ray.is_connected()
     if is_remote:
-        defaults = ray.get(ray.remote(_defaults).options(**head_task_options()).remote(options.name))
+        defaults = ray.get(ray.remote(read_defaults).options(**head_task_options()).remote(options.name))
     else:
-        defaults = _defaults(options.name)
+        defaults = read_defaults(options.name)
     configured, default, temporary = defaults
     if options.ephemeral:
         path = str(Path(temporary) / f"raftlog-{uuid.uuid4().hex}")
@@ -53,21 +54,13 @@ def choose_directory(options: StartOptions, environment: Environment) -> StartDi
     return StartDirectory(usual, usual, is_usual=not configured)
 
 
-def _defaults(cluster: str) -> tuple[str, str, str]:
-    """Return this machine's RAFTLOG_DATA_DIR (or ""), default data directory, and temporary folder."""
-    return str(Environment.read().data_dir or ""), str(default_data_dir(cluster)), tempfile.gettempdir()
-
-
 def _absolute(data_dir: str | Path, *, is_remote: bool) -> str:
     """Resolve a relative path against the caller's working directory.
 
     A broker must not resolve the path itself, because its working directory is Ray's cache of the job's code.
+    The directory of a Ray Client is on another machine, so its paths are passed on unchanged.
     """
     text = str(data_dir)
-    if os.path.isabs(text) or text.startswith(("~", "$")):
-        return text  # each node expands it, and rejects a result that is not absolute
-    if is_remote:
-        raise ConfigError(
-            f"data_dir must be an absolute path on the nodes when using Ray Client, got {text!r}"
-        )
+    if is_remote or os.path.isabs(text) or text.startswith(("~", "$")):
+        return text  # each node expands it, and puts no new data into a path that is not absolute
     return os.path.abspath(text)

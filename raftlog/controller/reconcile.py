@@ -262,8 +262,8 @@ def brokers_to_start(
     """
     where: dict[int, list[str]] = {}
     for node in nodes.values():
-        if node.is_stopping:
-            continue
+        if node.draining:
+            continue  # Ray places no new actors there
         for broker_id in node.disks.difference(processes):
             where.setdefault(broker_id, []).append(node.id)
     found = []
@@ -500,6 +500,11 @@ def _retire_surplus_brokers(
             on_node.setdefault(broker.node_id, []).append(broker.broker_id)
     hosts = eligible_nodes(_distinct_machines(nodes, policy.brokers_per_node), on_node)
     share = max(policy.brokers_per_node, ceil((policy.brokers or 0) / len(hosts)))
+    if policy.brokers is None:
+        # A cluster that was bootstrapped with several brokers per node keeps them, also if it is started
+        # again without that option.
+        initial = {broker_id for broker_id, _ in image.initial_members}
+        share = max([share, *(len(initial.intersection(brokers)) for brokers in on_node.values())])
     for broker_id, state in states.items():
         is_empty = broker_id not in work.held and broker_id not in observed.voters
         neighbours = on_node.get(image.brokers[broker_id].node_id, ())

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftlog.actors import node_drain, worker_groups
+from raftlog.actors import broker_processes, node_drain, worker_groups
 from raftlog.controller.sizing import WorkerGroup
 from simulator.environment.loop import SimLoop
 
@@ -71,3 +71,21 @@ def test_kuberays_minimum_comes_from_the_raycluster_and_survives_a_failed_reques
     assert "cannot read the autoscaler's configuration" in caplog.text
     for _ in range(2):
         assert groups._read(hosts) == {"head": None, "a": WorkerGroup("cpus", 2), "by hand": None}
+
+
+def test_a_node_that_outlives_its_deadline_no_longer_counts_as_stopping(monkeypatch):
+    monkeypatch.setattr(node_drain, "time", SimpleNamespace(time=lambda: 1000.0))
+    deadlines_s = (0, 900, 990, 1030, 1100)
+    assert [each for each in deadlines_s if node_drain.is_stopping(each * 1000)] == [990, 1030]
+
+
+def test_a_controller_that_starts_during_a_drain_sees_the_draining_node(monkeypatch):
+    monkeypatch.setattr(broker_processes, "alive_nodes", lambda: {"n": broker_processes.RayNode("n", "", "")})
+    monkeypatch.setattr(broker_processes, "draining_nodes", lambda: {"n": 0})
+    monkeypatch.setattr(broker_processes, "_workers_without_cpus", list)
+    processes = broker_processes.RayBrokerProcesses(
+        broker_processes.ClusterSpec("c", None, "/d"), lambda: None
+    )
+    processes.running[2] = (None, SimpleNamespace(node_id="n"))
+    node = asyncio.run(processes.observe()).nodes["n"]
+    assert (node.draining, node.disks) == (True, {2})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from types import SimpleNamespace
 
 import msgspec
@@ -87,6 +88,25 @@ def test_only_a_start_with_new_intentions_replaces_an_actor_that_waits_for_its_n
     assert not replaces(DataNotFound, config={})
     assert replaces(DataNotFound), "the user may restore from the archive"
     assert all(replaces(**each) for each in ({"take_over": True}, {"new_id": "id"}, {"data_dir": "/other"}))
+
+
+@pytest.mark.parametrize("was_restarted", [True, False])
+def test_a_repeated_start_replaces_only_an_actor_whose_cluster_never_ran(was_restarted, monkeypatch):
+    spec, killed = ClusterSpec("c", None, "/data", asked_by="second"), []
+
+    def call(actor, method, timeout):
+        if method == "bootstrap" and not killed:
+            raise DataNotFound("no data", only_recovers=True, was_restarted=was_restarted)
+        return msgspec.structs.replace(spec, asked_by="first")
+
+    actor_class = SimpleNamespace(options=lambda **_: SimpleNamespace(remote=lambda _: "actor"))
+    monkeypatch.setattr(launch, "MetadataActor", actor_class)
+    monkeypatch.setattr(launch, "_call", call)
+    monkeypatch.setattr(launch, "_wait_until_name_is_free", lambda _: None)
+    monkeypatch.setattr(launch.ray, "kill", killed.append)
+    with pytest.raises(DataNotFound) if was_restarted else contextlib.nullcontext():
+        launch._run(spec, "/usual")
+    assert killed == ([] if was_restarted else ["actor"])
 
 
 def test_a_new_broker_is_not_deleted_in_favour_of_another_clusters_folder(tmp_path):

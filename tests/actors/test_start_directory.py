@@ -38,8 +38,7 @@ def test_a_ray_client_uses_the_folders_of_the_head(monkeypatch):
     monkeypatch.setattr(start_directory.ray, "get", lambda result: result)
     assert chosen() == ("/head/data", "/head/data", True)
     assert chosen(ephemeral=True).data_dir.startswith("/scratch/")
-    with pytest.raises(ConfigError, match="must be an absolute path"):
-        chosen(data_dir="data")
+    assert "must be an absolute path" in check_location(chosen(data_dir="data").data_dir)
 
 
 @pytest.mark.parametrize(

@@ -130,3 +130,15 @@ def test_an_existing_broker_on_an_autoscaled_node_stays():
 
 def test_three_nodes_get_brokers_if_every_node_may_be_scaled_away():
     assert len(eligible_nodes(Node(f"gpu{each}", group=GPUS) for each in range(5))) == 3
+
+
+def test_a_cluster_that_began_with_two_brokers_per_node_keeps_them_without_the_option():
+    state = image(6, *BALANCED)
+    state.initial_members = tuple((each, each + 1) for each in range(6))
+    for broker_id in range(3, 6):
+        put_on(state, broker_id, f"n{broker_id - 3}")
+    doubled = [Node(f"n{each}", disks=frozenset({each, each + 3})) for each in range(3)]
+    observed = seen(state, nodes=nodes(*doubled))
+    assert DrainBroker(5) not in decide(state, observed, 0, POLICY)
+    state.initial_members = state.initial_members[:3]
+    assert DrainBroker(5) in decide(state, observed, 0, POLICY)

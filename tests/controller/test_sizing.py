@@ -65,7 +65,7 @@ def test_an_explicit_broker_count_is_respected():
 
 
 def test_too_many_initial_brokers_are_rejected():
-    with pytest.raises(ConfigError, match="at most 999 brokers, not 1000"):
+    with pytest.raises(ConfigError, match="at most 999 brokers, got 1000"):
         founded(ray_nodes(1000, 1000), 1000)
 
 
