@@ -286,7 +286,6 @@ def brokers_table(described: ClusterDescription, rates: dict[int, Rates] | None 
     )
     for broker in described.brokers:
         colour = {"alive": "green", "draining": "yellow"}.get(broker.state, "red")
-        passed = None if rates is None else rates.get(broker.id)
         rows.add_row(
             str(broker.id),
             f"[{colour}]{broker.state}[/{colour}]",
@@ -296,12 +295,14 @@ def brokers_table(described: ClusterDescription, rates: dict[int, Rates] | None 
             str(broker.pid),
             str(broker.replicas),
             str(broker.leaders),
-            *([] if passed is None else _cells(passed)),
+            *([] if rates is None else _cells(rates.get(broker.id))),
         )
     return rows
 
 
-def _cells(rates: Rates) -> list[str]:
+def _cells(rates: Rates | None) -> list[str]:
+    if rates is None:  # the broker is lost, or has just restarted
+        return [""] * 4
     elections = f"[yellow]{rates.elections}[/yellow]" if rates.elections else "0"
     return [
         f"{rates.records_in:,.0f}",

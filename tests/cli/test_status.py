@@ -142,6 +142,7 @@ def test_a_broker_that_does_not_answer_has_no_rates() -> None:
     seen = world.watch()[1]
     assert seen.brokers is not None
     assert seen.brokers.keys() == {0}
+    assert list(seen.blocks()), "the table has a row for the broker without rates"
 
 
 def test_nobody_answers_for_a_while() -> None:

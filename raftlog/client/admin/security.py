@@ -167,7 +167,7 @@ class SecurityMethods(ClusterMethods):
         answer = await _call_metadata_leader(self._cluster, AlterSecurityRequest(changes), timeout)
         changed = SecurityConfig.model_validate(answer.config)
         if changed.doubt is not None:
-            logger.warning("careful: %s", changed.doubt)
+            logger.warning("%s", changed.doubt)
         return changed
 
     async def add_user(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
