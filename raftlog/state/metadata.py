@@ -267,7 +267,7 @@ class MetadataState:
         """
         refusal = self._validate(command)
         if refusal is None and isinstance(command, SetFeatureLevel) and command.level > self.level_max:
-            # This check is not in _refusal, which also runs on apply. A newer release would apply the
+            # This check is not in _validate, which also runs on apply. A newer release would apply the
             # command, so a replica of this release must halt at it rather than reject it.
             return ConfigError(
                 f"feature level {command.level} needs a newer release: this one supports up to "

@@ -94,8 +94,8 @@ class SetLogStart(CommandStruct, frozen=True):
 
 
 class ExpireProducers(CommandStruct, frozen=True):
-    """Forget producers whose last batch is older than log time ``before_ms``, unless a transaction is
-    open.
+    """Forget producers whose last batch is older than log time ``before_ms``, except those that have an open
+    transaction.
     """
 
     type = 2

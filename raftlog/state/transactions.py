@@ -172,7 +172,8 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     number: int = 0
     """The number of transactions in this epoch that ended before the current or next one.
 
-    Only PutNumbered stores a number other than 0, so releases that do not know this field lose nothing.
+    Only PutNumberedTransaction stores a number other than 0, so releases that do not know this field lose
+    nothing.
     """
 
     @property

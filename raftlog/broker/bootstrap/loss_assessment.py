@@ -11,7 +11,7 @@ The group continues with one more entry in the most recent log: a configuration 
 only voter. The entry's term is far above any that the lost replicas can have reached, and starts a new
 *timeline* (compare etcd's ``--force-new-cluster``). The other survivors become learners. They keep their
 logs, and become voters again as they catch up. Until they have the first entry of the new timeline, they
-neither vote nor campaign (``history_terms.lacks_timeline_start``), because they still use the old
+neither vote nor campaign (``timelines.lacks_timeline_start``), because they still use the old
 configuration, in which they may form a majority.
 
 The most recent surviving log has every entry that any survivor knows to be committed. The entries of its last

@@ -1,7 +1,7 @@
 """Executes the decisions about classic-protocol members on the replica that coordinates their groups.
 
 ``raftlog.broker.coordinators.classic_group_coordinator`` makes the decisions for classic groups, and
-``raftlog.broker.coordinators.classic_members`` for the classic members of KIP-848 groups. This module logs
+``raftlog.broker.coordinators.mixed_groups`` for the classic members of KIP-848 groups. This module logs
 the resulting commands, runs the timers, and holds requests until their responses are ready. A cancelled
 request stops waiting, so clients that disconnect leave nothing behind.
 """

@@ -586,8 +586,8 @@ class TransactionCoordinator:
     ) -> Marker:
         """Abort a hanging transaction at an operator's request.
 
-        A hanging transaction is open in a partition, but unknown to the coordinator. ``OpenTransactions``
-        lists a partition's open transactions.
+        A hanging transaction is open in a partition, but unknown to the coordinator.
+        ``OpenTransactionsRequest`` lists a partition's open transactions.
 
         Args:
             state: The leader's state, including uncommitted entries.

@@ -20,9 +20,9 @@ volumes is lost, the next leader compacts its own data. A replica that is new, o
 fetches the leader's volumes before it restarts its log after them. A replica therefore never votes for
 records that it cannot read, and a learner that has caught up with the log also has the volumes.
 
-Queue compaction (``queue_compaction.py``) removes finished tasks from any topic in the same way. In that case
-the leader switches to the new volumes only after ``SetVolumes`` is committed, because the log order decides
-whether a queue was opened before or after the removal.
+Queue compaction (``broker/queues/queue_compaction.py``) removes finished tasks from any topic in the same
+way. In that case the leader switches to the new volumes only after ``SetVolumes`` is committed, because the
+log order decides whether a queue was opened before or after the removal.
 """
 
 from __future__ import annotations
@@ -309,8 +309,8 @@ class PartitionCompaction:
             return await self._adopt_volumes_of(self._partition.node.leader, snapshot.next_offset)
 
     async def describe_stored(self) -> list[StoredVolume]:
-        """Return the end offset, size and age of each volume file that precedes the local log, for
-        retention.
+        """Return the end offset, size and log time of the last batch of each volume file that precedes the
+        local log, for retention.
         """
         volumes, found = self._volumes, []
         for volume in volumes.listed:

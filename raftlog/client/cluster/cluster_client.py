@@ -281,7 +281,7 @@ class ClusterClient:
         self, first: RpcConnection, topics: list[str] | None, timeout: float
     ) -> MetadataResponse:
         """Request metadata from ``first`` and then from all connected brokers, and return the newest response
-        that arrives within ASK_S.
+        that arrives within LOOKUP_ROUND_S.
         """
         answers = [await self._ask_one(first, topics, timeout)]
         for broker in self.connections.links:
@@ -603,8 +603,8 @@ class ClusterClient:
                     future.set_result(connection)
 
     async def _ask_hosts(self) -> None:
-        """Query the brokers that host partitions with an unknown leader, and wait up to ASK_S for their
-        responses.
+        """Query the brokers that host partitions with an unknown leader, and wait up to LOOKUP_ROUND_S for
+        their responses.
         """
         topics = sorted({view.topic for view in self._leader_waiters if view is not self.metadata_view})
         hosts = {broker for view in self._leader_waiters for broker in view.replicas}

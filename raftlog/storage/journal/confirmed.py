@@ -27,7 +27,7 @@ class Confirmed(NamedTuple):
     """The journal (WAL) positions up to which a broker had written and synced data."""
 
     written: int
-    """No data above this position was confirmed. The value UNSOUND means that written data may be lost, even
+    """No data above this position was confirmed. WRITES_UNTRUSTED means that written data may be lost, even
     if reads still return it.
     """
     synced: int

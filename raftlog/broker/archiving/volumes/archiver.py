@@ -15,8 +15,8 @@ the disks.
    nearly full. It first verifies that the archive has the volumes (``volume_upkeep.py``).
 
 Compacted topics are not offloaded yet: their replicas keep all volumes on disk. Replicas also keep the few
-unfinished tasks that outlive retention (``queue_compaction.py``), so that a queue does not have to wait for
-the archive.
+unfinished tasks that outlive retention (``broker/queues/queue_compaction.py``), so that a queue does not have
+to wait for the archive.
 """
 
 from __future__ import annotations
