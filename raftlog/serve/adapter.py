@@ -185,7 +185,7 @@ class TaskQueue(TaskProcessorAdapter):
         priority, task_id = options.pop("priority", None) or 0, options.pop("task_id", None)
         if options:
             raise TypeError(
-                f"raftlog tasks do not support the option {', '.join(map(repr, sorted(options)))}"
+                f"raftlog does not support the task option {', '.join(map(repr, sorted(options)))}"
             )
         if priority and self._settings.order != "priority":
             raise ConfigError(f'priority={priority!r} needs "order": "priority" in adapter_config')

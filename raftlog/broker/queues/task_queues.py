@@ -311,7 +311,7 @@ class TaskQueue:
         if not (session.unstarted or session.done):
             return
         left_ms = session.last_delivery_ms + session.start_timeout_ms - now_ms
-        if left_ms > 0 or not session.is_input_drained or now_ms - due_ms > _STALL_THRESHOLD_MS:
+        if left_ms > 0 or not session.is_being_read or now_ms - due_ms > _STALL_THRESHOLD_MS:
             self._watch(session, max(left_ms, _STALL_THRESHOLD_MS))
             return
         self._finish_marked(session)

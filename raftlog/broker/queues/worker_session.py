@@ -133,8 +133,8 @@ class Session:
                 known[partition].subtract(tasks)
 
     @property
-    def is_input_drained(self) -> bool:
-        """Whether the broker has read everything that the worker has sent so far."""
+    def is_being_read(self) -> bool:
+        """Whether the broker is reading from the worker, rather than having paused one of its connections."""
         marks = self.marks_connection
         return (
             self.connection is not None

@@ -53,7 +53,7 @@ class FetchBuffer:
     Args:
         start: The offset where reading begins, or None if it has to be looked up.
         reset: The offset to look up if ``start`` is None: OFFSET_EARLIEST, OFFSET_LATEST, COMMITTED or
-            GROUP_BEGINS. With None, a missing offset is an error.
+            LATEST_AND_COMMIT. With None, a missing offset is an error.
         last_term: The term of the record before ``start``, if that record was read.
         error: The error that prevents fetching, if any.
     """
@@ -164,8 +164,8 @@ class AssignedPartition:
         completes.
         """
         self.has_committed = False
-        """True once this consumer has sent a commit, after which a GROUP_BEGINS lookup must not commit its
-        offset.
+        """True once this consumer has sent a commit, after which a LATEST_AND_COMMIT lookup must not commit
+        its offset.
         """
         self.jump(None, reset)
 

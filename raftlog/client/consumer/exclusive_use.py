@@ -26,12 +26,12 @@ class ExclusiveUse:
 
     Example::
 
-        was_inside = use.user == me
+        is_reentrant = use.user == me
         try:
             use.enter(me)
             ...
         finally:  # no function calls here
-            if not was_inside and use.user == me:
+            if not is_reentrant and use.user == me:
                 use.user = None
     """
 

@@ -72,7 +72,7 @@ class Fetcher:
         arrived: Called when there is something new for the consumer: records, an error, or a position.
         call_soon: The loop's ``call_soon``, or ``call_soon_threadsafe`` if another thread uses the consumer.
         committed: Looks up the group's committed offsets. It is None if the consumer has no group.
-        commit: Commits the starting offsets that a GROUP_BEGINS lookup has found.
+        commit: Commits the starting offsets that a LATEST_AND_COMMIT lookup has found.
     """
 
     def __init__(
