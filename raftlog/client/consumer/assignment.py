@@ -193,9 +193,8 @@ class Assignment:
 
     def uncommitted(self) -> list[AssignedPartition]:
         """Return the partitions whose position may differ from the committed offset."""
-        for each in list(
-            self._fetcher.updated_partitions
-        ):  # not removed here: enqueue_updated_partitions() still needs them
+        # not removed here: enqueue_updated_partitions() still needs them
+        for each in list(self._fetcher.updated_partitions):
             if self.partitions.get(each.name) is each:
                 self._moved[each] = None
         moving = {self.current, *(self.undo or ())}  # being advanced by an iterator or a poll
