@@ -41,7 +41,7 @@ def test_a_topic_that_exists_and_is_different_is_warned_of(cluster, caplog):
     for _ in range(2):
         log.create_topic("there", partitions=2, replication_factor=3, config=config, exist_ok=True)
     log.create_topic("there", exist_ok=True)
-    assert "exists already" not in caplog.text
+    assert "already exists" not in caplog.text
     log.create_topic("there", 12, 1, {"retention_ms": 70_000}, exist_ok=True)
     assert "partitions=2, not 12; replication_factor=3, not 1; retention_ms=60000, not 70000" in caplog.text
 

@@ -70,8 +70,8 @@ def test_a_cluster_from_start_to_shutdown_and_back(ray_address: str, tmp_path: P
     founded = raftlog("start", "--brokers", "3", "--data-dir", str(tmp_path))
     assert founded.count("alive") == 3
     assert f"founded, with its data in {tmp_path}" in founded
-    assert f"runs already, with its data in {tmp_path}" in raftlog("start")
-    assert "runs already" in raftlog("start", "--new", code=1)
+    assert f"already running, with its data in {tmp_path}" in raftlog("start")
+    assert "is already running" in raftlog("start", "--new", code=1)
     raftlog("topics", "create", "orders")
     raftlog("produce", "orders", input="one\ntwo\n")
     assert f"its data remains in {tmp_path}" in raftlog("shutdown", "--force")
@@ -126,7 +126,7 @@ def test_without_ray_it_says_what_to_start(monkeypatch: pytest.MonkeyPatch) -> N
     for command in (["start"], ["status"], ["shutdown"]):
         result = CliRunner().invoke(app, command)
         assert result.exit_code == 1
-        assert result.stderr.startswith("error: no Ray cluster runs here")
+        assert result.stderr.startswith("error: no Ray cluster is running on this machine")
         assert "ray start --head" in result.stderr
     monkeypatch.setattr("raftlog.actors.launch._check_grpc", lambda _: None)  # the listener passes for a head
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -134,11 +134,11 @@ def test_without_ray_it_says_what_to_start(monkeypatch: pytest.MonkeyPatch) -> N
         monkeypatch.setenv("RAY_ADDRESS", address)
         for command in (["start"], ["status"]):
             result = CliRunner().invoke(app, command)
-            assert f"RAY_ADDRESS={address} does not answer" in result.stderr
+            assert f"RAY_ADDRESS={address} did not respond" in result.stderr
             assert "no Ray here" in result.stderr
     monkeypatch.setattr("raftlog.actors.launch._HEAD_TIMEOUT_S", 0.1)
     for command in (["start"], ["status"]):
         result = CliRunner().invoke(app, command)
-        assert f"no Ray cluster answers at RAY_ADDRESS={address}" in result.stderr
+        assert f"no Ray cluster responds at RAY_ADDRESS={address}" in result.stderr
     with pytest.raises(NoRay, match=address):
         raftlog.start()  # and does not start one of its own instead

@@ -223,7 +223,7 @@ def test_a_damaged_copy_is_kept(three: Path) -> None:
     partition = int(line.split()[0].removeprefix("orders/"))
     done = recover("--yes", data_dirs=[three])
     assert done.exit_code == 0, done.output
-    assert "is created again" not in done.output
+    assert "recreated empty" not in done.output
     with LocalCluster(1, data_dir=three) as cluster:
         until(
             "the damage is left out",

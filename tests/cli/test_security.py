@@ -168,7 +168,7 @@ def test_quotas(run: Run) -> None:
     assert "did you mean 'producer_byte_rate'" in refused(
         run("quotas", "set", "producer_rate=1", "--user", "ann")
     )
-    assert "is no size" in refused(run("quotas", "set", "producer_byte_rate=much", "--user", "ann"))
+    assert "is not a valid size" in refused(run("quotas", "set", "producer_byte_rate=much", "--user", "ann"))
     assert "whose quota" in refused(run("quotas", "set", "producer_byte_rate=1"))
 
 

@@ -121,7 +121,7 @@ def test_arguments_take_units(run, cluster):
         kept.step("one", int)
         assert log.describe_topic("raftlog.runs.long").config["retention_ms"] >= 2 * 86_400_000
     refused = run("work", "jobs:render", "--queue", "hourly", "--time-limit", "soon")
-    assert (refused.exit_code, "no span of time" in refused.stderr) == (2, True)
+    assert (refused.exit_code, "not a valid duration" in refused.stderr) == (2, True)
 
 
 def test_help_shows_no_value_for_a_flag(run):

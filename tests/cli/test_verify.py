@@ -152,7 +152,7 @@ def test_a_batch_that_no_reader_can_read_is_named(tmp_path: Path) -> None:
     assert len(found) == 2
     for partition, (path, what) in enumerate(found):
         assert path.startswith(f"replicas/{1000 + partition}/")
-        counts = "offsets 3 to 4: the header says 2 records, 3 are there"
+        counts = "offsets 3 to 4: the header says 2 records, but the batch has 3"
         assert what == f"{path}: a batch of broken-{partition}, {counts}"
     assert all(each["position"] > 0 for each in report["problems"])
     assert "stops readers, who can seek past it" in " ".join(verify(tmp_path).stdout.split())

@@ -102,7 +102,7 @@ def test_each_setting_has_a_flag_and_the_defaults_are_those_of_the_method() -> N
         ("needy:render", "cannot be imported: ModuleNotFoundError(\"No module named 'not_installed'\")"),
         ("os:rendr", "os.py does not define 'rendr'"),
         ("os:sep", "cannot be called"),
-        ("os:getpid", "has to take one argument"),
+        ("os:getpid", "must take one argument"),
         ("os:fspath --order random", "order"),
         ("os:fspath --serde yaml", "for jobs/videos.py, got 'yaml'"),
     ],
@@ -150,7 +150,7 @@ def test_signals(cluster: LocalCluster, start, signals: list[str], timeout: int,
         for name in signals[1:]:
             worker.send_signal(getattr(signal, name))
         assert worker.wait(PATIENCE_S) == code
-        assert "1 tasks are not done" in worker.stderr.read()
+        assert "1 tasks did not finish in time" in worker.stderr.read()
         assert worker.stdout.read() == ""
         left = queue.take(2)
         left += queue.take() if len(left) < 2 else []

@@ -77,12 +77,12 @@ def test_arguments_that_do_not_fit(cluster: LocalCluster, monkeypatch: pytest.Mo
     for message, arguments in {
         "no user": {},
         "no password": {"user": "ann"},
-        "a token names its user": {"user": "ann", "token": "x"},
+        "a token already names its user": {"user": "ann", "token": "x"},
         "needs Ray": {"user": "ann", "password": "x", "transport": "actor"},
         "cannot be read": {"user": "ann", "password": "x", "ca_file": "/no/such/file"},
         "timeout must be .*, got '5'": {"user": "ann", "password": "x", "timeout": "5"},
         "timeout must be .*, got None": {"user": "ann", "password": "x", "timeout": None},
-        "write host:port": {"servers": "127.0.0.1", "user": "ann", "password": "x"},
+        "expected host:port": {"servers": "127.0.0.1", "user": "ann", "password": "x"},
     }.items():
         with pytest.raises(ConfigError, match=message):
             raftlog.connect(**{"servers": cluster.servers, **arguments})
@@ -197,7 +197,7 @@ def test_commands_that_need_ray(cluster: LocalCluster) -> None:
     for name in ("start", "shutdown", "rebalance"):
         found = run(cluster, command, "--servers", cluster.servers, "--user", "ann", name)
         assert found.returncode == 1
-        assert "works in the Ray cluster only" in found.stderr
+        assert "works only inside the Ray cluster" in found.stderr
 
 
 def test_a_user_without_permission(cluster: LocalCluster) -> None:

@@ -74,8 +74,8 @@ def test_what_names_no_partition_is_shown(world: SimWorld, wrong: Any) -> None:
         ({"partition": [0]}, UnknownPartition, r"no partition \[0\]"),
         ({"value": "text"}, InvalidRecord, "a value_serializer"),
         ({"key": 7}, InvalidRecord, "a key_serializer"),
-        ({"timestamp_ms": 1.5}, InvalidRecord, "1.5 ms is not an int"),
-        ({"headers": {"h": 1}}, InvalidRecord, "header value is bytes or None, not int"),
+        ({"timestamp_ms": 1.5}, InvalidRecord, "integer of milliseconds, got 1.5"),
+        ({"headers": {"h": 1}}, InvalidRecord, "header value must be bytes or None, not int"),
     ],
 )
 def test_advice_is_about_what_was_wrong(
@@ -97,7 +97,7 @@ def test_a_serializer_that_makes_no_bytes_is_told_so(world: SimWorld) -> None:
 
     async def work() -> None:
         async with world.log() as log, log.producer(value_serializer=str) as producer:
-            with pytest.raises(InvalidRecord, match=r"serialised value is bytes or None, not str$"):
+            with pytest.raises(InvalidRecord, match=r"serialised value must be bytes or None, not str$"):
                 await producer.send(TOPIC, 17)
 
     world.run(work())

@@ -29,9 +29,12 @@ def ray_session() -> Iterator[None]:
 
 
 @pytest.fixture
-def sessions() -> Iterator[str]:
-    """Where a Ray of several nodes keeps its own: a short path, for there are sockets below it."""
+def sessions(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Return a folder for a test's own Ray cluster. The path is short, because Ray creates sockets in it."""
     with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as path:
+        # These tests all start a cluster named "default" in $RAFTLOG_DISK/data. If the nodes remembered the
+        # data that a failed test left behind, they would reject the next test's empty directory.
+        monkeypatch.setenv("RAFTLOG_STATE_DIR", f"{path}/state")
         yield path
 
 

@@ -42,7 +42,7 @@ def test_a_minority_of_the_disks_is_set_aside(ray_session: None, tmp_path: Path)
     log.close()
     raftlog.shutdown("lost")
 
-    with pytest.raises(ArchiveTaken, match="not the cluster on these disks"):
+    with pytest.raises(ArchiveTaken, match="not to the cluster on these disks"):
         raftlog.start("lost", **{**options, "data_dir": str(tmp_path / "copy")})
 
 
@@ -67,6 +67,7 @@ def test_after_the_loss_of_all_disks_a_start_says_what_it_waits_for(
             assert [record.value for record in consumer.records(until="end")] == [b"kept"]
         patient.result()
     assert any(
-        f"a sign of life of the cluster that has used the archive {archive.as_uri()}" in each for each in told
+        f"a sign of life from the cluster that last used the archive {archive.as_uri()}" in each
+        for each in told
     )
     raftlog.shutdown("all-lost", force=True)

@@ -29,7 +29,7 @@ def test_a_cluster_that_runs_keeps_what_it_was_started_with(
         assert raftlog.start(cluster_name, **settings).cluster_id == log.cluster_id
     assert caplog.text == ""
     raftlog.start(cluster_name, brokers=3, replace_after=600)
-    assert "with replace_after_s=30.0: stop and start it to change that" in caplog.text
+    assert "with replace_after_s=30.0: stop it and start it again to change these settings" in caplog.text
 
 
 def test_the_driver_produces_and_consumes(log: raftlog.Log) -> None:
@@ -70,7 +70,7 @@ def test_a_handle_in_a_task_fails_with_advice_in_the_last_line(log: raftlog.Log)
             with pytest.raises(Exception) as raised:  # noqa: PT011 - whatever Ray makes of it
                 call()
             last = traceback.format_exception(raised.value)[-1].splitlines()[-1]
-            assert f"pass the Log, and call {made}" in last
+            assert f"pass the Log instead, and call {made}" in last
 
 
 def test_tasks_and_actors_find_the_cluster_by_its_name(log: raftlog.Log, cluster_name: str) -> None:

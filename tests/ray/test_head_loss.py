@@ -160,5 +160,5 @@ def test_nobody_attaches_by_itself_to_a_ray_that_was_left(monkeypatch: pytest.Mo
             raise AssertionError("this would attach")
 
     monkeypatch.setattr("raftlog.actors.launch.ray.is_initialized", lambda: False)
-    with pytest.raises(NotRunning, match="has left its Ray"):
+    with pytest.raises(NotRunning, match="no longer connected to its Ray"):
         launch._call(Remote(), "bootstrap", timeout=1.0)

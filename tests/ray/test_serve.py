@@ -118,7 +118,7 @@ def test_replicas_and_a_broker_are_killed(serving: None, log: raftlog.Log, clust
     assert end_of(queue, tasks[-1]).result[2] == "2"
     failure = end_of(queue, deadly)
     assert failure.status == "FAILURE"
-    assert "its workers died" in str(failure.result)
+    assert "the task's workers died" in str(failure.result)
     found = results(log, "squares")
     assert (len(found), set(found.values())) == (TASKS + 1, {1})
     with log.consumer("squares.dead") as consumer:
