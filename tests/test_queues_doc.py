@@ -104,7 +104,7 @@ def test_dead_letters(log):
     listed, shown, _, removed = run_commands("letter_commands", log)
     assert re.search(r"0:0 .* cat.mp4 .*no disk", listed)
     assert re.search(r"(?m)^value +cat.mp4$", shown)
-    assert removed == "1 dead letters are removed\n"
+    assert removed == "1 dead letters were removed\n"
     assert read(log, "videos") == [b"cat.mp4", b"dog.mp4", b"cat.mp4"]
 
 

@@ -60,7 +60,7 @@ def test_a_page_that_has_moved_says_where_each_heading_is():
 
 def test_an_example_is_found_on_whichever_page():
     assert "log.create_topic(name)" in manual.example("administrator")
-    with pytest.raises(LookupError, match="0 blocks"):
+    with pytest.raises(LookupError, match="found 0"):
         manual.example("none")
 
 

@@ -30,7 +30,8 @@ LAYERS: Final = (
 )
 """The parts of ``broker/``, from the top down, as ``pyproject.toml`` has them."""
 
-ASKING: Final = re.compile(r"(^|[._])(ask(_\w+)?|call(_broker)?|send(_\w+)?)$")
+SENDING: Final = re.compile(r"(^|[._])((ask|send)(_\w+)?|(query|request)_\w+|call(_broker)?|probe)$")
+"""Matches the names of functions that send a request."""
 LEADER: Final = re.compile(r"^_?(known_|current_|find_)?leaders?(_of)?$")
 
 
@@ -100,7 +101,7 @@ def choices_in(tree: ast.AST) -> list[str]:
     return [
         function.name
         for function in _functions(tree)
-        if any(_compares_with_own_id(node) for node in ast.walk(function)) and _asks(function)
+        if any(_compares_with_own_id(node) for node in ast.walk(function)) and _sends_request(function)
     ]
 
 
@@ -134,9 +135,9 @@ def _functions(tree: ast.AST) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef
             yield from _functions(node)
 
 
-def _asks(function: ast.AST) -> bool:
+def _sends_request(function: ast.AST) -> bool:
     return any(
-        isinstance(node, ast.Call) and ASKING.search(ast.unparse(node.func)) is not None
+        isinstance(node, ast.Call) and SENDING.search(ast.unparse(node.func)) is not None
         for node in ast.walk(function)
     )
 

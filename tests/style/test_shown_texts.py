@@ -15,8 +15,10 @@ VALUE = "\0"
 COMMANDS = "|".join(path.stem for path in (PACKAGE / "cli").glob("[a-z]*.py") if path.stem != "cluster")
 COMMAND_WITH_VALUE = re.compile(rf"`(raftlog|ray|pip) [^`]*{VALUE}|^raftlog ({COMMANDS}) .*{VALUE}")
 ADDRESS = re.compile(r"(^|[._])(url|uri|endpoint|servers|oauth_keys)$")
-SHOWN_AS_THEY_ARE = re.compile(r"(bucket|old|new|served|command)[._]url$")
-"""`open_bucket` refuses URLs with secrets; `served` is the console's link, which is printed for use."""
+SHOWN_AS_THEY_ARE = re.compile(r"(bucket|old|new|current|requested|served|command|shown)[._]url$")
+"""Addresses that are safe to print. Archive URLs have passed `open_bucket`, which rejects URLs with secrets.
+`served` is the console's link, which the user needs in full, and a `shown_url` has already been redacted.
+"""
 OWN_URLS = ("archive/folder_bucket.py", "archive/object_store.py")
 """Buckets themselves."""
 SECRETS = {"secret", "password", "server_key", "stored_key"}

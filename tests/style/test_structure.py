@@ -23,13 +23,13 @@ def test_no_change_asks_one_to_know_more(name: str) -> None:
     assert len(found) <= LIMITS[name], "\n" + "\n".join(found)
 
 
-def test_a_choice_between_brokers_is_found() -> None:
-    choice = (
-        "def f(host):\n    if leader == host.broker_id:\n        return here()\n"
-        "    return send_to_broker(leader)"
-    )
-    assert structure.choices_in(ast.parse(choice)) == ["f"]
-    assert structure.choices_in(ast.parse(choice.replace("send_to_broker(leader)", "leader"))) == []
+@pytest.mark.parametrize(
+    "call", ["router.send_to_broker", "connection.call", "self._request_cuts", "self._query_state"]
+)
+def test_a_choice_between_brokers_is_found(call: str) -> None:
+    choice = "def f(host):\n    if leader == host.broker_id:\n        return here()\n    return "
+    assert structure.choices_in(ast.parse(f"{choice}{call}(leader)")) == ["f"]
+    assert structure.choices_in(ast.parse(f"{choice}leader")) == []
 
 
 def test_a_notion_of_who_leads_is_found() -> None:

@@ -23,6 +23,12 @@ _FOREIGN: Final = {
         "RAY_AUTH_TOKEN_PATH",
     ): "Ray's token, or its file. What commands remember of a cluster holds only for the same token.",
     ("RAY_TMPDIR", "TMPDIR"): "Where commands look for the address of this machine's Ray cluster.",
+    (
+        "KUBERAY_GEN_RAY_START_CMD",
+        "RAY_CLUSTER_NAME",
+        "RAY_CLUSTER_NAMESPACE",
+    ): "KubeRay sets these. The metadata actor uses them to detect the autoscaler, and to read the minimum "
+    "size of each worker group from the RayCluster object.",
     ("AWS_ALLOW_HTTP", "AWS_UNSIGNED_PAYLOAD"): "Whether an S3 store may be reached without TLS, and whether "
     "requests leave their content unsigned. The store's client reads further variables, such as credentials.",
     ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY"): "With one of them, `raftlog console` opens a browser.",
