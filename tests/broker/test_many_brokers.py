@@ -287,7 +287,7 @@ def test_without_a_majority_of_the_voters_the_rest_says_what_to_do():
 
 @pytest.mark.slow
 def test_a_look_asks_for_what_has_changed(monkeypatch):
-    monkeypatch.setattr("raftlog.controller.observer._IN_TURN", 2)
+    monkeypatch.setattr("raftlog.controller.observer._ROUND_ROBIN_POLLS", 2)
     with World(12, partitions=12) as world:
         cluster, asked, restored = world.cluster, [], []
         report, restore = Observer._report, MetadataState.restore.__func__

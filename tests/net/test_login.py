@@ -86,7 +86,7 @@ def test_a_broker_that_does_not_know_the_user(world: RpcWorld, monkeypatch: pyte
     """It lets everybody in, to learn what they send."""
     serve(world)
     monkeypatch.setattr("raftlog.security.scram.ScramServer.verify", lambda *_: b"v=eA==")
-    with pytest.raises(AuthenticationFailed, match="none of the cluster's"):
+    with pytest.raises(AuthenticationFailed, match="does not belong to the cluster"):
         log_in(world)
 
 

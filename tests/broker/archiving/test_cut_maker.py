@@ -284,7 +284,7 @@ def test_a_cluster_that_is_taken_over_refuses_writes_and_can_be_read() -> None:
     host.cluster.run(take_over())
     number = host.numbers[-1]
     host.wait(lambda: all(each.archive.taken_by for each in host.cluster.brokers.values()), 100.0)
-    with pytest.raises(ArchiveTaken, match="cluster other has gone on"):
+    with pytest.raises(ArchiveTaken, match="cluster other has taken over"):
         host.produce(1)
     assert len(host.consume()) == 5
     host.loop.run_for(100.0)

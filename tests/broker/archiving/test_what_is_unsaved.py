@@ -44,7 +44,7 @@ def test_a_broker_that_has_just_started_does_not_make_the_archive_young() -> Non
     restart(host, 0)
     cluster = describe(host)
     assert (unsaved_s(cluster) or 0) >= AWAY_S
-    assert any("lacks what was acknowledged" in str(each) for each in archive_problems(cluster))
+    assert any("lacks the records acknowledged" in str(each) for each in archive_problems(cluster))
     host.close()
 
 

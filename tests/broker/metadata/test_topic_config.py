@@ -63,7 +63,7 @@ def test_a_topic_whose_policy_was_stored_under_kafkas_name_changes_as_others_do(
         ({"flush": "interval"}, "power failure"),
         ({"retention_ms": "soon"}, "retention_ms"),
         ({"retention": 5}, "did you mean"),
-        ({"message.timestamp.after.max.ms": 60_000}, "whatever their timestamps"),
+        ({"message.timestamp.after.max.ms": 60_000}, "regardless of their timestamps"),
         ({"max.compaction.lag.ms": 0}, "at least 1"),
         ({"min.insync.replicas": 3}, "2 of 3 replicas"),
     ],

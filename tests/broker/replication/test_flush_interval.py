@@ -317,7 +317,7 @@ def test_unread_acknowledgements_of_the_former_incarnation_are_dropped() -> None
 def test_an_internal_topic_is_always_synced() -> None:
     from raftlog.broker.metadata.metadata_service import check_topic
 
-    with pytest.raises(ConfigError, match="internal topics are always synced"):
+    with pytest.raises(ConfigError, match="internal topics must use flush='commit'"):
         check_topic("__groups", 1, {"flush": "interval"}, internal=True)
     assert check_topic("t", 1, {"flush": "interval"}) == {"flush": "interval"}
 
