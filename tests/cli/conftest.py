@@ -1,4 +1,4 @@
-"""Runs commands against a cluster without Ray."""
+"""Fixtures that run commands against a cluster without Ray."""
 
 from __future__ import annotations
 

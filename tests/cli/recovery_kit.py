@@ -1,4 +1,6 @@
-"""Helpers for tests of ``raftlog recover``: a cluster's data, the loss of some of it, and the command."""
+"""Helpers for tests of ``raftlog recover``. They create a cluster's data, delete part of it, and run the
+command.
+"""
 
 from __future__ import annotations
 

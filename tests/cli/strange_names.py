@@ -1,4 +1,6 @@
-"""Names of groups, transactional ids and clients, which anybody who may use a cluster can make up."""
+"""Unusual and hostile names for groups, transactional ids and clients. Any user of a cluster can choose such
+names.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Error messages of commands suggest what to type."""
+"""Tests that the CLI's error messages suggest shell commands and options rather than Python calls."""
 
 from __future__ import annotations
 

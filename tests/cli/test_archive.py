@@ -1,4 +1,4 @@
-"""``raftlog archive``."""
+"""Tests for the ``raftlog archive`` commands. A cut is a snapshot of the cluster in the archive."""
 
 from __future__ import annotations
 

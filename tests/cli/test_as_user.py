@@ -1,4 +1,6 @@
-"""Users who may change who may do what, on the command line outside the Ray cluster."""
+"""Tests for commands that a logged-in user runs from outside the Ray cluster, mainly those that change
+permissions.
+"""
 
 from __future__ import annotations
 

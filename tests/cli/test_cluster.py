@@ -1,4 +1,4 @@
-"""How ``raftlog start`` passes on its options."""
+"""Tests that ``raftlog start`` passes its options on correctly."""
 
 from __future__ import annotations
 

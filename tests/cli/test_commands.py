@@ -1,4 +1,6 @@
-"""The commands against three real brokers: produced records are consumed, and errors name what is wrong."""
+"""Tests the basic commands against three real brokers: produced records can be consumed, and errors say what
+is wrong.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a shell asks for when its user presses Tab."""
+"""Tests for tab completion in the shell."""
 
 from __future__ import annotations
 

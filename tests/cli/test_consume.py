@@ -1,5 +1,6 @@
-"""``raftlog consume`` at a batch with a wrong record count: it prints the records before the batch, and
-tells how to go on after it."""
+"""Tests ``raftlog consume`` on a batch with a wrong record count. The command prints the records before the
+batch, and explains how to continue after it.
+"""
 
 from __future__ import annotations
 

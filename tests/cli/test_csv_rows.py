@@ -1,4 +1,4 @@
-"""Tables as spreadsheets, databases and people save them give the same records."""
+"""Tests that CSV files give the same records, whether a spreadsheet, a database or a person wrote them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``raftlog dead-letters`` against three real brokers."""
+"""Tests ``raftlog dead-letters`` against three real brokers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Exit codes, and one-line errors instead of tracebacks."""
+"""Tests the CLI's exit codes, and that it prints one-line errors instead of tracebacks."""
 
 from __future__ import annotations
 

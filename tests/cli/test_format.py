@@ -1,4 +1,4 @@
-"""How records are printed, and how ``--from`` is parsed."""
+"""Tests for printing records, and for parsing ``--from``."""
 
 from __future__ import annotations
 

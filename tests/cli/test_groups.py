@@ -1,4 +1,4 @@
-"""``raftlog groups`` against three real brokers."""
+"""Tests ``raftlog groups`` against three real brokers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``raftlog health``, and the first line of ``raftlog status``."""
+"""Tests ``raftlog health``, and the first line of ``raftlog status``."""
 
 from __future__ import annotations
 

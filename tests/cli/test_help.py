@@ -1,5 +1,6 @@
-"""What people see of commands: help that fills its lines, colours only if they are wanted, and what a command
-waits for."""
+"""Tests the CLI's presentation: help text is reflowed, colours can be turned off, and slow commands say what
+they are waiting for.
+"""
 
 from __future__ import annotations
 

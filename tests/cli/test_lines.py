@@ -1,4 +1,4 @@
-"""How ``raftlog produce`` reads files as people and programs save them."""
+"""Tests how ``raftlog produce`` reads files with different encodings, line endings and formats."""
 
 from __future__ import annotations
 

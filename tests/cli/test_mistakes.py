@@ -1,4 +1,4 @@
-"""What a tired person gets wrong does not pass for a success."""
+"""Tests that common user mistakes cause an error or a warning, instead of appearing to succeed."""
 
 from __future__ import annotations
 

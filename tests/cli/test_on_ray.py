@@ -1,4 +1,4 @@
-"""The commands on a real Ray: start a cluster, use it, stop it, start it again."""
+"""Tests the commands on a real Ray cluster: start raftlog, use it, stop it, and start it again."""
 
 from __future__ import annotations
 

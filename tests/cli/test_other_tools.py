@@ -1,4 +1,4 @@
-"""``raftlog produce --json`` takes what other tools write, and drops nothing in silence."""
+"""Tests that ``raftlog produce --json`` accepts the output of other tools, and never drops data silently."""
 
 from __future__ import annotations
 

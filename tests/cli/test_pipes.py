@@ -1,4 +1,6 @@
-"""Commands as processes with pipes and signals: output that is followed, a reader that exits, Ctrl-C."""
+"""Tests commands as real processes, with pipes and signals: following output, a reader that exits, and
+Ctrl-C.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``raftlog queues`` against three real brokers, and what ``health`` says of queues."""
+"""Tests ``raftlog queues`` against three real brokers, and what ``raftlog health`` reports about queues."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""``raftlog recover`` on real disks: a majority of the directories is lost for good."""
+"""Tests ``raftlog recover`` on real disks, after a majority of the data directories has been permanently
+lost.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``raftlog recover`` is killed at each of its writes, and run again."""
+"""Tests that kill ``raftlog recover`` at each of its writes, and then run it again."""
 
 from __future__ import annotations
 

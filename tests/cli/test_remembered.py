@@ -1,4 +1,6 @@
-"""What commands remember of the way to a cluster, and when they ask Ray again."""
+"""Tests for the cache of connection details that lets commands skip Ray, and for when they must query Ray
+again.
+"""
 
 from __future__ import annotations
 

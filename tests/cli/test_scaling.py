@@ -1,4 +1,6 @@
-"""Commands that add partitions, change the replication, drain brokers and show the plan."""
+"""Tests the commands that add partitions, change the replication factor, drain brokers and show the rebalance
+plan.
+"""
 
 from __future__ import annotations
 

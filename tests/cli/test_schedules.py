@@ -1,4 +1,4 @@
-"""``raftlog schedules`` against three real brokers."""
+"""Tests ``raftlog schedules`` against three real brokers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``raftlog users``, ``acls``, ``quotas`` and ``security`` against real brokers."""
+"""Tests ``raftlog users``, ``acls``, ``quotas`` and ``security`` against real brokers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``raftlog consume`` prints ranges of offsets, keys, and what was searched."""
+"""Tests that ``raftlog consume`` can select records by offset range, key and search text."""
 
 from __future__ import annotations
 

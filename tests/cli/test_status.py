@@ -1,4 +1,4 @@
-"""`raftlog status --watch`: rates, drawing in place, and how it ends."""
+"""Tests ``raftlog status --watch``: its rates, redrawing in place, and how it exits."""
 
 from __future__ import annotations
 

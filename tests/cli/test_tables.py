@@ -1,4 +1,6 @@
-"""Tables on terminals of any width: numbers are whole, and no line is longer than the terminal."""
+"""Tests tables on terminals of any width: numbers are never truncated, and no line is longer than the
+terminal.
+"""
 
 from __future__ import annotations
 

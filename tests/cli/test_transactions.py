@@ -1,4 +1,4 @@
-"""``raftlog transactions`` against three real brokers."""
+"""Tests ``raftlog transactions`` against three real brokers."""
 
 from __future__ import annotations
 

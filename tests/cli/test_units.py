@@ -1,4 +1,6 @@
-"""Times and sizes are typed with their units wherever a number is taken, and shown so to people."""
+"""Tests that durations and sizes can be given with units everywhere, and are shown with units in
+human-readable output.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``raftlog verify`` on directories that are intact, damaged, in use, or missing."""
+"""Tests ``raftlog verify`` on directories that are intact, damaged, in use, or missing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``raftlog work`` in processes of its own, with real signals."""
+"""Tests ``raftlog work`` in separate processes, with real signals."""
 
 from __future__ import annotations
 

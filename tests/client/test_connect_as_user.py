@@ -1,4 +1,6 @@
-"""``raftlog.connect(servers=…, user=…)``: a client outside the Ray cluster, where Ray is not installed."""
+"""Tests ``raftlog.connect(servers=…, user=…)`` for clients outside the Ray cluster, where Ray is not
+installed.
+"""
 
 from __future__ import annotations
 

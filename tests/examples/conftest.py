@@ -1,4 +1,4 @@
-"""Examples start a Ray of their own, as users run them."""
+"""Fixtures for the examples, which start their own Ray cluster as they do for users."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""examples/exactly_once.py on a real Ray, with fewer flights and for a shorter time."""
+"""Runs examples/exactly_once.py on a real Ray cluster, with fewer flights and for a shorter time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The demo on a real Ray, with fewer flights: it succeeds, and a second run reports what has changed."""
+"""Runs the demo on a real Ray cluster with fewer flights. The first run succeeds, and a second run reports
+what has changed.
+"""
 
 from __future__ import annotations
 

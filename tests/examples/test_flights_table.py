@@ -1,4 +1,4 @@
-"""examples/flights_table.py on a real Ray."""
+"""Runs examples/flights_table.py on a real Ray cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The API that docs/FROM_KAFKA.md shows beside Kafka's is there."""
+"""Checks that the API which docs/FROM_KAFKA.md compares with Kafka's exists."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The examples of pipelines on a real Ray, with less data."""
+"""Runs the pipeline examples on a real Ray cluster, with less data."""
 
 from __future__ import annotations
 

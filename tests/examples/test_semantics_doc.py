@@ -1,4 +1,4 @@
-"""What the manual says about errors and semantics is true, and its programs do what it says."""
+"""Checks the manual's statements about errors and delivery semantics, and runs its example programs."""
 
 from __future__ import annotations
 

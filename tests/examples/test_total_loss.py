@@ -1,4 +1,4 @@
-"""examples/total_loss.py on a real Ray, with fewer transfers."""
+"""Runs examples/total_loss.py on a real Ray cluster, with fewer transfers."""
 
 from __future__ import annotations
 

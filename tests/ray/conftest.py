@@ -1,4 +1,6 @@
-"""One local Ray per session, and one raftlog cluster of three brokers per module."""
+"""Fixtures that provide one local Ray cluster per session, and one raftlog cluster of three brokers per
+module.
+"""
 
 from __future__ import annotations
 

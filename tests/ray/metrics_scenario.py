@@ -1,5 +1,6 @@
-"""Uses a cluster on a Ray of its own in many ways, and copies its metrics and log files to a folder.
-``test_metrics.py`` runs it in a process of its own, because a process can have only one Ray.
+"""Exercises a cluster on its own Ray instance, and copies its metrics and log files to a folder.
+``test_metrics.py`` runs this script in a separate process, because a process can attach to only one Ray
+cluster.
 
     python metrics_scenario.py FOLDER
 """

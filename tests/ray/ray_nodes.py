@@ -1,8 +1,8 @@
-"""Starts Ray for tests as an operator does, with ``ray start``: a head and workers, each with a disk of its
-own. Also kills single processes of it.
+"""Starts Ray clusters for tests with ``ray start``, as an operator would: a head and workers, each with its
+own disk. The helpers can also kill individual nodes.
 
-Nothing here depends on the machine's speed: Ray's timeouts are raised where that is possible, and a node that
-misses the remaining one is started again.
+Nothing here depends on the machine's speed. Ray's timeouts are raised where possible, and a node that misses
+the one fixed timeout is started again.
 """
 
 from __future__ import annotations

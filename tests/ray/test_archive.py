@@ -1,4 +1,4 @@
-"""A Ray cluster goes with all of its disks, and the next one goes on from the archive."""
+"""Tests that a new cluster is restored from the archive after the previous one has lost all of its disks."""
 
 from __future__ import annotations
 

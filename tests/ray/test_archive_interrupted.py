@@ -1,4 +1,4 @@
-"""A shutdown that takes long, because it saves everything in an archive, is interrupted in the middle."""
+"""Tests that interrupt a shutdown while it is uploading the remaining data to the archive."""
 
 from __future__ import annotations
 

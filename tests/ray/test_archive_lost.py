@@ -1,4 +1,4 @@
-"""Most disks of a cluster are lost, and it goes on from its archive."""
+"""Tests that a cluster is restored from its archive after most or all of its disks are lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The console beside a driver on Ray, and as a command in a job."""
+"""Tests the console on Ray, started by a driver and as a command in a job."""
 
 from __future__ import annotations
 

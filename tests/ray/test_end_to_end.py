@@ -1,4 +1,4 @@
-"""raftlog on a real Ray: produced and consumed from the driver, from tasks and from actors."""
+"""Tests producing and consuming on a real Ray cluster, from the driver, from tasks and from actors."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Each of raftlog's guarantees on a real Ray, tested once. These are the tests on Ray that `make test`
-runs; the others test the same in depth."""
+"""Tests each of raftlog's guarantees once on a real Ray cluster. These are the only Ray tests that
+``make test`` runs. The other files in this folder test the same guarantees in depth.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every kind of actor is killed with SIGKILL on a real Ray: what fails, and what goes on."""
+"""Kills each kind of actor on a real Ray cluster, and checks what fails and what keeps working."""
 
 from __future__ import annotations
 

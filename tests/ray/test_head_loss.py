@@ -1,5 +1,6 @@
-"""The head node fails, and all of Ray with it. Another Ray starts, and ``raftlog start`` with the same
-directories recovers everything, as docs/FAILURES.md describes."""
+"""Tests the failure of the head node, which takes the whole Ray cluster down. On a new Ray cluster,
+``raftlog start`` with the same directories recovers everything, as docs/FAILURES.md describes.
+"""
 
 from __future__ import annotations
 

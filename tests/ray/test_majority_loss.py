@@ -1,5 +1,6 @@
-"""Two of three disks are lost for good. Ray alone cannot bring the cluster back; ``raftlog recover`` makes
-it go on from the third disk, as docs/FAILURES.md describes."""
+"""Tests the permanent loss of two of three disks. A normal start cannot bring the cluster back, but
+``raftlog recover`` restores it from the third disk, as docs/FAILURES.md describes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A queue of tasks on a real Ray, whose workers and brokers are killed."""
+"""Tests a task queue on a real Ray cluster while its workers and brokers are killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A program that uses Ray Client (``ray.init("ray://…")``) and cannot reach the brokers' ports."""
+"""Tests a program that uses Ray Client (``ray.init("ray://…")``) and cannot reach the brokers' ports."""
 
 from __future__ import annotations
 

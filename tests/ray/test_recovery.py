@@ -1,4 +1,4 @@
-"""A whole cluster is stopped or killed, and started again from its data on other ports."""
+"""Tests that stop or kill a whole cluster, and then restart it from its data on different ports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ray Serve with raftlog's queue on a real Ray, while replicas and brokers are killed."""
+"""Tests Ray Serve with raftlog's task queue on a real Ray cluster, while replicas and brokers are killed."""
 
 from __future__ import annotations
 

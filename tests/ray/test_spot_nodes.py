@@ -1,4 +1,6 @@
-"""Brokers keep off spot nodes, whose programs notice nothing of that."""
+"""Tests that brokers are not placed on spot nodes, and that programs on those nodes can still use the
+cluster.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients that can reach the brokers' actors, but not their ports."""
+"""Tests for clients that can reach the brokers' actors, but not their ports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Waits for conditions on real clusters, with one limit that is long enough for any machine."""
+"""Helpers that wait for conditions on real clusters, with one timeout that is long enough for any machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster to which replicas log in."""
+"""Fixtures that provide a cluster for Serve replicas to log in to."""
 
 from __future__ import annotations
 

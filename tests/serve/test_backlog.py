@@ -1,4 +1,6 @@
-"""The number of replicas follows what waits, and Serve's controller never waits for it."""
+"""Tests that the ``Backlog`` autoscaling policy follows the number of waiting tasks, and never blocks Serve's
+controller.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""A compacted topic on a real cluster: compactions run in their own processes, and what they leave survives
-restarts and reaches new brokers."""
+"""Tests a compacted topic on a real cluster. Compaction runs in separate processes, and its output survives
+restarts and is replicated to new brokers.
+"""
 
 from __future__ import annotations
 

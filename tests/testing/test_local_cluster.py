@@ -1,4 +1,4 @@
-"""LocalCluster and its pytest fixtures, as in users' tests."""
+"""Tests ``LocalCluster`` and its pytest fixtures in the way that users' tests use them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Workers of a simulated queue that send single requests."""
+"""Helpers for queue tests: simulated workers that send individual requests to a broker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Workers that leave it to the broker how often a task is tried, as Kafka's share groups do."""
+"""Tests for workers that let the broker count a task's delivery attempts, as Kafka's share groups do."""
 
 from __future__ import annotations
 

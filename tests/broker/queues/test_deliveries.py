@@ -1,4 +1,6 @@
-"""The leader of a partition gives each task of a queue to one worker, until it is finished."""
+"""Tests that a partition's leader delivers each task of a queue to one worker at a time, until the task is
+finished.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""When schedules are due, also on days when clocks change and after long outages."""
+"""Tests for computing when a schedule is due, including across daylight saving changes and after long
+outages.
+"""
 
 from __future__ import annotations
 

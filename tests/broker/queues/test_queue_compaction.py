@@ -1,4 +1,6 @@
-"""Retention behind tasks that are not finished: these stay, at their offsets, and all else goes."""
+"""Tests for queue compaction: retention keeps unfinished tasks at their offsets, and removes the finished
+tasks around them.
+"""
 
 from __future__ import annotations
 
@@ -198,7 +200,9 @@ def test_tasks_that_end_one_by_one_are_copied_a_few_times_only() -> None:
         assert len(rewrites) == count
 
 
-def test_a_few_finished_tasks_amid_a_backlog_go_with_the_next_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_few_finished_tasks_amid_a_backlog_go_with_the_next_sweep(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(queue_compaction, "SWEEP_MS", 200_000)
     with Kept(volume_bytes=SEGMENT_BYTES) as world:
         world.until(lambda: world.head.leader_time_ms() % 200_000 < 50_000, 200.0)
@@ -336,7 +340,9 @@ def test_brokers_that_were_away_get_what_is_left_and_their_disks_are_sound() -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("config", [None, ARCHIVE], ids=["plain", "archived"])
-def test_the_only_replica_with_the_new_volumes_is_lost(config: BrokerConfig | None) -> None:
+def test_the_only_replica_with_the_new_volumes_is_lost(
+    config: BrokerConfig | None,
+) -> None:
     with Kept(3, config=config) as world:
         former = world.leader()
         replica = world.replica(former)

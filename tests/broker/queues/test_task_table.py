@@ -1,4 +1,4 @@
-"""A task is in one place, and has one worker at most."""
+"""Tests that the task table keeps each task in exactly one state, with at most one worker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Time limits by ranges do what a time for each task would."""
+"""Tests that time limits stored per range of offsets behave like one deadline per task."""
 
 from __future__ import annotations
 

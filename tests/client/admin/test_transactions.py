@@ -1,4 +1,4 @@
-"""Hanging transactions: how operators find them, and which ones they may abort."""
+"""Tests for finding hanging transactions, and for which of them an operator may abort."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Consumer groups as users see them: assignment, rebalances, commits, and faults."""
+"""Tests consumer groups through the public API: assignment, rebalances, commits, and faults."""
 
 from __future__ import annotations
 

@@ -54,7 +54,9 @@ async def wait(delivery: Delivery) -> None:
     ],
     ids=["result", "exception", "await", "batch"],
 )
-def test_a_failure_is_freed(look: Callable[[Completion, Delivery], object]) -> None:
+def test_a_failure_is_freed(
+    look: Callable[[Completion, Delivery], object],
+) -> None:
     loop = asyncio.new_event_loop()
     data = ask(loop, look)
     loop.close()

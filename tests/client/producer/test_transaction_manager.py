@@ -144,7 +144,9 @@ def test_several_partitions_are_enlisted_at_once(monkeypatch: pytest.MonkeyPatch
         )
 
 
-def test_what_was_usual_and_is_gone_costs_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_was_usual_and_is_gone_costs_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with TransactionWorld() as world:
 
         async def work() -> None:

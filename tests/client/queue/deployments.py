@@ -1,7 +1,7 @@
-"""Long tasks for workers that are replaced again and again, and what has to hold afterwards.
+"""Long-running tasks for tests that repeatedly replace workers, and the checks to run afterwards.
 
-A task goes on until its worker stops, so that each one that ends does so within ``stop_timeout``. One in a
-hundred outlasts that, and is cut off each time. All end once there is a file called ``last``.
+A task runs until its worker begins to stop, so it finishes within ``stop_timeout``. One task in a hundred
+runs longer than that, and is interrupted every time. All tasks finish once a file named ``last`` exists.
 """
 
 from __future__ import annotations

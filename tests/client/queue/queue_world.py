@@ -1,4 +1,4 @@
-"""Queues of a simulated cluster, used as programs use them."""
+"""Helpers that use the queues of a simulated cluster through the public API."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The blocking queue, with real processes, threads and interrupts.
+"""Tests the blocking queue with real processes, threads and interrupts.
 
-By default a sample of the points is tested at which Ctrl-C may come; ``INTERRUPTS=all`` takes every one.
+By default, a sample of the points at which Ctrl-C can arrive is tested. Set ``INTERRUPTS=all`` to test every
+one.
 """
 
 from __future__ import annotations

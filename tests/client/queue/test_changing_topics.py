@@ -1,4 +1,4 @@
-"""Queues whose topic gets more partitions, or is deleted and created again, while processes use them."""
+"""Tests queues whose topic gets more partitions, or is deleted and recreated, while they are in use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Dead letters one by one: each is retried or removed once, whoever else tries it and whatever is killed."""
+"""Tests that each dead letter is retried or removed exactly once, despite concurrent attempts and crashes."""
 
 from __future__ import annotations
 

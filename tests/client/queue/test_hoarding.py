@@ -1,4 +1,6 @@
-"""What a worker has not begun goes to others: when it is paused, and when it feeds a pool."""
+"""Tests that a worker does not hoard tasks. Tasks that it has not started go to other workers, both when it
+is paused and when it feeds a pool.
+"""
 
 from __future__ import annotations
 

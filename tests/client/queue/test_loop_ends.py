@@ -1,4 +1,6 @@
-"""``asyncio.run`` cancels all tasks at its end. How a queue's tasks have ended arrives all the same."""
+"""Tests that the outcomes of a queue's tasks reach the broker, even though ``asyncio.run`` cancels all
+asyncio tasks when it ends.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A process that hangs amid very short tasks keeps only the one that it has begun."""
+"""Tests that a worker which hangs while processing very short tasks keeps only the task that it has started.
+
+A mark is a message in which a worker tells the leader that it has started or finished a task.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Workers that begin while the brokers are away."""
+"""Tests for workers that start while the brokers are unavailable."""
 
 from __future__ import annotations
 

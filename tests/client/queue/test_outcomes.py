@@ -1,4 +1,6 @@
-"""What has become of a task: its result, which travels with its end; its status; and an id of one's own."""
+"""Tests for task outcomes: results, which are sent together with the settlement, task status, and custom task
+ids.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""However a worker's process ends, what it has said of its tasks arrives, and others get the rest."""
+"""Tests that however a worker's process ends, the outcomes it has reported are delivered, and its other tasks
+go to other workers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A queue gives each task to one worker, and what becomes of it is what the worker says."""
+"""Tests that a queue delivers each task to one worker, and records the outcome that the worker reports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""``log.process`` whose workers share records: any number of them, and each result once."""
+"""Tests ``log.process`` with workers that share records through a queue. Any number of workers is allowed,
+and each result is written once.
+"""
 
 from __future__ import annotations
 

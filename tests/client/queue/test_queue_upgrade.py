@@ -1,4 +1,4 @@
-"""Queues in a cluster that is being upgraded: refused until the feature level is raised, and then at work."""
+"""Tests that a cluster being upgraded rejects queue operations until its feature level is raised."""
 
 from __future__ import annotations
 

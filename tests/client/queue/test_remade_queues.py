@@ -1,4 +1,4 @@
-"""Nothing that a process has of a deleted topic or queue acts on the next one of that name."""
+"""Tests that state left over from a deleted topic or queue never affects a new one with the same name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Repeating tasks: one for each time, whatever happens to brokers and their clocks."""
+"""Tests that a schedule enqueues exactly one task per occurrence, whatever happens to the brokers and their
+clocks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Results of many tasks cost about as much as they are long, however they are asked for."""
+"""Tests that the cost of reading many results grows only with their size, in whatever way they are
+requested.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Single tasks, as those see them who look after a queue."""
+"""Tests the admin operations on individual tasks: listing, describing, retrying and removing them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A stopped queue begins nothing more, and costs no task an attempt."""
+"""Tests that a stopped queue starts no more tasks, and that stopping does not use up any task's attempts."""
 
 from __future__ import annotations
 

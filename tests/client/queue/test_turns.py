@@ -1,4 +1,4 @@
-"""Whose turn it is: delays, keys, priorities and rates."""
+"""Tests the order in which tasks are delivered: delays, keys, priorities and rate limits."""
 
 from __future__ import annotations
 

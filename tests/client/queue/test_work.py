@@ -1,4 +1,4 @@
-"""``queue.work`` of ``raftlog.aio``, in virtual time. It shares its rules with the blocking one."""
+"""Tests ``queue.work`` of ``raftlog.aio`` in virtual time. The blocking version follows the same rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``queue.work`` on real threads. ``tests/cli/test_work.py`` has its signals."""
+"""Tests ``queue.work`` on real threads. Its signal handling is tested in ``tests/cli/test_work.py``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A simulated cluster for runs."""
+"""A simulated cluster for tests of ``log.run``."""
 
 from __future__ import annotations
 

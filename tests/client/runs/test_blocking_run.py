@@ -1,4 +1,4 @@
-"""The blocking run, with real processes, threads and interrupts."""
+"""Tests the blocking ``log.run`` with real processes, threads and interrupts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Where the results of runs are kept: whose they are, when they go, and those of earlier releases."""
+"""Tests the topics that store the results of runs: their ownership, their expiry, and results written by
+earlier releases.
+"""
 
 from __future__ import annotations
 

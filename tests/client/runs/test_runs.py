@@ -1,4 +1,4 @@
-"""A program of several steps that is started again does only what is left."""
+"""Tests that a restarted multi-step program runs only the steps that have not finished."""
 
 from __future__ import annotations
 
