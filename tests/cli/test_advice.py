@@ -20,17 +20,17 @@ def every(kind: type[RaftlogError] = RaftlogError) -> set[type[RaftlogError]]:
 
 
 @pytest.mark.parametrize("kind", sorted(every(), key=lambda kind: kind.__name__))
-def test_no_error_advises_python(kind: type[RaftlogError]) -> None:
+def test_no_error_suggests_python_code(kind: type[RaftlogError]) -> None:
     said = format_error_for_shell(kind("it happened"))
     assert said.startswith("it happened")
     assert not PYTHON.search(said), said
 
 
-def test_what_was_said_for_this_very_error_is_kept() -> None:
+def test_explicit_hint_of_an_error_is_kept() -> None:
     assert format_error_for_shell(errors.UnknownTopic("gone", hint="look there")) == "gone (look there)"
 
 
-def test_settings_of_kafka_are_answered_with_options() -> None:
+def test_errors_about_kafka_settings_suggest_cli_options() -> None:
     for name in kafka_settings.TOPIC:
         with pytest.raises(ConfigError) as caught:
             TopicConfig.model_validate({name: "1"})
@@ -41,9 +41,9 @@ def test_settings_of_kafka_are_answered_with_options() -> None:
     assert "`raftlog topics create` takes --replication-factor" in format_error_for_shell(caught.value)
 
 
-def test_a_bug_names_its_class() -> None:
+def test_unexpected_exception_shows_its_class_name() -> None:
     assert format_error_for_shell(ValueError("a\nb")) == "ValueError: a b"
 
 
-def test_a_long_word_does_not_hold_up_the_command() -> None:
+def test_very_long_word_in_an_error_is_formatted_quickly() -> None:
     assert format_error_for_shell(ConfigError(name := "x" * 1_000_000)) == name  # not tried from each letter

@@ -56,7 +56,7 @@ def _unused(*_: Any) -> Any:
 
 
 @pytest.mark.slow
-def test_what_a_loss_would_cost_now(tmp_path: Path) -> None:
+def test_status_shows_how_much_data_is_not_archived_yet(tmp_path: Path) -> None:
     config = BrokerConfig(archive=(tmp_path / "archive").as_uri(), archive_interval_ms=1000)
     with LocalCluster(brokers=1, config=config) as cluster:
         session = Session(
@@ -109,7 +109,7 @@ def test_without_an_archive_nothing_is_restored(tmp_path: Path) -> None:
     assert "--archive URL" in restore().stderr
 
 
-def test_a_restore_says_first_what_there_is(saved: str) -> None:
+def test_restore_starts_a_cluster_only_with_yes(saved: str) -> None:
     result = restore("--archive", saved)
     assert (result.exit_code, "--yes" in result.stderr) == (0, True), result.stderr
     started: list[StartOptions] = []
@@ -129,7 +129,7 @@ def test_a_cluster_that_has_its_disks_is_not_restored(saved: str) -> None:
     assert "is running with a majority of its brokers" in result.stderr
 
 
-def test_the_rest_of_a_cluster_keeps_its_settings_and_no_other_one_takes_its_place(saved: str) -> None:
+def test_restore_keeps_the_running_clusters_settings_and_rejects_another_clusters_archive(saved: str) -> None:
     cluster_id = next(iter(cuts_in(saved))).cluster_id
     options = StartOptions(name="sim", brokers=5, config={"archive": saved, "kafka_port": 9092})
     calls: list[Any] = []
@@ -156,7 +156,7 @@ def test_cuts_are_listed_and_one_is_chosen(saved: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_cluster_that_was_taken_over_says_what_only_it_has(tmp_path: Path) -> None:
+def test_status_after_a_takeover_lists_the_records_that_only_this_cluster_has(tmp_path: Path) -> None:
     config = BrokerConfig(archive=tmp_path.as_uri(), archive_interval_ms=1000)
     bucket = open_bucket((tmp_path / "local").as_uri())
 

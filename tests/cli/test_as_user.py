@@ -40,7 +40,7 @@ def commands_of(cluster: LocalCluster, user: str, password: str) -> Run:
     return run
 
 
-def test_a_change_that_shuts_out_its_author_asks(cluster: LocalCluster) -> None:
+def test_change_that_locks_out_its_author_needs_confirmation(cluster: LocalCluster) -> None:
     ann, bob = commands_of(cluster, "ann", "one"), commands_of(cluster, "bob", "two")
     assert "locks you out" not in ann("acls", "allow", "bob", "describe", "cluster", "--yes").stderr
     assert bob("acls", "list").stdout == "allow bob describe cluster\n"
@@ -66,7 +66,7 @@ def test_users_change_their_own_passwords_and_no_others(cluster: LocalCluster) -
     raftlog.connect(servers=cluster.servers, user="bob", password="three").close()
 
 
-def test_who_may_not_see_the_archive_is_not_told_that_there_is_none(cluster: LocalCluster) -> None:
+def test_user_without_permission_is_not_told_that_there_is_no_archive(cluster: LocalCluster) -> None:
     cluster.log.allow("bob", "read", "topics")
     refused = commands_of(cluster, "bob", "two")("archive", "status")
     assert (refused.exit_code, "User:bob may not DESCRIBE the cluster" in refused.stderr) == (1, True)
@@ -78,7 +78,7 @@ def test_who_may_not_see_the_archive_is_not_told_that_there_is_none(cluster: Loc
     ("command", "method"),
     [("acls allow bob read topics", "allow"), ("security --login required", "alter_security")],
 )
-def test_an_interrupted_change_says_that_it_may_be_done(
+def test_interrupted_change_warns_that_it_may_have_been_applied(
     cluster: LocalCluster,
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
@@ -91,7 +91,7 @@ def test_an_interrupted_change_says_that_it_may_be_done(
     assert "interrupted: the cluster may still carry out" in result.stderr + capfd.readouterr().err
 
 
-def test_an_address_for_kafka_clients_is_answered_with_where_the_right_ones_are() -> None:
+def test_connecting_to_the_kafka_port_explains_where_to_find_the_right_address() -> None:
     said = "the addresses that `raftlog status` shows"
     with (
         LocalCluster(kafka=True, users={"ann": "one"}) as cluster,
@@ -100,7 +100,7 @@ def test_an_address_for_kafka_clients_is_answered_with_where_the_right_ones_are(
         raftlog.connect(servers=cluster.kafka_servers, user="ann", password="one", timeout=5)
 
 
-def test_who_names_one_super_user_is_told_that_the_others_are_dropped(cluster: LocalCluster) -> None:
+def test_setting_one_super_user_warns_that_the_others_are_dropped(cluster: LocalCluster) -> None:
     ann = commands_of(cluster, "ann", "one")
     ann("security", "--super-user", "ann", "--super-user", "root", "--yes")
     result = ann("security", "--super-user", "ann", "--super-user", "bbo", input="n\n")

@@ -32,13 +32,13 @@ def started_with(*arguments: str) -> dict[str, Any]:
     return told
 
 
-def test_variables_in_the_data_directory_are_each_nodes_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_variables_in_data_dir_are_left_for_each_node_to_expand(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DISK", "/of/the/head")
     assert started_with("--data-dir", "$DISK/raftlog")["data_dir"] == "$DISK/raftlog"
     assert started_with("--data-dir", "/mnt/$DISK")["data_dir"] == "/mnt/$DISK"
 
 
-def test_other_directories_are_those_of_who_says_them(
+def test_relative_and_home_paths_are_resolved_on_the_callers_machine(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -49,12 +49,12 @@ def test_other_directories_are_those_of_who_says_them(
     assert started_with()["data_dir"] is None
 
 
-def test_how_long_a_broker_may_be_away() -> None:
+def test_replace_after_is_passed_on_and_defaults_to_30_seconds() -> None:
     assert started_with()["replace_after"] == 30.0
     assert started_with("--replace-after", "600")["replace_after"] == 600.0
 
 
-def test_brokers_get_any_of_their_settings() -> None:
+def test_any_broker_setting_can_be_passed() -> None:
     given = started_with("--config", "num.partitions=6", "--config", "kafka_auto_create=false")["config"]
     config = BrokerConfig.model_validate(given)
     assert (config.num_partitions, config.kafka_auto_create) == (6, False)

@@ -123,7 +123,7 @@ def test_size_rate_and_lag_of_topics(
     until_passes(are_shown)
 
 
-def test_bad_topics_are_refused_by_name_and_number(run: Run) -> None:
+def test_invalid_topic_names_and_counts_are_rejected(run: Run) -> None:
     for arguments, said in (
         (("a b",), "a b"),
         (("t", "-r", "4"), "4"),
@@ -136,7 +136,7 @@ def test_bad_topics_are_refused_by_name_and_number(run: Run) -> None:
     assert ok(run("topics", "create", "t")) == "topic t is ready\n"
 
 
-def test_nothing_goes_into_a_topic_only_if_it_exists(run: Run, topic: str) -> None:
+def test_producing_empty_input_still_requires_the_topic_to_exist(run: Run, topic: str) -> None:
     """A pipe may be empty today, and the name is mistyped all the same."""
     result = run("produce", topic, input="")
     assert (result.exit_code, result.stderr) == (0, "0 records acknowledged\n")
@@ -144,7 +144,7 @@ def test_nothing_goes_into_a_topic_only_if_it_exists(run: Run, topic: str) -> No
     assert (result.exit_code, "no-such-topic" in result.stderr) == (1, True)
 
 
-def test_lines_go_in_and_come_out(run: Run, topic: str) -> None:
+def test_produced_lines_are_consumed_unchanged(run: Run, topic: str) -> None:
     result = run("produce", topic, "-p", "1", input="one\n\nthr\xe9e")
     assert result.exit_code == 0
     assert result.stdout == ""
@@ -159,7 +159,7 @@ def test_lines_go_in_and_come_out(run: Run, topic: str) -> None:
     ]
 
 
-def test_bytes_that_are_no_text_survive(run: Run, topic: str) -> None:
+def test_binary_values_round_trip(run: Run, topic: str) -> None:
     value = bytes(byte for byte in range(256) if byte != 10)
     ok(run("produce", topic, "--quiet", input=value + b"\n"))
     assert run("consume", topic, "--raw").stdout_bytes == value
@@ -191,14 +191,14 @@ def test_a_topic_that_is_deleted_meanwhile_is_left_out(
         assert topic in ok(run(*command))
 
 
-def test_a_line_without_a_key_ends_it_and_what_was_before_is_written(run: Run, topic: str) -> None:
+def test_line_without_a_key_stops_produce_after_writing_the_earlier_lines(run: Run, topic: str) -> None:
     result = run("produce", topic, "-K", ":", input="a:1\nb:2\nthree\nd:4\n")
     assert result.exit_code == 1
     assert "line 3" in result.stderr
     assert sorted(ok(run("consume", topic)).split()) == ["1", "2"]
 
 
-def test_where_to_begin(run: Run, topic: str) -> None:
+def test_consume_from_selects_the_starting_position(run: Run, topic: str) -> None:
     ok(run("produce", topic, "-p", "0", input="".join(f"a{i}\n" for i in range(10))))
     ok(run("produce", topic, "-p", "1", input="".join(f"b{i}\n" for i in range(5))))
 
@@ -221,7 +221,7 @@ def test_where_to_begin(run: Run, topic: str) -> None:
     assert len(read("--from", f"@{stamps[-1]}", "-p", "1")) == stamps.count(stamps[-1])
 
 
-def test_consume_names_what_is_not_there(run: Run, topic: str) -> None:
+def test_consume_errors_name_what_does_not_exist(run: Run, topic: str) -> None:
     for arguments, said in (
         (("consume", "no-such-topic"), "no-such-topic"),
         (("consume", topic, "-p", "7"), "7"),
@@ -263,7 +263,7 @@ def test_start_shows_the_brokers(run: Run) -> None:
     until_passes(are_shown)
 
 
-def test_status_names_the_under_replicated(cluster: LocalCluster, run: Run, topic: str) -> None:
+def test_status_lists_under_replicated_partitions(cluster: LocalCluster, run: Run, topic: str) -> None:
     cluster.kill_broker(2)
     try:
         ok(run("produce", topic, "-p", "0", input="x\n"))
@@ -281,13 +281,13 @@ def test_status_names_the_under_replicated(cluster: LocalCluster, run: Run, topi
         cluster.restart_broker(2)
 
 
-def test_upgrade_raises_the_level_to_what_every_broker_knows(run: Run) -> None:
+def test_upgrade_raises_the_feature_level_to_what_all_brokers_support(run: Run) -> None:
     done = run("upgrade")
     assert done.exit_code == 0
     assert f"feature level {FEATURE_LEVEL_MAX}" in done.output
 
 
-def test_the_last_records_are_as_many_as_asked_for_where_transactions_end(
+def test_negative_from_counts_records_and_not_transaction_markers(
     run: Run, topic: str, cluster: LocalCluster
 ) -> None:
     """Ends of transactions, and what was aborted, take offsets and are no records."""

@@ -48,7 +48,7 @@ def session_of(connect: Any) -> Session:
     return Session(connect=connect, start=unused, shutdown=unused, plan=unused)
 
 
-def test_names_of_topics_and_groups(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_topic_and_group_names_are_completed(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(completion, "PATIENCE_S", PATIENCE_S)
     asked = []
 
@@ -67,7 +67,7 @@ def test_names_of_topics_and_groups(cluster: LocalCluster, monkeypatch: pytest.M
     assert asked == ["default", "other", "default", "default"]
 
 
-def test_only_names_that_mean_nothing_to_a_shell_are_offered() -> None:
+def test_only_names_without_shell_metacharacters_are_offered() -> None:
     """Whoever may name a group could run commands otherwise: shells put what they are offered into the line,
     and some evaluate it."""
     harmless = ["etl", "etl-1.eu_west@x/y+z", "größe"]
@@ -87,7 +87,7 @@ def test_only_names_that_mean_nothing_to_a_shell_are_offered() -> None:
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_no_shell_gets_a_word_that_means_more_than_itself(shell: str) -> None:
+def test_completions_are_safe_in_every_shell(shell: str) -> None:
     """Of names that anybody may have made up, as the shell reads what it gets."""
     names = make_names(random.Random(7), 500)
 
@@ -146,7 +146,7 @@ def test_a_cluster_that_does_not_answer_does_not_hold_up_the_shell(monkeypatch: 
     assert completed("raftlog consume or", session_of(connect)) == []
 
 
-def test_what_else_is_printed_does_not_reach_the_shell() -> None:
+def test_other_output_does_not_end_up_in_the_completions() -> None:
     code = (
         "import os, sys, raftlog\n"
         "from raftlog.cli.main import main\n"

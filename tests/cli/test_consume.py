@@ -55,7 +55,7 @@ def topic(cluster: LocalCluster) -> str:
 
 
 @pytest.mark.parametrize("options", [(), ("--follow",), ("--from", "-8")])
-def test_what_comes_before_it_is_printed_and_the_way_on_can_be_typed(
+def test_records_before_a_bad_batch_are_printed_with_a_command_to_continue(
     run: Run, topic: str, options: tuple[str, ...]
 ) -> None:
     result = run("consume", topic, *options)
@@ -67,13 +67,13 @@ def test_what_comes_before_it_is_printed_and_the_way_on_can_be_typed(
     assert "consumer.seek" not in result.stderr
 
 
-def test_as_many_as_were_asked_for_are_there_before_it(run: Run, topic: str) -> None:
+def test_count_that_is_reached_before_a_bad_batch_succeeds(run: Run, topic: str) -> None:
     result = run("consume", topic, "-n", "2")
     assert (result.exit_code, result.stdout, result.stderr) == (0, "0\n1\n", "")
 
 
 @pytest.mark.parametrize("options", [(), ("--follow", "-n", "4")])
-def test_all_that_can_be_read_is_printed_if_asked_for(run: Run, topic: str, options: tuple[str, ...]) -> None:
+def test_skip_unreadable_prints_all_readable_records(run: Run, topic: str, options: tuple[str, ...]) -> None:
     result = run("consume", topic, "--skip-unreadable", *options)
     assert (result.exit_code, result.stdout) == (0, "0\n1\n4\n7\n")
     assert re.findall(r"^skipped: .* from offset (\d)", result.stderr, re.M) == ["2", "5"]
@@ -82,7 +82,7 @@ def test_all_that_can_be_read_is_printed_if_asked_for(run: Run, topic: str, opti
 @pytest.mark.parametrize(
     ("is_terminal", "shown"), [(True, b"\\u001b[2J\\xff\ta\n"), (False, b"\x1b[2J\xff\ta\n")]
 )
-def test_a_terminal_does_not_obey_records(
+def test_control_characters_in_records_are_escaped_on_a_terminal(
     monkeypatch: pytest.MonkeyPatch, is_terminal: bool, shown: bytes
 ) -> None:
     class Out(io.TextIOWrapper):

@@ -57,7 +57,7 @@ def with_separator(separator: str) -> str:
         '"sep=;"\r\n' + with_separator(";").replace("\n", "\r\n"),
     ],
 )
-def test_the_same_table_gives_the_same_records(text: str | bytes) -> None:
+def test_csv_dialects_of_one_table_give_the_same_records(text: str | bytes) -> None:
     assert rows(text) == OBJECTS
 
 
@@ -75,7 +75,7 @@ def test_a_single_column_needs_no_separator() -> None:
         assert rows(text) == [{"name": "ann"}, {"name": "bob"}]
 
 
-def test_excels_line_names_the_separator_and_counts_as_a_line() -> None:
+def test_excel_sep_line_sets_the_separator_and_counts_in_line_numbers() -> None:
     found = Rows([b"sep=;\n", b"a;b,c\n", b"1;2,3\n"])
     assert [json.loads(each.value or b"") for each in found] == [{"a": "1", "b,c": "2,3"}]
     assert found.above == 0
@@ -105,7 +105,7 @@ def test_keys_and_times_come_from_columns() -> None:
         ("a,b\n1,2\n".encode("utf-16"), "UTF-16"),
     ],
 )
-def test_what_would_be_misread_is_refused(text: str | bytes, said: str) -> None:
+def test_input_that_would_be_misread_is_rejected(text: str | bytes, said: str) -> None:
     with pytest.raises(BadLine, match=f"(?s){said}"):
         rows(text)
 
@@ -116,14 +116,14 @@ def test_an_ambiguous_time_is_refused(time: str) -> None:
         rows(f'a,at\n1,"{time}"\n', time="at")
 
 
-def test_two_separators_that_fit_are_named() -> None:
+def test_ambiguous_separator_error_names_both_candidates() -> None:
     text = "a;b,c\n1;2,3\n"
     with pytest.raises(ConfigError, match=r"comma or semicolon.*--separator"):
         rows(text)
     assert rows(text, separator=";") == [{"a": "1", "b,c": "2,3"}]
 
 
-def test_a_column_that_is_not_there_is_named() -> None:
+def test_missing_column_is_named_in_the_error() -> None:
     with pytest.raises(ConfigError, match="no column 'id'; the columns are 'a', 'b'"):
         rows("a,b\n1,2\n", key="id")
 

@@ -16,7 +16,7 @@ from tests.cli.test_queues import ok
 
 
 @pytest.mark.slow
-def test_letters_of_any_bytes_are_listed_shown_retried_and_removed(run, cluster):
+def test_binary_dead_letters_are_listed_shown_retried_and_removed(run, cluster):
     with Log(cluster.bootstrap) as log, log.producer() as producer:
         log.create_topic("clips")
         log.create_topic("failed")
@@ -46,7 +46,7 @@ def test_letters_of_any_bytes_are_listed_shown_retried_and_removed(run, cluster)
 
 
 @pytest.mark.slow
-def test_a_cluster_without_queues_revives_letters_too(monkeypatch):
+def test_dead_letters_can_be_retried_in_a_cluster_without_queues(monkeypatch):
     monkeypatch.setattr(MetadataState, "level_max", 5)
     with LocalCluster(brokers=1) as cluster, Log(cluster.bootstrap) as log:
         log.create_topic("orders")

@@ -61,7 +61,7 @@ def test_version() -> None:
         ["start"],
     ],
 )
-def test_no_cluster_is_one_line_that_says_what_to_do(command: list[str]) -> None:
+def test_missing_cluster_gives_a_one_line_error_with_advice(command: list[str]) -> None:
     session = session_that_raises(lambda: NotRunning("no cluster 'default'\nanswers"))
     result = CliRunner().invoke(app, command, obj=session)
     assert result.exit_code == 1
@@ -89,7 +89,7 @@ def test_ctrl_c_exits_130_and_says_nothing() -> None:
     assert result.output == ""
 
 
-def test_ctrl_c_at_a_prompt_is_no_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_at_a_prompt_exits_130(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupt(*_: Any, **__: Any) -> NoReturn:
         raise KeyboardInterrupt
 
@@ -101,7 +101,7 @@ def test_ctrl_c_at_a_prompt_is_no_answer(monkeypatch: pytest.MonkeyPatch) -> Non
     assert ended.value.code == 130
 
 
-def test_a_closed_pipe_is_no_error() -> None:
+def test_closed_pipe_is_not_an_error() -> None:
     result = CliRunner().invoke(app, ["status"], obj=session_that_raises(BrokenPipeError))
     assert result.exit_code == 0
     assert result.output == ""
@@ -120,7 +120,7 @@ def test_a_closed_pipe_is_no_error() -> None:
         ["topics", "create", "t", "--partitions", "0"],
     ],
 )
-def test_a_wrong_command_line_exits_2_before_anything_is_asked(command: list[str]) -> None:
+def test_usage_error_exits_2_before_contacting_the_cluster(command: list[str]) -> None:
     result = CliRunner().invoke(app, command, obj=session_that_raises(AssertionError))
     assert result.exit_code == 2
     assert "Usage" in result.stderr
@@ -136,7 +136,7 @@ def test_a_wrong_command_line_exits_2_before_anything_is_asked(command: list[str
         (["topics", "create", "t", "-r", "three"], "integer or auto, got 'three'"),
     ],
 )
-def test_a_wrong_value_is_named_before_anything_is_asked(command: list[str], said: str) -> None:
+def test_invalid_value_is_reported_before_contacting_the_cluster(command: list[str], said: str) -> None:
     result = CliRunner().invoke(app, command, obj=session_that_raises(AssertionError))
     assert result.exit_code == 1
     assert said in result.stderr
@@ -158,7 +158,7 @@ def test_a_bug_is_one_line_unless_the_traceback_is_asked_for() -> None:
     assert "Traceback" in result.stderr
 
 
-def test_what_others_in_the_process_print_is_not_in_the_output() -> None:
+def test_stray_prints_of_other_code_stay_out_of_the_output() -> None:
     """Ray's listener prints to sys.stdout when a node dies, whatever was asked of it."""
     code = (
         "import sys, raftlog\n"

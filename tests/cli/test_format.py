@@ -65,7 +65,7 @@ def test_raw_is_the_value_and_nothing_else() -> None:
 
 
 @pytest.mark.parametrize("text", ["%q", "%", r"\q", "%p\\"])
-def test_template_refuses_what_it_does_not_know_and_says_what_it_knows(text: str) -> None:
+def test_unknown_template_placeholder_is_rejected_with_the_valid_ones(text: str) -> None:
     with pytest.raises(ConfigError, match=r"the (fields|escapes) are"):
         template(text)
 
@@ -125,7 +125,7 @@ def test_parse_start(text: str, start: Start) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "nowhere", "1.5", "@", "-", "5x", "2013-13-01", "@" + 20 * "9"])
-def test_parse_start_refuses(text: str) -> None:
+def test_parse_start_rejects_invalid_positions(text: str) -> None:
     with pytest.raises(ConfigError, match="--from"):
         parse_start(text, NOW_MS)
 

@@ -113,7 +113,7 @@ def test_groups_of_kafka_clients(run: Run, cluster: LocalCluster, read: tuple[st
     assert rows(ok(run("groups", "list")), group) == [[group, "empty", "0", "2", "20"]]
 
 
-def test_what_is_wrong_is_said_in_a_line(run: Run, read: tuple[str, str]) -> None:
+def test_errors_are_reported_in_one_line(run: Run, read: tuple[str, str]) -> None:
     topic, group = read
     for arguments, said in (
         (("reset", group, topic, "--to", "yesterday"), "yesterday"),

@@ -20,7 +20,7 @@ from raftlog.testing.local_cluster import LocalCluster
 Run = Callable[..., Any]
 
 
-def test_how_it_is_in_a_line_and_an_exit_code(run: Run, cluster: LocalCluster) -> None:
+def test_health_prints_a_summary_line_and_sets_the_exit_code(run: Run, cluster: LocalCluster) -> None:
     assert run("topics", "create", "orders").exit_code == 0
 
     def is_well() -> None:
@@ -46,7 +46,9 @@ def test_how_it_is_in_a_line_and_an_exit_code(run: Run, cluster: LocalCluster) -
 
 
 @pytest.mark.slow
-def test_without_a_majority_it_fails_and_says_who_is_missing(run: Run, cluster: LocalCluster) -> None:
+def test_health_fails_without_a_majority_and_names_the_missing_brokers(
+    run: Run, cluster: LocalCluster
+) -> None:
     assert run("topics", "create", "stuck").exit_code == 0
     for broker in (1, 2):
         cluster.kill_broker(broker)
@@ -74,6 +76,6 @@ def test_without_a_majority_it_fails_and_says_who_is_missing(run: Run, cluster: 
     ("error", "code"),
     [(NotRunning("no cluster", is_absent=True), 0), (NotRunning("it is silent"), 1), (NoRay("no head"), 1)],
 )
-def test_a_machine_is_ready_before_the_first_start_but_not_when_nobody_answers(error, code) -> None:
+def test_ready_passes_before_the_first_start_but_fails_if_nothing_responds(error, code) -> None:
     session = Session(MagicMock(side_effect=error), start=None, shutdown=None, plan=None)
     assert CliRunner().invoke(app, ["health", "--ready"], obj=session).exit_code == code

@@ -45,7 +45,7 @@ def test_errors_are_red_unless_the_user_wants_no_colour(
     assert result.stderr.startswith("\x1b[31merror: " if is_coloured else "error: ")
 
 
-def test_what_takes_long_says_what_it_waits_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_command_says_what_it_is_waiting_for(monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
     is_told = threading.Event()
 

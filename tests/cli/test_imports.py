@@ -66,7 +66,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, 
         ("health --json", False),
     ],
 )
-def test_a_command_imports_what_it_needs(environment: dict[str, str], command: str, draws: bool) -> None:
+def test_command_imports_only_what_it_needs(environment: dict[str, str], command: str, draws: bool) -> None:
     arguments = [sys.executable, "-c", COMMAND, *command.split()]
     done = subprocess.run(arguments, capture_output=True, text=True, env=environment, check=False)
     imported = set(done.stderr.split())

@@ -39,17 +39,17 @@ def read(data: bytes, separator: bytes | None = b":") -> list[Line]:
         TEXT.encode() + b"\n  \n\n",
     ],
 )
-def test_the_same_text_gives_the_same_records(data: bytes) -> None:
+def test_line_endings_and_byte_order_marks_do_not_change_the_records(data: bytes) -> None:
     assert read(data) == [Line("käse".encode(), b"1"), Line(b"b", b"2")]
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-def test_utf_16_is_refused_by_name(encoding: str) -> None:
+def test_utf_16_input_is_rejected_with_a_clear_error(encoding: str) -> None:
     with pytest.raises(BadLine, match=r"UTF-16.*iconv -f UTF-16"):
         read("abc:1\nb:2\n".encode(encoding))
 
 
-def test_bytes_are_kept() -> None:
+def test_binary_input_is_preserved() -> None:
     """What is no text has neither encoding nor Windows' line ends; empty lines are records without keys."""
     assert read(b"\x00\x01\r\n\xff\r\n", None) == [Line(None, b"\x00\x01"), Line(None, b"\xff")]
     assert read(b"a\nb\r\n\n", None) == [Line(None, b"a"), Line(None, b"b\r"), Line(None, b"")]
@@ -61,7 +61,7 @@ def test_an_empty_line_in_the_middle_has_no_key() -> None:
         read(b"a:1\n\n\nb:2\n")
 
 
-def test_a_line_without_an_end_does_not_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endless_line_does_not_exhaust_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lines, "LINE_MAX_BYTES", 100)
     stream = io.BytesIO(b"a:1\n" + b"x" * 1000)
     with pytest.raises(BadLine, match="line 2 exceeds the maximum line length"):
@@ -79,7 +79,7 @@ def test_a_line_without_an_end_does_not_fill_the_memory(monkeypatch: pytest.Monk
         (b'{"value": "\xff"}', "line 1"),
     ],
 )
-def test_what_is_no_record_is_named(line: bytes, said: str) -> None:
+def test_invalid_record_is_identified_in_the_error(line: bytes, said: str) -> None:
     with pytest.raises(BadLine, match=said):
         list(json_records([line]))
 
@@ -96,7 +96,7 @@ def test_an_error_says_what_was_written_before_it(run: Run, cluster: LocalCluste
     assert sorted(ok(run("consume", "stopped")).split()) == ["1", "2", "x"]
 
 
-def test_a_backup_comes_back_whole(run: Run, cluster: LocalCluster) -> None:
+def test_json_backup_is_restored_completely(run: Run, cluster: LocalCluster) -> None:
     """Keys, values that are no text, headers, timestamps, tombstones, partitions."""
     for name in ("original", "restored"):
         ok(run("topics", "create", name, "--partitions", "3"))
@@ -147,7 +147,7 @@ class Pipe(io.BytesIO):
     ],
     ids=["file", "pipe"],
 )
-def test_partitions_that_the_topic_lacks(
+def test_record_for_a_missing_partition_is_rejected_with_advice(
     run: Run,
     monkeypatch: pytest.MonkeyPatch,
     kind: type[io.BytesIO],
@@ -196,7 +196,7 @@ class Sent:
         return self.is_done
 
 
-def test_who_gets_nowhere_says_so_once() -> None:
+def test_stalled_producer_warns_once() -> None:
     said: list[str] = []
     now = [0.0]
     progress = Progress(said.append, lambda: "because", lambda: now[0])

@@ -16,7 +16,7 @@ from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import ConfigError, InvalidRecord, NotRunning, UnknownGroup, UnknownTopic
 
 
-def test_a_mistyped_group_is_not_reset_in_silence(run, cluster, monkeypatch, caplog):
+def test_resetting_a_mistyped_group_warns(run, cluster, monkeypatch, caplog):
     log = cluster.log
     log.create_topic("bills")
     assert run("groups", "reset", "billing", "bills", "--to", "latest", "--create").stderr == ""
@@ -36,7 +36,7 @@ def test_a_mistyped_group_is_not_reset_in_silence(run, cluster, monkeypatch, cap
     assert log.groups() == ["biling", "billing", "mail"]
 
 
-def test_a_topic_that_exists_and_is_different_is_warned_of(cluster, caplog):
+def test_existing_topic_with_different_settings_warns(cluster, caplog):
     log, config = cluster.log, {"retention.ms": "60000", "cleanup_policy": "delete", "flush.messages": 5}
     for _ in range(2):
         log.create_topic("there", partitions=2, replication_factor=3, config=config, exist_ok=True)
@@ -46,7 +46,7 @@ def test_a_topic_that_exists_and_is_different_is_warned_of(cluster, caplog):
     assert "partitions=2, not 12; replication_factor=3, not 1; retention_ms=60000, not 70000" in caplog.text
 
 
-def test_seconds_as_a_timestamp_are_called_so(cluster):
+def test_timestamp_in_seconds_is_pointed_out(cluster):
     cluster.log.create_topic("timed")
     with cluster.log.producer() as producer, pytest.raises(InvalidRecord, match="seconds"):
         producer.send("timed", b"", timestamp_ms=time.time())
@@ -74,7 +74,7 @@ def test_json_lines_have_their_keys_and_times_in_fields(run, cluster):
         assert "1 record was written before it" in refused.stderr
 
 
-def test_kafkas_tools_are_told_how_many_replicas_acknowledge(cluster):
+def test_min_insync_replicas_is_reported_as_the_majority(cluster):
     admin = AdminClient({"bootstrap.servers": cluster.kafka_servers})
     for replicas, majority in ((1, "1"), (3, "2")):
         cluster.log.create_topic(f"of-{replicas}", replication_factor=replicas)
@@ -82,7 +82,7 @@ def test_kafkas_tools_are_told_how_many_replicas_acknowledge(cluster):
         assert asked.result(PATIENCE_S)["min.insync.replicas"].value == majority
 
 
-def test_times_in_another_unit_are_warned_of(cluster, caplog):
+def test_timestamps_in_the_wrong_unit_warn(cluster, caplog):
     log, now = cluster.log, 1_767_258_000
     log.create_topic("dated")
     with log.producer() as producer:
@@ -99,7 +99,7 @@ def test_times_in_another_unit_are_warned_of(cluster, caplog):
     assert all(words in message for words, message in zip(said, caplog.messages, strict=True))
 
 
-def test_one_value_is_no_batch(cluster):
+def test_single_value_is_rejected_as_a_batch(cluster):
     cluster.log.create_topic("batched")
     with cluster.log.producer(value_serializer=serde.json, key_serializer=serde.string) as producer:
         for values, keys in (("text", None), ({"id": 7}, None), ([1, 2], "ab")):
@@ -109,7 +109,7 @@ def test_one_value_is_no_batch(cluster):
             producer.send_batch("batched", {1, 2}, ["one", "two"])
 
 
-def test_a_group_that_never_commits_is_told(cluster, caplog):
+def test_group_that_never_commits_gets_a_warning(cluster, caplog):
     log = cluster.log
     log.create_topic("mail")
     with log.producer() as producer:
@@ -124,7 +124,7 @@ def test_a_group_that_never_commits_is_told(cluster, caplog):
     assert [each.partition(" will get")[0] for each in caplog.messages] == ["group forgets"]
 
 
-def test_no_workers(cluster, caplog):
+def test_invalid_process_arguments_are_rejected_and_zero_workers_warns(cluster, caplog):
     cluster.log.create_topic("idle")
     with pytest.raises(ConfigError, match="workers must be a positive integer, got '3'"):
         cluster.log.process("idle", None, "idlers", print, workers="3")
@@ -134,7 +134,7 @@ def test_no_workers(cluster, caplog):
     assert "workers=0 is below 1; running one worker" in caplog.text
 
 
-def test_an_address_is_no_name_and_the_variable_of_names_is_minded(monkeypatch, caplog):
+def test_address_as_cluster_name_and_overridden_raftlog_cluster_are_pointed_out(monkeypatch, caplog):
     def find_none(name, timeout):
         raise NotRunning(f"there is no cluster {name!r}")
 
@@ -147,7 +147,7 @@ def test_an_address_is_no_name_and_the_variable_of_names_is_minded(monkeypatch, 
     assert ["not on 'staging'" in each for each in caplog.messages] == [True]
 
 
-def test_commands_that_do_something_else_than_was_meant_say_so(run, cluster):
+def test_commands_warn_about_likely_mistakes(run, cluster):
     cluster.log.create_topic("slips")
     cluster.log.commit_offsets("auditors", {("slips", 0): 0})
     for words, arguments in {
@@ -163,7 +163,7 @@ def test_commands_that_do_something_else_than_was_meant_say_so(run, cluster):
         assert words in run(*arguments.split(), input='[{"id": 1}]\n').stderr
 
 
-def test_arguments_of_start_are_checked_before_ray_is_asked(caplog):
+def test_start_validates_its_arguments_before_contacting_ray(caplog):
     for wrong in ({"name": 3}, {"brokers": -1}, {"brokers": "3"}, {"brokers_per_node": 0}):
         with pytest.raises(ConfigError, match=f"^{next(iter(wrong))}[ =]"):
             connect._check_options(StartOptions(**wrong))
@@ -172,7 +172,7 @@ def test_arguments_of_start_are_checked_before_ray_is_asked(caplog):
     assert "keeps nothing in kept" in caplog.text
 
 
-def test_slips_with_runs_and_tables(cluster, caplog):
+def test_mistakes_with_runs_and_tables_are_pointed_out(cluster, caplog):
     log = cluster.log
     with pytest.raises(ConfigError, match=r"serde must have .*, got 'json'"):
         log.run("nightly", "json")
@@ -189,7 +189,7 @@ def test_slips_with_runs_and_tables(cluster, caplog):
         prices.catch_up(producer.send("prices", b"", b"tea"))
 
 
-def test_a_retention_in_seconds_and_a_mistyped_topic_are_told_where_topics_change(cluster, caplog):
+def test_very_short_retention_warns_and_a_mistyped_topic_gets_a_suggestion(cluster, caplog):
     with raftlog.Log(cluster.bootstrap) as log:
         log.create_topic("weekly", config={"retention_ms": 604_800})
         log.alter_topic("weekly", {"retention_ms": 3600})

@@ -64,7 +64,7 @@ class Shell:
         )
 
 
-def test_a_cluster_from_start_to_shutdown_and_back(ray_address: str, tmp_path: Path) -> None:
+def test_cluster_is_started_shut_down_and_recovered(ray_address: str, tmp_path: Path) -> None:
     raftlog = Shell(ray_address, "cli")
     assert "no raftlog cluster 'cli'" in raftlog("status", code=1)
     founded = raftlog("start", "--brokers", "3", "--data-dir", str(tmp_path))
@@ -86,7 +86,7 @@ def test_a_cluster_from_start_to_shutdown_and_back(ray_address: str, tmp_path: P
     raftlog("shutdown", "--force")
 
 
-def test_a_command_that_has_not_asked_ray_finds_brokers_that_have_moved(
+def test_command_connected_without_ray_finds_brokers_at_new_addresses(
     ray_address: str, tmp_path: Path
 ) -> None:
     raftlog = Shell(ray_address, "moved")
@@ -110,7 +110,7 @@ def test_a_command_that_has_not_asked_ray_finds_brokers_that_have_moved(
     raftlog("shutdown", "--force")
 
 
-def test_without_ray_it_says_what_to_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_without_ray_explain_how_to_start_it(monkeypatch: pytest.MonkeyPatch) -> None:
     import ray
 
     def refuse(*_: Any, **options: Any) -> NoReturn:

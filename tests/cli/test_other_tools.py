@@ -58,7 +58,7 @@ def records(text: str) -> list[Line]:
 
 @pytest.mark.parametrize("indent", [None, 2, 4], ids=["a line", "several lines", "more indented"])
 @pytest.mark.parametrize("tool", WRITTEN)
-def test_a_record_of_another_tool_is_the_same_record(tool: str, indent: int | None) -> None:
+def test_json_from_other_tools_gives_the_same_record(tool: str, indent: int | None) -> None:
     text = json.dumps(WRITTEN[tool], indent=indent) + "\n"
     for end in ("\n", "\r\n", "\r"):
         written = text.replace("\n", end) * 2
@@ -83,16 +83,16 @@ def test_a_record_of_another_tool_is_the_same_record(tool: str, indent: int | No
     ],
     ids=str,
 )
-def test_what_it_does_not_know_is_named(record: Any, said: str) -> None:
+def test_unrecognised_input_is_named_in_the_error(record: Any, said: str) -> None:
     with pytest.raises(BadLine, match=f"line 2.*{said}|{said}.*line 2"):
         records('{"value": "first"}\n' + json.dumps(record) + "\n")
 
 
-def test_a_list_on_several_lines_is_named_too() -> None:
+def test_multi_line_json_array_is_named_in_the_error() -> None:
     with pytest.raises(BadLine, match=r"line 1 begins a list.*jq -c"):
         records(json.dumps([{"value": "v"}], indent=2))
 
 
-def test_an_object_that_never_ends_is_named_by_its_first_line() -> None:
+def test_unterminated_object_is_reported_with_its_first_line() -> None:
     with pytest.raises(BadLine, match="line 2 is not a record"):
         records('{"value": "a"}\n{\n  "value": "b",\n')

@@ -123,7 +123,7 @@ def test_a_member_of_a_group_commits_what_it_has_printed(
         assert "groups reset" in run(*member, *wrong).stderr.replace("\n", " ")
 
 
-def test_what_a_member_has_read_is_printed_and_committed_before_another_one_goes_on(
+def test_member_prints_and_commits_its_records_before_another_member_takes_over(
     cluster: LocalCluster, run: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     topic = topic_with(run, "moved", 10)
@@ -151,7 +151,7 @@ def test_what_a_member_has_read_is_printed_and_committed_before_another_one_goes
     assert seen == [5]
 
 
-def test_from_end_prints_what_comes_later_only(cluster: LocalCluster, run: Callable[..., Any]) -> None:
+def test_from_end_prints_only_new_records(cluster: LocalCluster, run: Callable[..., Any]) -> None:
     topic = topic_with(run, "tailed", 3)
     with command(
         cluster, "consume", topic, "--from", "end", "--follow", "-n", "1", "--format", "%p %o %k %v"
@@ -187,7 +187,9 @@ def readable(process: subprocess.Popen[bytes]) -> bool:
 
 
 @pytest.mark.slow
-def test_a_reader_that_goes_away_ends_it_quietly(cluster: LocalCluster, run: Callable[..., Any]) -> None:
+def test_consume_exits_quietly_when_the_pipe_is_closed(
+    cluster: LocalCluster, run: Callable[..., Any]
+) -> None:
     topic = topic_with(run, "headed", 50_000)  # far more than a pipe holds
     with command(cluster, "consume", topic) as process:
         assert process.stdout is not None
@@ -197,16 +199,16 @@ def test_a_reader_that_goes_away_ends_it_quietly(cluster: LocalCluster, run: Cal
 
 
 @pytest.mark.parametrize("arguments", [("status",), ("topics", "list"), ("groups", "list")])
-def test_a_table_that_nobody_reads_ends_quietly(cluster: LocalCluster, arguments: tuple[str, ...]) -> None:
+def test_table_output_exits_quietly_when_the_pipe_is_closed(
+    cluster: LocalCluster, arguments: tuple[str, ...]
+) -> None:
     with command(cluster, *arguments) as process:
         assert process.stdout is not None
         process.stdout.close()
         assert end(process) == (0, b"")
 
 
-def test_a_follower_without_records_notices_that_its_reader_is_gone(
-    cluster: LocalCluster, run: Callable[..., Any]
-) -> None:
+def test_idle_follow_notices_that_the_pipe_is_closed(cluster: LocalCluster, run: Callable[..., Any]) -> None:
     topic = topic_with(run, "silent", 1)
     with command(cluster, "consume", topic, "--follow") as process:
         assert process.stdout is not None
@@ -231,9 +233,7 @@ def test_ctrl_c_while_producing_keeps_what_was_read(cluster: LocalCluster, run: 
 
 @pytest.mark.slow_cases("2-130")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
-def test_watching_keeps_the_terminal_for_itself_until_the_end(
-    cluster: LocalCluster, number: signal.Signals, code: int
-) -> None:
+def test_watch_exits_cleanly_on_a_signal(cluster: LocalCluster, number: signal.Signals, code: int) -> None:
     with command(cluster, "status", "--watch", "0.1", script=ON_RAY) as process:
         assert process.stdout is not None
         looks = 0
@@ -270,7 +270,7 @@ def test_a_producer_writes_a_line_as_soon_as_it_comes(cluster: LocalCluster, run
 
 
 @pytest.mark.slow
-def test_a_producer_that_gets_nowhere_says_why_within_seconds_and_goes_on(
+def test_stalled_producer_says_why_within_seconds_and_keeps_trying(
     cluster: LocalCluster, run: Callable[..., Any]
 ) -> None:
     topic = topic_with(run, "stuck", 0)
@@ -295,7 +295,7 @@ def test_a_producer_that_gets_nowhere_says_why_within_seconds_and_goes_on(
 
 
 @pytest.mark.slow
-def test_a_command_that_waits_for_a_leader_says_whom_it_waits_for(
+def test_command_waiting_for_a_leader_names_the_missing_brokers(
     cluster: LocalCluster, run: Callable[..., Any]
 ) -> None:
     topic = topic_with(run, "waits", 1)
@@ -327,7 +327,7 @@ main.main()
 
 
 @pytest.mark.slow
-def test_signals_end_commands_that_wait_for_others_and_these_say_what_is_lost() -> None:
+def test_signals_stop_waiting_commands_which_report_what_was_lost() -> None:
     """Each would wait for longer than the test does: for acknowledgements, or for its reader."""
     with LocalCluster(brokers=3) as cluster:
         for topic in ("stuck", "large"):
@@ -356,7 +356,7 @@ def test_signals_end_commands_that_wait_for_others_and_these_say_what_is_lost() 
 
 
 @pytest.mark.slow
-def test_what_an_interrupted_member_could_not_print_is_not_committed(cluster: LocalCluster, run) -> None:
+def test_interrupted_member_does_not_commit_unprinted_records(cluster: LocalCluster, run) -> None:
     """The record fits into the stream's buffer, and its reader takes nothing."""
     topic = topic_with(run, "unread", 1)
     stalled = """

@@ -90,7 +90,7 @@ def described(**fields: Any) -> QueueDescription:
     return QueueDescription(**{**usual, **fields})
 
 
-def test_health_names_queues_that_nobody_serves(cluster: LocalCluster) -> None:
+def test_health_reports_queues_without_workers(cluster: LocalCluster) -> None:
     with Log(cluster.bootstrap) as log:
         cluster_as_it_is: ClusterDescription = log.describe_cluster()
 

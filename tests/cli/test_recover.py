@@ -42,7 +42,7 @@ def three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.slow
-def test_what_the_survivor_had_is_served_and_replicated_anew(three: Path) -> None:
+def test_surviving_data_is_served_and_replicated_again(three: Path) -> None:
     lose(three, 0, 2)
     done = recover("--yes", data_dirs=[three])
     assert done.exit_code == 0, done.output
@@ -68,7 +68,7 @@ def test_what_the_survivor_had_is_served_and_replicated_anew(three: Path) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", [("--dry-run",), ()])
-def test_without_yes_no_byte_changes(three: Path, arguments: tuple[str, ...]) -> None:
+def test_recover_without_yes_changes_nothing(three: Path, arguments: tuple[str, ...]) -> None:
     lose(three, 0, 2)
     before = digest(three)
     said = recover(*arguments, data_dirs=[three])
@@ -83,7 +83,7 @@ def test_without_yes_no_byte_changes(three: Path, arguments: tuple[str, ...]) ->
 
 
 @pytest.mark.slow
-def test_with_a_majority_there_it_is_refused(three: Path) -> None:
+def test_recover_is_rejected_if_a_majority_survives(three: Path) -> None:
     lose(three, 2)
     before = digest(three)
     refused = recover("--yes", data_dirs=[three])
@@ -93,7 +93,7 @@ def test_with_a_majority_there_it_is_refused(three: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_directory_that_is_not_named_is_not_forgotten(three: Path) -> None:
+def test_recover_is_rejected_if_a_sibling_directory_is_omitted(three: Path) -> None:
     """Naming one of three that are all there would throw away the other two."""
     refused = recover("--yes", data_dirs=[three / "broker-1"])
     assert refused.exit_code == 1
@@ -101,7 +101,7 @@ def test_a_directory_that_is_not_named_is_not_forgotten(three: Path) -> None:
 
 
 @pytest.mark.slow
-def test_while_brokers_run_it_is_refused(tmp_path: Path) -> None:
+def test_recover_is_rejected_while_brokers_run(tmp_path: Path) -> None:
     """Also where the directories that are named are those of stopped ones: the others answer."""
     with LocalCluster(3, data_dir=tmp_path / "data") as cluster:
         fill(cluster, "orders", VALUES)
@@ -117,7 +117,7 @@ def test_while_brokers_run_it_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_directories_of_two_clusters_or_twice_the_same_are_refused(three: Path, tmp_path: Path) -> None:
+def test_directories_of_two_clusters_or_duplicates_are_rejected(three: Path, tmp_path: Path) -> None:
     lose(three, 0, 2)
     other = tmp_path / "other"
     with LocalCluster(1, data_dir=other) as cluster:
@@ -131,7 +131,7 @@ def test_directories_of_two_clusters_or_twice_the_same_are_refused(three: Path, 
 
 
 @pytest.mark.slow
-def test_consumers_beyond_the_end_are_told_and_producers_too(tmp_path: Path) -> None:
+def test_consumers_and_producers_past_the_recovered_end_get_errors(tmp_path: Path) -> None:
     """The survivor was away while the last records were acknowledged."""
     data = tmp_path / "data"
     with LocalCluster(3, data_dir=data) as cluster:
@@ -160,9 +160,7 @@ def test_consumers_beyond_the_end_are_told_and_producers_too(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_a_lost_disk_that_turns_up_is_not_let_in(
-    three: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
+def test_lost_disk_that_reappears_is_rejected(three: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     aside = tmp_path_factory.mktemp("aside") / "broker-0"
     shutil.copytree(three / "broker-0", aside)
     lose(three, 0, 2)
@@ -187,7 +185,7 @@ def test_a_lost_disk_that_turns_up_is_not_let_in(
 
 
 @pytest.mark.slow
-def test_after_a_power_cut_of_all_replicas_an_unsynced_topic_goes_on(
+def test_unsynced_topic_is_recovered_after_all_replicas_lose_power(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody is lost, and yet none of three that may have forgotten something can lead."""

@@ -120,7 +120,9 @@ def killed_runs(source: Path, scratch: Path, first: int) -> Iterator[tuple[int, 
 
 
 @pytest.mark.parametrize("first", range(STRIDE))
-def test_killed_anywhere_and_repeated_it_ends_the_same(two_of_five: Path, tmp_path: Path, first: int) -> None:
+def test_recover_killed_at_any_write_and_rerun_gives_the_same_result(
+    two_of_five: Path, tmp_path: Path, first: int
+) -> None:
     loss = examined(two_of_five)
     fates = [group.data_loss for group in loss.groups if group.topic == "orders"]
     assert sorted(data_loss.name for data_loss in fates) == ["CUT", "CUT", "KEPT", "KEPT", "LOST"]
@@ -195,7 +197,7 @@ def check_served(data: Path, lost: int) -> None:
         assert (record.offset > 0, record.offset % GAP_OFFSETS) == (True, 0), "it began anew, behind a gap"
 
 
-def test_a_partition_of_which_nothing_is_left_is_named(two_of_five: Path) -> None:
+def test_completely_lost_partition_is_reported(two_of_five: Path) -> None:
     before = digest(two_of_five)
     said = recover("--dry-run", data_dirs=[two_of_five]).output
     lines = [line for line in said.splitlines() if line.startswith("orders/")]

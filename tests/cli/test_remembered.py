@@ -48,7 +48,7 @@ def the_file(state: Path) -> Path:
     return file
 
 
-def test_the_way_is_remembered_for_this_user_alone(state: Path) -> None:
+def test_connection_cache_is_private_to_the_user(state: Path) -> None:
     assert connection_cache.recall("default") is None
     connection_cache.remember(FOUND)
     connection_cache.remember(FOUND)
@@ -83,13 +83,13 @@ def _linked(file: Path) -> None:
     [_old, _linked, lambda file: file.chmod(0o640), lambda file: file.write_bytes(file.read_bytes()[:-9])],
     ids=["old", "a link", "readable for others", "damaged"],
 )
-def test_a_file_that_cannot_be_relied_on_does_not_count(state: Path, change: Callable[[Path], None]) -> None:
+def test_untrustworthy_cache_file_is_ignored(state: Path, change: Callable[[Path], None]) -> None:
     connection_cache.remember(FOUND)
     change(the_file(state))
     assert connection_cache.recall("default") is None
 
 
-def test_another_ray_may_have_another_cluster(
+def test_cache_is_separate_for_each_ray_cluster(
     ray_addresses: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connection_cache.remember(FOUND)
@@ -99,7 +99,7 @@ def test_another_ray_may_have_another_cluster(
         assert connection_cache.recall("default") is None
 
 
-def test_without_an_address_the_ray_of_this_machine_counts(
+def test_without_ray_address_the_cache_follows_the_local_ray_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("RAY_ADDRESS")
@@ -112,7 +112,7 @@ def test_without_an_address_the_ray_of_this_machine_counts(
         assert connection_cache.recall("default") == FOUND
 
 
-def test_what_is_old_is_removed(
+def test_old_cache_entries_are_removed(
     state: Path, ray_addresses: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connection_cache.remember(FOUND)
@@ -123,7 +123,7 @@ def test_what_is_old_is_removed(
     the_file(state)  # the only one
 
 
-def test_a_folder_in_which_nobody_can_write_is_no_error(state: Path) -> None:
+def test_unwritable_cache_folder_is_not_an_error(state: Path) -> None:
     state.write_text("a file")
     connection_cache.remember(FOUND)
     assert connection_cache.recall("default") is None
@@ -151,7 +151,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return times
 
 
-def test_a_name_that_is_no_text_is_not_known(asked: list[str]) -> None:
+def test_cluster_name_that_is_invalid_unicode_is_a_cache_miss(asked: list[str]) -> None:
     refused = CliRunner().invoke(app, ["topics", "list", "--cluster", "\udcff"])
     assert (refused.exit_code, "nobody asks" in refused.stderr) == (1, True)
     assert asked == ["asked"]

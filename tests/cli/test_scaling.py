@@ -46,7 +46,7 @@ def test_a_topic_is_altered_while_it_is_written_to(run: Run, cluster: LocalClust
         assert {record.partition for record in consumer.records(until="end")} == {0, 1, 2, 3}
 
 
-def test_brokers_drain_and_stay(run: Run, cluster: LocalCluster) -> None:
+def test_drain_can_be_started_and_undone(run: Run, cluster: LocalCluster) -> None:
     def states() -> list[str]:
         return [each.state for each in cluster.log.describe_cluster().brokers]
 
@@ -59,7 +59,7 @@ def test_brokers_drain_and_stay(run: Run, cluster: LocalCluster) -> None:
     assert "77" in unknown.stderr
 
 
-def test_a_drain_that_has_nowhere_to_go_says_so(run: Run) -> None:
+def test_drain_without_a_destination_is_reported(run: Run) -> None:
     ok(run("topics", "create", "everywhere", "-r", "3"))
     told = run("drain", "1")
     assert "drain" in ok(told)

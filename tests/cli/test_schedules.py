@@ -36,7 +36,7 @@ def test_a_schedule_puts_tasks_until_it_is_deleted(run, cluster):
         (["--cron", "0 7 * * *", "--timezone", "Berlin"], 1, "Europe/Berlin"),
     ],
 )
-def test_what_is_no_schedule_is_refused(run, options, code, said):
+def test_invalid_schedule_is_rejected(run, options, code, said):
     ok(run("topics", "create", "wrong", "--exist-ok"))
     result = run("schedules", "set", "wrong", "name", *options)
     assert (result.exit_code, said in result.output) == (code, True), result.output

@@ -68,7 +68,7 @@ def test_users(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "`raftlog users list`" in refused(run("users", "remove", "ann"))
 
 
-def test_a_password_is_no_argument_and_is_not_repeated(run: Run) -> None:
+def test_password_is_not_accepted_as_an_argument_and_never_echoed(run: Run) -> None:
     for command in ("add", "passwd"):
         text = refused(run("users", command, "ann", "secret"))
         assert "do not pass the password as an argument" in text
@@ -80,7 +80,9 @@ def test_a_password_is_no_argument_and_is_not_repeated(run: Run) -> None:
     assert "the user's name is 'ann'" in refused(run("users", "add", "User:ann", input="secret\n"))
 
 
-def test_the_first_acl_and_the_last_ask(run: Run, cluster: LocalCluster) -> None:
+def test_adding_the_first_acl_and_removing_the_last_need_confirmation(
+    run: Run, cluster: LocalCluster
+) -> None:
     assert "all users have full access" in run("acls", "list").stderr
     result = run("acls", "allow", "ann", "read", "topics", input="n\n")
     assert result.exit_code == 1
@@ -94,7 +96,7 @@ def test_the_first_acl_and_the_last_ask(run: Run, cluster: LocalCluster) -> None
     assert len(cluster.log.describe_security().acls) == 1
 
 
-def test_lines_of_a_list_make_and_remove_the_same_acls(run: Run, cluster: LocalCluster) -> None:
+def test_listed_acl_lines_can_recreate_and_remove_the_same_acls(run: Run, cluster: LocalCluster) -> None:
     lines = [
         "allow ann read topic orders",
         "allow ann read topic logs- --prefix",
@@ -124,7 +126,7 @@ def test_lines_of_a_list_make_and_remove_the_same_acls(run: Run, cluster: LocalC
     assert ok(run("acls", "list")) == ""
 
 
-def test_what_is_mistyped_is_said(run: Run, cluster: LocalCluster) -> None:
+def test_mistyped_arguments_are_reported(run: Run, cluster: LocalCluster) -> None:
     ok(run("topics", "create", "flights"))
     ok(run("users", "add", "annabel", input="secret\n"))
     result = run("acls", "allow", "anabel", "read", "topic", "flihgts", "--yes")
@@ -133,7 +135,7 @@ def test_what_is_mistyped_is_said(run: Run, cluster: LocalCluster) -> None:
     assert "did you mean 'read'" in refused(run("acls", "allow", "ann", "raed", "topics"))
 
 
-def test_the_rule_that_decides(run: Run, cluster: LocalCluster) -> None:
+def test_acls_check_shows_the_deciding_rule(run: Run, cluster: LocalCluster) -> None:
     question = "acls", "check", "ann", "read", "topic", "orders"
     assert ok(run(*question)).startswith("yes: there are no ACLs")
     ok(run("acls", "allow", "ann", "read", "topics", "--yes"))
@@ -184,7 +186,7 @@ def test_settings(run: Run) -> None:
     assert json.loads(ok(run("security", "--json")))["login"] == "optional"
 
 
-def test_a_setting_that_has_no_effect_alone(run: Run, caplog: pytest.LogCaptureFixture) -> None:
+def test_oauth_setting_without_its_counterpart_warns(run: Run, caplog: pytest.LogCaptureFixture) -> None:
     missing = "oauth_audience is not set: only tokens that name no audience are accepted"
     assert "oauth_keys" in ok(run("security", "--config", "oauth_keys=/keys.json"))
     assert missing in caplog.text
@@ -198,7 +200,7 @@ def test_a_setting_that_has_no_effect_alone(run: Run, caplog: pytest.LogCaptureF
     ok(run("security", "--reset", "oauth_audience"))
 
 
-def test_changes_that_shut_out_their_author() -> None:
+def test_changes_that_lock_out_their_author_are_detected() -> None:
     ann, nobody = Client("User:ann", "10.0.0.1"), Client("User:ANONYMOUS", "10.0.0.1")
     rule, root = (
         parse_acls(Permission.ALLOW, "ann", "alter", "cluster"),
@@ -220,7 +222,7 @@ def test_changes_that_shut_out_their_author() -> None:
     assert "locks you out" not in consequences(trusted, [], other, SecurityConfig(login="required"))
 
 
-def test_words_are_completed(cluster: LocalCluster) -> None:
+def test_arguments_are_tab_completed(cluster: LocalCluster) -> None:
     for user in ("ann", "anton", "bob"):
         cluster.log.add_user(user, "secret")
     cluster.log.create_topic("invoices", exist_ok=True)
@@ -241,7 +243,7 @@ def test_certificates_of_the_clusters_authority(cluster: LocalCluster, run: Run)
     assert "1 to 64 characters" in refused(run("ca", "--user", ""))
 
 
-def test_start_closes_a_cluster_to_connections_without_tls(cluster: LocalCluster, run: Run) -> None:
+def test_start_can_require_tls(cluster: LocalCluster, run: Run) -> None:
     assert "--tls must be 'auto', got yes" in refused(run("start", "--tls", "yes"))
     ok(run("start", "--tls", "auto"))
     assert cluster.log.describe_security().settings.tls == "required"

@@ -46,7 +46,7 @@ def test_only_what_is_selected_is_printed(run: Run, topic: str, options: str, pr
     assert (result.exit_code, sorted(result.stdout.split())) == (0, sorted(printed.split()))
 
 
-def test_a_range_ends_at_a_marker_too(run: Run, cluster: LocalCluster) -> None:
+def test_range_can_end_at_a_transaction_marker(run: Run, cluster: LocalCluster) -> None:
     cluster.log.create_topic("marked")
     with cluster.log.producer(transactional_id="marked") as producer, producer.transaction() as txn:
         for number in range(3):
@@ -57,7 +57,7 @@ def test_a_range_ends_at_a_marker_too(run: Run, cluster: LocalCluster) -> None:
 @pytest.mark.parametrize(
     ("places", "printed"), [(PartitionRange(0, 5), [5, 6]), (PartitionRange(0, 5, 5), [5])]
 )
-def test_a_range_that_is_not_there_yet_begins_where_it_says(
+def test_range_beyond_the_end_starts_at_the_requested_offset(
     places: PartitionRange, printed: list[int]
 ) -> None:
     """Reading begins at the end of the partition, which may be before the range."""
@@ -93,7 +93,7 @@ def test_a_range_that_is_not_there_yet_begins_where_it_says(
         ("--group g --search a", "--group cannot be used with --key or --search"),
     ],
 )
-def test_what_cannot_be_selected_is_refused(run: Run, topic: str, options: str, reason: str) -> None:
+def test_invalid_selection_is_rejected(run: Run, topic: str, options: str, reason: str) -> None:
     result = run("consume", topic, *options.split())
     assert result.exit_code != 0
     assert reason in " ".join(result.stderr.replace("│", " ").split())

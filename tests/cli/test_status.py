@@ -112,7 +112,7 @@ def shown(world: World, *, terminal: bool) -> str:
     return out.file.getvalue()
 
 
-def test_rates_are_per_second_between_two_looks() -> None:
+def test_rates_are_per_second_between_two_polls() -> None:
     world = World(
         (cluster(totals(100), totals(0)), [topic(50, 50)]),
         (cluster(totals(500, 1), totals(0)), [topic(250, 250)]),
@@ -127,7 +127,7 @@ def test_rates_are_per_second_between_two_looks() -> None:
     assert second.partitions == {("orders", 0): 100, ("orders", 1): 100}
 
 
-def test_a_broker_that_was_started_anew_has_no_rates_yet() -> None:
+def test_restarted_broker_has_no_rates_yet() -> None:
     world = World(
         (cluster(totals(100)), []), (cluster(totals(7), pid=900), []), (cluster(totals(17), pid=900), [])
     )
@@ -145,7 +145,7 @@ def test_a_broker_that_does_not_answer_has_no_rates() -> None:
     assert list(seen.blocks()), "the table has a row for the broker without rates"
 
 
-def test_nobody_answers_for_a_while() -> None:
+def test_watch_keeps_the_last_state_while_no_broker_responds() -> None:
     world = World(
         (cluster(totals(100)), [topic(5)]), ConnectionLost("all are gone"), (cluster(totals(500)), [topic(5)])
     )
@@ -156,7 +156,7 @@ def test_nobody_answers_for_a_while() -> None:
     assert back.brokers[0].records_in == 100, "the time that nobody answered counts"
 
 
-def test_when_nobody_answers_at_first_there_is_nothing_to_watch() -> None:
+def test_watch_fails_if_no_broker_responds_at_the_start() -> None:
     with pytest.raises(ConnectionLost):
         next(World(ConnectionLost("none")).watcher().snapshots(forever=True))
 
@@ -164,7 +164,7 @@ def test_when_nobody_answers_at_first_there_is_nothing_to_watch() -> None:
 LOOKS = ((cluster(totals(0)), [topic(0)]), (cluster(totals(5000, 2)), [topic(2468)]))
 
 
-def test_on_a_terminal_it_is_drawn_in_place() -> None:
+def test_watch_redraws_in_place_on_a_terminal() -> None:
     text = shown(World(*LOOKS), terminal=True)
     first, second = text.split("2,500", 1)[0], text
     assert "\x1b[2K" in second, "lines are drawn over"
@@ -173,7 +173,7 @@ def test_on_a_terminal_it_is_drawn_in_place() -> None:
     assert "1,234" in second, "of the partition"
 
 
-def test_elsewhere_it_is_block_after_block() -> None:
+def test_watch_appends_blocks_when_not_on_a_terminal() -> None:
     text = shown(World(*LOOKS), terminal=False)
     assert "\x1b" not in text
     assert text.count("cluster default") == 2
@@ -183,7 +183,7 @@ def test_elsewhere_it_is_block_after_block() -> None:
     assert "2,500 records/s, 0.25 MB/s in, 0.50 MB/s out, none under-replicated" in last
 
 
-def test_a_name_cannot_draw(run: Run) -> None:
+def test_names_cannot_inject_terminal_escapes(run: Run) -> None:
     world = World((cluster(totals(0)), []), ConnectionLost("[bold]x[/bold] [/nothing]"))
     assert "no response: [bold]x[/bold] [/nothing]" in shown(world, terminal=False)
 
@@ -212,7 +212,7 @@ def test_watching_a_cluster_until_ctrl_c(run: Run, two_looks: list[float]) -> No
     assert result.stderr == ""
 
 
-def test_watching_every_so_many_seconds_as_json(run: Run, two_looks: list[float]) -> None:
+def test_watch_prints_json_at_the_given_interval(run: Run, two_looks: list[float]) -> None:
     result = run("status", "--watch", "--json", "0.5")
     assert result.exit_code == 130
     assert two_looks == [0.5, 0.5]
@@ -224,11 +224,11 @@ def test_watching_every_so_many_seconds_as_json(run: Run, two_looks: list[float]
 @pytest.mark.parametrize(
     "wrong", [["status", "5"], ["status", "--watch", "0"], ["status", "--watch", "soon"]]
 )
-def test_wrong_seconds_exit_2(run: Run, wrong: list[str]) -> None:
+def test_invalid_interval_exits_2(run: Run, wrong: list[str]) -> None:
     assert run(*wrong).exit_code == 2
 
 
-def test_a_port_for_kafka_clients_has_a_column_if_there_is_one() -> None:
+def test_kafka_column_appears_only_if_a_kafka_port_is_set() -> None:
     def shown(described: ClusterDescription) -> str:
         text = io.StringIO()
         Console(width=200, file=text).print(brokers_table(described))

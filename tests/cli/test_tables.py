@@ -69,7 +69,7 @@ TABLES = {
 
 @pytest.mark.parametrize("width", [40, 60, 80, 100, 130, 250])
 @pytest.mark.parametrize("name", TABLES)
-def test_numbers_are_whole_and_no_line_is_too_long(name: str, width: int) -> None:
+def test_numbers_are_not_truncated_and_lines_fit_the_terminal(name: str, width: int) -> None:
     table, numbers = TABLES[name]
     text = printed(table, width)
     assert max(map(len, text.splitlines())) <= width
@@ -77,7 +77,7 @@ def test_numbers_are_whole_and_no_line_is_too_long(name: str, width: int) -> Non
         assert number in re.split(r"\s+", text), f"{number} in\n{text}"
 
 
-def test_what_is_missed_least_goes_first_and_is_named() -> None:
+def test_least_important_columns_are_dropped_first_and_listed() -> None:
     wide, narrow = printed(listed("orders"), 140), printed(listed("orders"), 80)
     assert "under-" not in narrow, "it is empty"
     assert "a wider terminal also shows: " in narrow.splitlines()[-1]
@@ -114,7 +114,7 @@ def test_any_table_keeps_its_numbers() -> None:
         assert sorted(filter(str.isdecimal, text.split())) == sorted(numbers), text
 
 
-def test_markup_only_where_it_is_meant() -> None:
+def test_markup_is_interpreted_only_where_intended() -> None:
     table = Table("name", "state", names=("name",))
     table.add_row(escape("[red]:smile:"), "[green]alive[/green]")
     assert printed(table, 80).split() == ["name", "state", "[red]:smile:", "alive"]
@@ -131,7 +131,7 @@ def test_names_are_shortened_in_the_middle() -> None:
         assert width_of(shortened("日本語 and letters", width)) <= width
 
 
-def test_a_name_cannot_tell_the_terminal_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_names_cannot_inject_terminal_escapes(monkeypatch: pytest.MonkeyPatch) -> None:
     """In a table, in a sentence, in a list of names, and in an error."""
 
     class Terminal(io.TextIOWrapper):

@@ -43,16 +43,20 @@ def far_east(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("yesterday", None),
     ],
 )
-def test_one_reading(far_east: None, text: str, ms: int | None) -> None:
+def test_time_formats_are_parsed_to_the_expected_milliseconds(
+    far_east: None, text: str, ms: int | None
+) -> None:
     assert parse_time(text, now_ms=NINE) == ms
 
 
-def test_it_is_said_again_with_its_offset() -> None:
+def test_times_are_printed_with_their_utc_offset() -> None:
     assert say_time(NINE) == "2026-01-01T09:00:00.000+00:00"
     assert say_time(10**18) == f"@{10**18}"
 
 
-def test_a_group_begins_where_a_consumer_does(far_east: None, run: Run, cluster: LocalCluster) -> None:
+def test_group_reset_and_consume_resolve_a_time_to_the_same_offset(
+    far_east: None, run: Run, cluster: LocalCluster
+) -> None:
     assert run("topics", "create", "hours").exit_code == 0
     with cluster.log.producer() as producer:
         for hour in range(-12, 12):

@@ -60,7 +60,7 @@ def test_transactions_list_describe_abort(run: Run, cluster: LocalCluster) -> No
     assert "payment-1" in ok(run("transactions", "list", "--all"))
 
 
-def test_what_hangs_is_listed_with_what_aborts_it(
+def test_hanging_transaction_is_listed_with_the_command_to_abort_it(
     run: Run, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A producer wrote without enlisting the partition, so that its coordinator ends nothing there."""
@@ -80,7 +80,7 @@ def test_what_hangs_is_listed_with_what_aborts_it(
     assert json.loads(ok(run("transactions", "list", "--topic", "stray", "--json"))) == []
 
 
-def test_what_is_wrong_is_said(run: Run) -> None:
+def test_errors_say_what_is_wrong(run: Run) -> None:
     for arguments, words in (
         (("describe", "nobody"), "nobody"),
         (("abort", "nobody", "-y"), "nobody"),
@@ -94,14 +94,12 @@ def test_what_is_wrong_is_said(run: Run) -> None:
         assert words in result.stderr
 
 
-def test_an_epoch_that_no_marker_can_have_is_refused(run: Run) -> None:
+def test_out_of_range_epoch_is_rejected(run: Run) -> None:
     place = ("--topic", "nowhere", "--partition", "0", "--producer-id", "9")
     assert run("transactions", "abort", *place, "--epoch", "32768", "--yes").exit_code == 2
 
 
-def test_a_commit_that_was_decided_is_not_said_to_be_aborted(
-    run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_decided_commit_is_not_reported_as_aborted(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """It may be decided while the command asks."""
     states = [Mock(state="ongoing"), Mock(state="prepare_commit")]
     monkeypatch.setattr(Log, "describe_transaction", Mock(side_effect=states))

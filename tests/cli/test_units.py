@@ -89,7 +89,7 @@ def test_every_argument_that_sets_a_time_or_a_size_says_that_it_takes_units():
     assert without == []
 
 
-def test_people_get_units_and_programs_numbers(run, cluster):
+def test_text_output_has_units_and_json_has_plain_numbers(run, cluster):
     given = ("retention_ms=7d", "retention.bytes=1GB", "segment_bytes=1GiB", "local.retention.ms=2h")
     assert run("topics", "create", "weekly", *(f"--config={each}" for each in given)).exit_code == 0
     shown = run("topics", "describe", "weekly").stdout

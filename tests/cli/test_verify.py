@@ -55,7 +55,7 @@ def data_dir(original: Path, tmp_path: Path) -> Path:
     return tmp_path / "data"
 
 
-def test_what_was_written_checks_and_nothing_is_changed(data_dir: Path) -> None:
+def test_intact_data_passes_and_is_not_modified(data_dir: Path) -> None:
     before = contents(data_dir)
     result = verify(data_dir)
     assert result.exit_code == 0, result.output
@@ -107,7 +107,7 @@ def segment(folder: Path) -> Path:
 @pytest.mark.parametrize(
     "find", [segment, lambda folder: folder / "IDENTITY", lambda folder: folder / "MANIFEST"]
 )
-def test_one_flipped_bit_is_named_and_exits_1(data_dir: Path, find: Callable[[Path], Path]) -> None:
+def test_flipped_bit_is_reported_and_exits_1(data_dir: Path, find: Callable[[Path], Path]) -> None:
     path = find(data_dir / "broker-2")
     data = bytearray(path.read_bytes())
     data[len(data) // 2 if path.suffix != ".seg" else 150] ^= 1
@@ -133,7 +133,7 @@ def test_a_broker_that_runs_is_left_alone(data_dir: Path) -> None:
     assert verify(data_dir).exit_code == 0
 
 
-def test_no_data_is_one_line(tmp_path: Path) -> None:
+def test_missing_data_gives_a_one_line_error(tmp_path: Path) -> None:
     for path in (tmp_path, tmp_path / "missing"):
         result = verify(path)
         assert result.exit_code == 1
@@ -141,7 +141,7 @@ def test_no_data_is_one_line(tmp_path: Path) -> None:
         assert result.stderr.count("\n") == 1
 
 
-def test_a_batch_that_no_reader_can_read_is_named(tmp_path: Path) -> None:
+def test_unreadable_batch_is_reported(tmp_path: Path) -> None:
     """The first release wrote batches with a record more than they announce: nothing is damaged, and every
     reader stops there."""
     unpack("malformed", tmp_path)

@@ -107,7 +107,7 @@ def test_each_setting_has_a_flag_and_the_defaults_are_those_of_the_method() -> N
         ("os:fspath --serde yaml", "for jobs/videos.py, got 'yaml'"),
     ],
 )
-def test_what_is_typed_wrong(arguments: str, why: str, tmp_path: Path, monkeypatch) -> None:
+def test_invalid_arguments_are_reported(arguments: str, why: str, tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "needy.py").write_text("import not_installed")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -119,7 +119,7 @@ def test_what_is_typed_wrong(arguments: str, why: str, tmp_path: Path, monkeypat
 
 
 @pytest.mark.slow
-def test_a_queue_that_is_not_there(start) -> None:
+def test_missing_queue_is_reported(start) -> None:
     worker = start("jobs:render --queue nowhere")
     assert worker.wait(PATIENCE_S) == 1
     assert worker.stderr.read().startswith("error: there is no topic 'nowhere'")
@@ -130,7 +130,9 @@ def test_a_queue_that_is_not_there(start) -> None:
     ("signals", "timeout", "code"),
     [(["SIGTERM", "SIGTERM"], 3, 0), (["SIGINT"], 3, 0), (["SIGINT", "SIGINT"], 3600, 130)],
 )
-def test_signals(cluster: LocalCluster, start, signals: list[str], timeout: int, code: int) -> None:
+def test_signals_stop_the_worker_and_release_unfinished_tasks(
+    cluster: LocalCluster, start, signals: list[str], timeout: int, code: int
+) -> None:
     topic = "-".join(signals)
     cluster.log.create_topic(topic)
     with cluster.log.queue(topic, serde=serde.json) as queue:
@@ -160,7 +162,7 @@ def test_signals(cluster: LocalCluster, start, signals: list[str], timeout: int,
 
 
 @pytest.mark.slow
-def test_ten_deployments_amid_long_tasks(cluster: LocalCluster, start, tmp_path: Path) -> None:
+def test_long_tasks_survive_ten_redeployments(cluster: LocalCluster, start, tmp_path: Path) -> None:
     render = """
 def render(task):
     render_in(".", int(task.value), lambda: task._owner.is_stopped)

@@ -50,7 +50,7 @@ async def rows(consumer: aio.Consumer, count: int, **arguments: Any) -> list[dic
 
 
 @pytest.mark.parametrize("per_batch", [1, 10, 63, 64, 500])
-def test_all_rows_of_all_partitions_in_the_order_of_each(world: SimWorld, per_batch: int) -> None:
+def test_all_rows_are_read_in_order_within_each_partition(world: SimWorld, per_batch: int) -> None:
     partitions = world.cluster.create(TOPIC, 3)
     for index, partition in enumerate(partitions):
         fill(partition, index * 1000, index * 1000 + 500, per_batch)
@@ -83,7 +83,7 @@ def test_small_batches_between_large_ones_keep_their_place(world: SimWorld) -> N
 
 
 @pytest.mark.parametrize("per_batch", [7, 100])
-def test_records_and_columns_in_turns_miss_and_repeat_nothing(world: SimWorld, per_batch: int) -> None:
+def test_alternating_records_and_columns_skips_and_repeats_nothing(world: SimWorld, per_batch: int) -> None:
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 1000, per_batch)
 
@@ -125,7 +125,7 @@ def test_seeking_into_a_batch_begins_there(world: SimWorld) -> None:
     run(world, work)
 
 
-def test_damage_is_told_after_everything_before_it(world: SimWorld) -> None:
+def test_corruption_is_raised_after_all_preceding_rows(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 200)
 
@@ -189,7 +189,7 @@ def produce(world: SimWorld, work: Any, **settings: Any) -> None:
     world.run(inside())
 
 
-def test_columns_go_where_lists_go(world: SimWorld) -> None:
+def test_columns_are_partitioned_like_lists(world: SimWorld) -> None:
     partitions = world.cluster.create(TOPIC, 4)
     keys = [b"%d" % (number % 7) if number % 5 else None for number in range(200)]
     values = [b"%d" % number if number % 9 else None for number in range(200)]
@@ -222,7 +222,7 @@ def test_arrays_are_sent_row_by_row_in_batches_of_a_megabyte(world: SimWorld) ->
 
 
 @pytest.mark.parametrize("as_column", [list, pa.array])
-def test_who_sets_the_size_of_batches_gets_it(world: SimWorld, as_column: Any) -> None:
+def test_explicit_batch_size_is_respected(world: SimWorld, as_column: Any) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work(producer: aio.Producer) -> None:
@@ -233,7 +233,7 @@ def test_who_sets_the_size_of_batches_gets_it(world: SimWorld, as_column: Any) -
     assert len(partition.records()) == 40
 
 
-def test_columns_are_refused_before_anything_is_sent(world: SimWorld) -> None:
+def test_invalid_columns_are_rejected_before_anything_is_sent(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC, max_message_bytes=100_000)
 
     async def work(producer: aio.Producer) -> None:

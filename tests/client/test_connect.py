@@ -68,7 +68,7 @@ def test_each_caller_has_a_log_of_its_own(launch: FakeLaunch, monkeypatch: pytes
         assert all(each.closed for each in (mine, producer, first, second))
 
 
-def test_on_another_ray_the_cluster_is_looked_for_again(launch: FakeLaunch) -> None:
+def test_cluster_is_looked_up_again_after_switching_ray_clusters(launch: FakeLaunch) -> None:
     log = raftlog.connect()
     launch.address = "ray-b"
     with pytest.raises(NotRunning):
@@ -79,7 +79,7 @@ def test_on_another_ray_the_cluster_is_looked_for_again(launch: FakeLaunch) -> N
     assert raftlog.connect().cluster_id == log.cluster_id == "of-a"
 
 
-def test_a_cluster_that_is_founded_under_the_same_name_is_found(launch: FakeLaunch) -> None:
+def test_new_cluster_with_the_same_name_is_found(launch: FakeLaunch) -> None:
     """A Ray worker outlives clusters, and must not keep getting the cached Log of the first one."""
     log = raftlog.connect()
     del launch.clusters["ray-a"]

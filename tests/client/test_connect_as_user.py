@@ -59,7 +59,7 @@ async def write_and_read(servers: str) -> list[bytes | None]:
             return [record.value async for record in consumer.records(until="end")]
 
 
-def test_with_await(cluster: LocalCluster) -> None:
+def test_user_writes_and_reads_with_asyncio(cluster: LocalCluster) -> None:
     cluster.log.create_topic("awaited")
     assert asyncio.run(write_and_read(cluster.servers)) == [b"13"]
     cluster.log.delete_topic("awaited")
@@ -75,7 +75,7 @@ def test_nothing_shows_the_password(cluster: LocalCluster, caplog: pytest.LogCap
     assert PASSWORD not in shown
 
 
-def test_arguments_that_do_not_fit(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_login_arguments_are_rejected(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     for message, arguments in {
         "no user": {},
         "no password": {"user": "ann"},
@@ -94,7 +94,7 @@ def test_arguments_that_do_not_fit(cluster: LocalCluster, monkeypatch: pytest.Mo
         raftlog.connect(password="x")
 
 
-def test_a_file_without_certificates(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_ca_file_without_certificates_is_rejected(cluster: LocalCluster, tmp_path: Path) -> None:
     """An empty CA file must be rejected, or the client would fall back to the system's trust store."""
     ca_file = tmp_path / "ca.pem"
     login = {"servers": cluster.servers, "user": "ann", "password": PASSWORD}
@@ -107,7 +107,7 @@ def test_a_file_without_certificates(cluster: LocalCluster, tmp_path: Path) -> N
         assert "orders" in log.topics()
 
 
-def test_a_log_that_nobody_holds_is_not_kept(cluster: LocalCluster) -> None:
+def test_unreferenced_log_is_garbage_collected(cluster: LocalCluster) -> None:
     """Caching these Logs would leak memory in a program that logs in with a new token each time."""
     log = raftlog.connect(servers=cluster.servers, user="ann", password=PASSWORD)
     assert log.topics()
@@ -117,7 +117,7 @@ def test_a_log_that_nobody_holds_is_not_kept(cluster: LocalCluster) -> None:
     assert reference() is None
 
 
-def test_a_token(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_user_logs_in_with_a_token(cluster: LocalCluster, tmp_path: Path) -> None:
     """A token function is called for each connection, to get the current token."""
     key = ec.generate_private_key(ec.SECP256R1())
     keys, ca_file = tmp_path / "keys.json", tmp_path / "ca.pem"
@@ -149,7 +149,9 @@ def test_a_token(cluster: LocalCluster, tmp_path: Path) -> None:
         raftlog.connect(servers=cluster.servers, token=make)
 
 
-def test_a_program_in_the_ray_cluster(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_program_in_the_ray_cluster_can_log_in_as_a_user(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A program in the Ray cluster that logs in finds the brokers by name, drops the secret, and verifies the
     brokers' identity.
     """
@@ -176,14 +178,14 @@ def run(cluster: LocalCluster, *command: str, **variables: str) -> subprocess.Co
     )
 
 
-def test_without_ray(cluster: LocalCluster) -> None:
+def test_client_works_without_ray(cluster: LocalCluster) -> None:
     program = "import raftlog; log = raftlog.connect(); print(log.topics()); log.close()"
     found = run(cluster, program, RAFTLOG_SERVERS=cluster.servers, RAFTLOG_USER="ann")
     assert (found.stdout, found.stderr) == ("['orders']\n", "")
 
 
 @pytest.mark.slow
-def test_commands_without_ray(cluster: LocalCluster) -> None:
+def test_commands_work_without_ray(cluster: LocalCluster) -> None:
     command = "from raftlog.cli.main import main; main()"
     found = run(cluster, command, "--servers", cluster.servers, "--user", "ann", "topics", "list", "--quiet")
     assert (found.stdout, found.stderr) == ("orders\n", "")
@@ -193,7 +195,7 @@ def test_commands_without_ray(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.slow
-def test_commands_that_need_ray(cluster: LocalCluster) -> None:
+def test_commands_that_need_ray_reject_servers(cluster: LocalCluster) -> None:
     """Commands that need Ray must not act on a different cluster that happens to run locally."""
     command = "from raftlog.cli.main import main; main()"
     for name in ("start", "shutdown", "rebalance"):
@@ -211,7 +213,7 @@ def test_a_user_without_permission(cluster: LocalCluster) -> None:
             log.describe_topic("orders")
 
 
-def test_a_name_that_the_environment_overrules_is_warned_of(cluster, monkeypatch, caplog) -> None:
+def test_cluster_name_overridden_by_the_environment_warns(cluster, monkeypatch, caplog) -> None:
     monkeypatch.setenv("RAFTLOG_SERVERS", cluster.servers)
     raftlog.connect(user="ann", password=PASSWORD).close()
     assert "is ignored" not in caplog.text

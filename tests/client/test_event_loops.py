@@ -34,7 +34,7 @@ async def there_and_back(log: aio.Log, value: bytes) -> None:
         assert [record.value for record in await consumer.poll(timeout=PATIENCE_S)] == [value]
 
 
-def test_one_loop_after_another(cluster: LocalCluster) -> None:
+def test_log_works_on_consecutive_event_loops(cluster: LocalCluster) -> None:
     log = aio.Log(cluster.bootstrap)
     for number in range(3):
         asyncio.run(there_and_back(log, b"%d" % number))
@@ -44,7 +44,7 @@ def test_one_loop_after_another(cluster: LocalCluster) -> None:
         asyncio.run(there_and_back(log, b"never"))
 
 
-def test_two_loops_side_by_side(cluster: LocalCluster) -> None:
+def test_log_works_on_two_concurrent_event_loops(cluster: LocalCluster) -> None:
     log = aio.Log(cluster.bootstrap)
     errors: list[BaseException] = []
 
@@ -67,7 +67,7 @@ def test_two_loops_side_by_side(cluster: LocalCluster) -> None:
     assert not any(thread.is_alive() for thread in threads)
 
 
-def test_a_consumer_of_another_loop_says_so(cluster: LocalCluster) -> None:
+def test_consumer_used_on_another_event_loop_raises(cluster: LocalCluster) -> None:
     log = aio.Log(cluster.bootstrap)
 
     async def make() -> aio.Consumer:

@@ -60,7 +60,9 @@ atexit.unregister(last)
     ],
     ids=["left open", "first used at exit"],
 )
-def test_nothing_is_said_and_all_arrives(program: str, arrive: list[bytes], tmp_path: Path) -> None:
+def test_exit_prints_no_warnings_and_delivers_all_records(
+    program: str, arrive: list[bytes], tmp_path: Path
+) -> None:
     with LocalCluster(brokers=1) as cluster:
         cluster.log.create_topic("logs")
         (tmp_path / "log").write_bytes(pickle.dumps(cluster.log))

@@ -129,7 +129,7 @@ def test_a_timeout_may_be_infinite(world: RealWorld) -> None:
         producer.flush(timeout=inf)
 
 
-def test_a_batch_of_nothing_is_done(world: RealWorld) -> None:
+def test_empty_batch_completes_immediately(world: RealWorld) -> None:
     world.do(world.cluster.create, TOPIC)
     heard: list[Any] = []
     with world.log.producer() as producer:
@@ -138,7 +138,7 @@ def test_a_batch_of_nothing_is_done(world: RealWorld) -> None:
     assert heard == [delivery]
 
 
-def test_a_lost_answer_is_not_seen_by_the_caller(world: RealWorld) -> None:
+def test_lost_response_is_invisible_to_the_caller(world: RealWorld) -> None:
     (partition,) = world.do(world.cluster.create, TOPIC)
     world.cluster.faults.extend([None, lose_answer])
     with world.log.producer(linger_ms=0) as producer:
@@ -167,7 +167,7 @@ def send_for_ever(producer: Producer) -> None:
         producer.send(TOPIC, b"x" * 1000)
 
 
-def test_leaving_with_tells_of_failures_but_not_over_another_error(
+def test_with_block_raises_delivery_failures_without_masking_another_error(
     world: RealWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
     world.do(world.cluster.create, TOPIC)
@@ -220,7 +220,7 @@ def test_callbacks_run_on_the_io_thread_which_refuses_to_wait_for_itself(world: 
     assert "await it" in heard[2]
 
 
-def test_a_callback_finds_room_where_its_record_was_and_never_waits_for_more(world: RealWorld) -> None:
+def test_callback_can_reuse_its_records_buffer_space_and_never_blocks(world: RealWorld) -> None:
     world.do(world.cluster.create, TOPIC)
     value = bytes(40_000)
     outcomes: list[type[Exception] | None] = []
@@ -290,7 +290,7 @@ def test_an_iteration_ends_when_another_thread_closes(world: RealWorld) -> None:
     assert got == [[]]
 
 
-def test_the_asynchronous_face_over_real_sockets(world: RealWorld) -> None:
+def test_asyncio_api_works_over_real_sockets(world: RealWorld) -> None:
     async def work() -> list[bytes]:
         async with aio.Log(world.bootstrap) as log:
             await log.create_topic(TOPIC)
@@ -315,7 +315,7 @@ def test_a_wrong_secret_is_refused_at_once(world: RealWorld, caplog: pytest.LogC
     assert world.log.topics() == []
 
 
-def test_nobody_there_is_told_within_max_block(world: RealWorld) -> None:
+def test_unreachable_cluster_is_reported_within_max_block(world: RealWorld) -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))  # the port is taken, and refuses connections
         nowhere = msgspec.structs.replace(world.bootstrap, addresses=(silent.getsockname(),))
@@ -326,7 +326,7 @@ def test_nobody_there_is_told_within_max_block(world: RealWorld) -> None:
             assert time.monotonic() - began < 30, "the usual max_block_ms is a minute"
 
 
-def test_an_unknown_topic_is_told_soon_and_creating_it_helps(world: RealWorld) -> None:
+def test_unknown_topic_fails_quickly_and_works_once_created(world: RealWorld) -> None:
     with world.log.producer() as producer:
         began = time.monotonic()
         with pytest.raises(UnknownTopic, match="create_topic"):
@@ -336,7 +336,7 @@ def test_an_unknown_topic_is_told_soon_and_creating_it_helps(world: RealWorld) -
         assert producer.send("nosuch", b"v").result(PATIENCE_S).offset == 0
 
 
-def test_a_ref_without_ray_says_so(world: RealWorld) -> None:
+def test_object_ref_without_ray_raises(world: RealWorld) -> None:
     world.do(world.cluster.create, TOPIC)
     with world.log.producer() as producer:
         delivery = producer.send(TOPIC, b"v")
@@ -345,7 +345,7 @@ def test_a_ref_without_ray_says_so(world: RealWorld) -> None:
                 delivery.ref  # noqa: B018
 
 
-def test_a_closed_log_says_so(world: RealWorld) -> None:
+def test_closed_log_raises(world: RealWorld) -> None:
     log = raftlog.Log(world.bootstrap)
     producer = log.producer()
     log.close()
@@ -356,7 +356,9 @@ def test_a_closed_log_says_so(world: RealWorld) -> None:
 
 
 @pytest.mark.parametrize("own", [None, KeyError("mine")], ids=["nothing", "an error"])
-def test_what_ends_the_block_of_a_log_is_raised(world: RealWorld, own: Exception | None) -> None:
+def test_logs_with_block_raises_its_own_error_or_else_delivery_failures(
+    world: RealWorld, own: Exception | None
+) -> None:
     world.do(world.cluster.create, TOPIC)
     world.cluster.faults.append(refuse(CorruptBatch("bad luck")))
 
@@ -504,7 +506,7 @@ def test_what_cannot_be_flushed_at_exit_is_logged(world: RealWorld) -> None:
     assert "10 records are still in flight" in ended.stderr
 
 
-def test_handles_say_what_they_are_for(world: RealWorld) -> None:
+def test_handle_reprs_show_their_topics(world: RealWorld) -> None:
     world.do(world.cluster.create, TOPIC, 9)
     log = world.log
     with log.producer() as producer, log.consumer(TOPIC) as consumer:
@@ -573,7 +575,7 @@ the asyncio API.
         (Run, aio.Run),
     ],
 )
-def test_both_faces_offer_the_same(blocking: type, asynchronous: type) -> None:
+def test_blocking_and_asyncio_classes_have_the_same_methods(blocking: type, asynchronous: type) -> None:
     offered, awaited = surface(blocking), surface(asynchronous)
     for name in ASKING_PROPERTIES & offered.keys():
         assert offered[name] == "property"
@@ -582,12 +584,12 @@ def test_both_faces_offer_the_same(blocking: type, asynchronous: type) -> None:
 
 
 @pytest.mark.parametrize("name", ["start", "connect", "shutdown"])
-def test_both_modules_offer_the_same(name: str) -> None:
+def test_raftlog_and_raftlog_aio_export_the_same_names(name: str) -> None:
     parameters = [inspect.signature(getattr(module, name)).parameters for module in (raftlog, aio)]
     assert [str(each) for each in parameters[0].values()] == [str(each) for each in parameters[1].values()]
 
 
-def test_waiting_is_awaiting_and_nothing_else_is() -> None:
+def test_only_blocking_methods_are_coroutines_in_the_asyncio_api() -> None:
     """Methods that block in the blocking API are awaited in the asyncio API. Creating handles and reading
     properties is never awaited.
     """

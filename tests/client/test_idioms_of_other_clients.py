@@ -30,7 +30,7 @@ FIRST, SECOND = TopicPartition(TOPIC, 0), TopicPartition(TOPIC, 1)
         (([],), set()),
     ],
 )
-def test_partitions_are_named_one_after_another_or_in_a_list(
+def test_partitions_can_be_passed_as_arguments_or_as_a_list(
     world: SimWorld, given: tuple[Any, ...], paused: set[TopicPartition]
 ) -> None:
     for partition in world.cluster.create(TOPIC, 2):
@@ -51,7 +51,7 @@ def test_partitions_are_named_one_after_another_or_in_a_list(
 
 
 @pytest.mark.parametrize("wrong", [TOPIC, "t0", 0, None, (TOPIC,), (0, TOPIC), (TOPIC, "0"), (TOPIC, 0, 17)])
-def test_what_names_no_partition_is_shown(world: SimWorld, wrong: Any) -> None:
+def test_invalid_partition_is_shown_in_the_error(world: SimWorld, wrong: Any) -> None:
     world.cluster.create(TOPIC)
 
     async def work(consumer: aio.Consumer) -> None:
@@ -78,7 +78,7 @@ def test_what_names_no_partition_is_shown(world: SimWorld, wrong: Any) -> None:
         ({"headers": {"h": 1}}, InvalidRecord, "header value must be bytes or None, not int"),
     ],
 )
-def test_advice_is_about_what_was_wrong(
+def test_error_advice_matches_the_invalid_argument(
     world: SimWorld, arguments: dict[str, Any], error: type[RaftlogError], words: str
 ) -> None:
     world.cluster.create(TOPIC)
@@ -92,7 +92,7 @@ def test_advice_is_about_what_was_wrong(
     world.run(work())
 
 
-def test_a_serializer_that_makes_no_bytes_is_told_so(world: SimWorld) -> None:
+def test_serializer_that_does_not_return_bytes_is_rejected(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
 
     async def work() -> None:

@@ -45,7 +45,7 @@ async def growth(wait: Callable[[], Awaitable[Any]]) -> float:
         tracemalloc.stop()
 
 
-def test_polls_of_an_idle_topic(world: SimWorld) -> None:
+def test_polling_an_idle_topic_does_not_leak(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
 
     async def work(consumer: aio.Consumer) -> None:
@@ -56,7 +56,7 @@ def test_polls_of_an_idle_topic(world: SimWorld) -> None:
 
 @pytest.mark.slow_cases("room")
 @pytest.mark.parametrize("what", ["room", "flush", "delivery"])
-def test_waits_while_the_cluster_is_away(world: SimWorld, what: str) -> None:
+def test_waiting_during_an_outage_does_not_leak(world: SimWorld, what: str) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def run() -> None:
@@ -86,7 +86,7 @@ def test_waits_while_the_cluster_is_away(world: SimWorld, what: str) -> None:
     world.run(run())
 
 
-def test_nobody_seeks_a_leader_for_whom_nobody_waits(world: SimWorld) -> None:
+def test_leader_lookup_stops_when_no_caller_is_waiting(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     world.cluster.move(partition, None)
 

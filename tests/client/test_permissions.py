@@ -62,7 +62,7 @@ def world() -> Iterator[AnnsWorld]:
         yield made
 
 
-def test_a_producer_writes_as_soon_as_it_may(world: AnnsWorld) -> None:
+def test_producer_writes_as_soon_as_permission_is_granted(world: AnnsWorld) -> None:
     world.permit()
     producer = world.producer()
 
@@ -86,7 +86,7 @@ def test_a_producer_writes_as_soon_as_it_may(world: AnnsWorld) -> None:
     world.do(producer.close())
 
 
-def test_a_producer_without_a_known_leader_hears_of_it_too(world: AnnsWorld) -> None:
+def test_producer_without_a_known_leader_also_gets_permission_denied(world: AnnsWorld) -> None:
     """A producer that has to look up the leader gets the error when it may no longer describe the topic."""
     world.permit(acl(WRITE, Resource.TOPIC, TOPIC))
     producer = world.producer()
@@ -108,7 +108,7 @@ def test_a_producer_without_a_known_leader_hears_of_it_too(world: AnnsWorld) -> 
         world.do(send())
 
 
-def test_transactions_go_on_when_they_may(world: AnnsWorld) -> None:
+def test_transactions_resume_once_permission_is_granted(world: AnnsWorld) -> None:
     name = acl(WRITE, Resource.TRANSACTIONAL_ID, "t")
     world.permit()
     producer = world.producer(transactional_id="t")
@@ -159,7 +159,7 @@ def write_to(world: AnnsWorld, *records: tuple[str, bytes]) -> None:
 
 
 @pytest.mark.parametrize("group", [None, GROUP])
-def test_a_consumer_goes_on_with_the_topic_that_is_left(world: AnnsWorld, group: str | None) -> None:
+def test_consumer_continues_with_the_topic_it_may_still_read(world: AnnsWorld, group: str | None) -> None:
     read = [acl(READ, Resource.TOPIC, topic) for topic in (TOPIC, OTHER)]
     of_group = acl(READ, Resource.GROUP, GROUP)
     world.permit(*read, of_group)
@@ -184,7 +184,7 @@ def test_a_consumer_goes_on_with_the_topic_that_is_left(world: AnnsWorld, group:
     world.do(consumer.close())
 
 
-def test_a_group_that_the_user_may_not_use(world: AnnsWorld) -> None:
+def test_group_without_permission_is_denied(world: AnnsWorld) -> None:
     read = acl(READ, Resource.TOPIC, TOPIC)
     world.permit(read)
     write_to(world, (TOPIC, b"1"))
@@ -201,7 +201,7 @@ def test_a_group_that_the_user_may_not_use(world: AnnsWorld) -> None:
     assert world.refused(read_one(GROUP)) == ("READ", GROUP)
 
 
-def test_a_member_goes_on_when_its_user_may_use_the_group_again(world: AnnsWorld) -> None:
+def test_member_resumes_once_group_permission_is_restored(world: AnnsWorld) -> None:
     read, of_group = acl(READ, Resource.TOPIC, TOPIC), acl(READ, Resource.GROUP, GROUP)
     world.permit(read, of_group)
     write_to(world, (TOPIC, b"1"))

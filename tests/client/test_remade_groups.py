@@ -52,7 +52,7 @@ async def replace(world: TransactionWorld, count: int) -> None:
 
 @pytest.mark.parametrize("after_s", [0.0, pytest.param(1.0, marks=pytest.mark.slow), 15.0])
 @pytest.mark.parametrize("how", ["commit", "transaction"])
-def test_positions_in_a_deleted_topic_are_none_in_the_next(how: str, after_s: float) -> None:
+def test_offsets_of_a_deleted_topic_do_not_apply_to_the_recreated_one(how: str, after_s: float) -> None:
     with TransactionWorld() as world:
         world.run(world.produce(OTHER, 3))
 
@@ -75,7 +75,7 @@ def test_positions_in_a_deleted_topic_are_none_in_the_next(how: str, after_s: fl
 
 @pytest.mark.parametrize("how", ["commit", "transaction"])
 @pytest.mark.parametrize("successor", ["runs", "has left"])
-def test_a_member_of_a_deleted_group_commits_nothing_in_the_next(how: str, successor: str) -> None:
+def test_member_of_a_deleted_group_cannot_commit_to_the_recreated_one(how: str, successor: str) -> None:
     """The member is unreachable for long enough that its group can be deleted."""
     with TransactionWorld() as world:
         world.cluster.invariants.expiry.deleted_groups.add("g")
@@ -109,7 +109,7 @@ def test_a_member_of_a_deleted_group_commits_nothing_in_the_next(how: str, succe
         assert world.read() == []
 
 
-def test_offsets_of_a_dataset_are_not_committed_in_the_next_topic() -> None:
+def test_offsets_of_a_dataset_are_not_committed_to_a_recreated_topic() -> None:
     with TransactionWorld() as world:
 
         async def work() -> None:
@@ -127,7 +127,7 @@ def test_offsets_of_a_dataset_are_not_committed_in_the_next_topic() -> None:
 
 
 @pytest.mark.slow
-def test_a_group_is_not_deleted_under_a_transaction_that_has_its_positions() -> None:
+def test_group_with_offsets_in_an_open_transaction_cannot_be_deleted() -> None:
     """Otherwise the transaction's commit would restore the deleted group's offsets."""
     with TransactionWorld() as world:
         world.cluster.invariants.expiry.deleted_groups.add("g")

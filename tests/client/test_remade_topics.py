@@ -52,7 +52,7 @@ def test_a_producer_writes_to_the_new_topic(who: str, acks: object) -> None:
         assert world.read() == [b"new"] * PARTITIONS
 
 
-def test_what_waits_for_a_deleted_topic_goes_to_the_next_one_in_order() -> None:
+def test_records_buffered_for_a_deleted_topic_go_to_the_recreated_one_in_order() -> None:
     """The leaders are unresponsive when the topic is deleted, so some records are in flight and others are
     queued.
     """
@@ -134,7 +134,7 @@ def test_a_transaction_that_has_written_to_a_deleted_topic_fails() -> None:
 
 
 @pytest.mark.parametrize("group", [None, "g"])
-def test_a_consumer_leaves_a_leader_that_has_not_heard_of_the_deletion(group: str | None) -> None:
+def test_consumer_abandons_a_leader_that_missed_the_deletion(group: str | None) -> None:
     """The leader is partitioned from the other brokers, but not from the consumer. It would keep responding
     that there are no new records.
     """

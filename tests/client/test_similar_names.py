@@ -22,14 +22,14 @@ def cluster():
         yield cluster
 
 
-def test_only_slips_get_a_suggestion():
+def test_only_close_matches_get_a_suggestion():
     known = ["orders", "payments", "jobs"]
     for slip, meant in {"ordres": "orders", "ORDERS": "orders", "order": "orders", "jabs": "jobs"}.items():
         assert did_you_mean(slip, known) == f": did you mean {meant!r}?"
     assert {did_you_mean(each, known) for each in ("orders", "users", "invoices", "")} == {""}
 
 
-def test_topics(cluster):
+def test_mistyped_topic_gets_a_suggestion(cluster):
     async def consume():
         async with raftlog.aio.Log(cluster.bootstrap) as log:
             await log.consumer("ordres").poll()
@@ -41,7 +41,7 @@ def test_topics(cluster):
         assert not log._connected().cluster.cache.topics, "or it would refresh all of them for ever"
 
 
-def test_groups(cluster, caplog):
+def test_mistyped_group_gets_a_suggestion(cluster, caplog):
     log = cluster.log
     for call in (log.describe_group, log.delete_group):
         with pytest.raises(UnknownGroup, match="did you mean 'billing'"):

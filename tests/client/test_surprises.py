@@ -63,7 +63,7 @@ def test_times_before_1970_and_far_ones_are_found(world: SimWorld) -> None:
     consume(world, work)
 
 
-def test_a_time_behind_all_numbers_is_the_end(world: SimWorld) -> None:
+def test_huge_timestamp_seeks_to_the_end(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 10)
 
@@ -161,7 +161,7 @@ UNSENDABLE: list[Callable[[Any, Any], Any]] = [
 """Calls whose arguments cannot be encoded in a request."""
 
 
-def test_an_argument_of_a_wrong_kind_is_named() -> None:
+def test_argument_of_the_wrong_type_is_named_in_the_error() -> None:
     with TransactionWorld() as world:
 
         async def work() -> None:
@@ -174,7 +174,7 @@ def test_an_argument_of_a_wrong_kind_is_named() -> None:
         world.run(work())
 
 
-def test_what_no_request_can_carry_is_refused_at_once() -> None:
+def test_unencodable_arguments_are_rejected_immediately() -> None:
     """Such a request would close the connection, or break all of a consumer's fetches."""
     with TransactionWorld() as world:
 
@@ -197,7 +197,7 @@ def test_what_no_request_can_carry_is_refused_at_once() -> None:
 
 
 @pytest.mark.parametrize(("reset", "comes"), [("earliest", (0, 20)), ("latest", (10, 20))])
-def test_a_topic_made_anew_is_read_from_where_the_settings_say(
+def test_recreated_topic_is_read_according_to_auto_offset_reset(
     world: SimWorld, reset: str, comes: tuple[int, int]
 ) -> None:
     (partition,) = world.cluster.create(TOPIC)
@@ -266,7 +266,7 @@ def test_a_timeout_around_anext_does_not_end_an_iteration(world: SimWorld) -> No
 # -- markers -------------------------------------------------------------------------------------------------
 
 
-def test_who_commits_after_each_record_of_a_transaction_has_no_lag() -> None:
+def test_committing_after_each_transactional_record_leaves_no_lag() -> None:
     with TransactionWorld() as world:
 
         async def work() -> None:

@@ -102,7 +102,7 @@ def source() -> str:
     return "".join(parts)
 
 
-def test_they_are_those_of_the_models() -> None:
+def test_typed_settings_match_the_config_models() -> None:
     _, _, rest = MODULE.read_text().partition(BEGIN)
     assert BEGIN + rest == source(), "write it anew: python -m tests.client.test_typed_settings"
 
@@ -123,7 +123,7 @@ def test_help_says_what_each_setting_does(log: Any, method: str, setting: str) -
     ("method", "model"),
     [("producer", ProducerConfig), ("consumer", ConsumerConfig), ("process", ProcessConfig)],
 )
-def test_the_signature_names_them_for_notebooks(log: Any, method: str, model: type[Settings]) -> None:
+def test_signatures_list_the_settings_for_notebooks(log: Any, method: str, model: type[Settings]) -> None:
     """IPython autocompletes the arguments that appear in a signature."""
     found = inspect.signature(getattr(log, method)).parameters
     defaults = {name: field.default for name, field in model.model_fields.items()}
@@ -132,7 +132,7 @@ def test_the_signature_names_them_for_notebooks(log: Any, method: str, model: ty
 
 
 @pytest.mark.slow
-def test_a_type_checker_knows_them(tmp_path: Path) -> None:
+def test_type_checker_validates_the_settings(tmp_path: Path) -> None:
     """The type checker rejects invalid settings, and still accepts valid ones."""
     program = tmp_path / "program.py"
     program.write_text(

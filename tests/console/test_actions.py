@@ -345,7 +345,7 @@ def test_settings_that_remove_records_are_confirmed(cluster, browser: Browser, s
     assert (plan["destroys"], bool(plan["warnings"]), bool(plan["asks"])) == (destroys,) * 3
 
 
-def test_a_compaction_that_spares_less_is_confirmed(cluster, browser: Browser) -> None:
+def test_lowering_the_compaction_lag_needs_confirmation(cluster, browser: Browser) -> None:
     cluster.log.create_topic("history", config={"cleanup_policy": "compact", "min_compaction_lag_ms": "30d"})
     for lag, asks in (("", "history"), ("1d", "history"), ("60d", "")):
         assert (
@@ -354,7 +354,7 @@ def test_a_compaction_that_spares_less_is_confirmed(cluster, browser: Browser) -
         )
 
 
-def test_a_retention_that_looks_like_a_slip_is_pointed_out(cluster, browser: Browser) -> None:
+def test_retention_that_looks_like_a_mistake_is_pointed_out(cluster, browser: Browser) -> None:
     plan = browser.plan("create-topic", topic="week", settings={"retention_ms": "7"})
     assert "for only 7ms" in plan["warnings"][0]
     cluster.log.create_topic("newest", config={"cleanup_policy": "compact"})
@@ -362,7 +362,7 @@ def test_a_retention_that_looks_like_a_slip_is_pointed_out(cluster, browser: Bro
     assert "retention has no effect" in plan["warnings"][0]
 
 
-def test_a_task_that_another_has_revived_is_not_put_a_second_time(cluster, writer: Browser) -> None:
+def test_task_revived_elsewhere_is_not_enqueued_twice(cluster, writer: Browser) -> None:
     log = cluster.log
     log.create_topic("twice")
     with log.queue("twice", retries=0, results="none") as queue:
@@ -416,7 +416,7 @@ def test_mistakes_in_a_record_are_named_before_it_is_sent(cluster, browser: Brow
     assert (status, "up to 1MiB" in answer["message"]) == (400, True)
 
 
-def test_what_consumers_do_not_get_is_not_sent_again(cluster, browser: Browser) -> None:
+def test_uncommitted_or_aborted_record_cannot_be_resent(cluster, browser: Browser) -> None:
     cluster.log.create_topic("aborted")
     body = {"topic": "aborted", "partition": "0", "offset": "0", "to": "aborted"}
     with cluster.log.producer(transactional_id="aborted") as producer:

@@ -11,7 +11,7 @@ from tests.console.console_kit import Browser
 
 
 @pytest.mark.slow
-def test_it_says_that_no_broker_answers_and_recovers_by_itself() -> None:
+def test_console_reports_an_outage_and_recovers_by_itself() -> None:
     with LocalCluster() as cluster:
         cluster.log.create_topic("orders")
         with raftlog.console(cluster.log) as console:
@@ -26,7 +26,7 @@ def test_it_says_that_no_broker_answers_and_recovers_by_itself() -> None:
 
 
 @pytest.mark.slow
-def test_it_starts_without_brokers() -> None:
+def test_console_starts_without_brokers() -> None:
     with LocalCluster() as cluster:
         log = raftlog.Log(cluster.bootstrap)
         cluster.kill_broker(0)
@@ -41,7 +41,7 @@ def test_it_starts_without_brokers() -> None:
 
 
 @pytest.mark.slow
-def test_it_says_why_replicas_are_behind_and_its_counts_agree() -> None:
+def test_console_explains_lagging_replicas_with_consistent_counts() -> None:
     with LocalCluster(brokers=3) as cluster, raftlog.console(cluster.log) as console:
         browser = Browser(console)
         cluster.log.create_topic("orders", partitions=4)

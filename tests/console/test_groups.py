@@ -70,7 +70,7 @@ def test_each_row_of_a_preview_counts_without_gaps(
     assert row["moves"] == 4
 
 
-def test_a_reset_that_cannot_be_is_refused(log: Log, writer: Browser) -> None:
+def test_invalid_reset_is_rejected(log: Log, writer: Browser) -> None:
     for body, error in (
         ({"group": NAME, "topic": "orders", "offsets": {"0": 11}}, "OffsetOutOfRange"),
         ({"group": NAME, "topic": "orders"}, "ConfigError"),

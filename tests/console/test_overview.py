@@ -6,7 +6,7 @@ from raftlog.testing import LocalCluster
 from tests.console.console_kit import Browser
 
 
-def test_it_says_what_status_says_and_describes_the_brokers(cluster: LocalCluster, browser: Browser) -> None:
+def test_overview_matches_status_and_describes_the_brokers(cluster: LocalCluster, browser: Browser) -> None:
     status = browser.get("status")
     assert (status["state"], status["says"], status["trouble"]) == ("well", "all is well", "")
     seen = browser.get("overview")

@@ -195,7 +195,7 @@ def test_a_wrong_body_is_refused(client: Browser, path: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("path", BAD_POST_FIELDS)
-def test_a_body_that_is_no_object_is_refused(client: Browser, path: str) -> None:
+def test_body_that_is_not_a_json_object_is_rejected(client: Browser, path: str) -> None:
     for body in (None, [], 7, "x", {}, VALID_BODIES[path] | {"more": 1}):
         status, _, content = client.ask(path, "POST", body)
         assert (status, bool(content["message"])) == (400, True), body

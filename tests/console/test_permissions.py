@@ -10,7 +10,7 @@ from raftlog.testing import LocalCluster
 from tests.console.console_kit import Browser
 
 
-def test_it_shows_what_its_user_may_see() -> None:
+def test_console_shows_only_what_its_user_may_see() -> None:
     with LocalCluster(users={"ann": "x"}) as cluster:
         log = cluster.log
         for name in ("orders", "salaries"):
@@ -31,7 +31,7 @@ def test_it_shows_what_its_user_may_see() -> None:
 
 
 @pytest.mark.slow
-def test_it_changes_only_what_its_user_may() -> None:
+def test_console_changes_only_what_its_user_may_change() -> None:
     with LocalCluster(users={"ann": "x"}) as cluster:
         log = cluster.log
         log.create_topic("orders")

@@ -9,7 +9,7 @@ from raftlog.testing import LocalCluster
 from tests.console.console_kit import Browser, make_dead_letters
 
 
-def test_a_queue_shows_what_waits_and_who_works(cluster: LocalCluster, browser: Browser) -> None:
+def test_queue_page_shows_waiting_tasks_and_workers(cluster: LocalCluster, browser: Browser) -> None:
     assert browser.get("queues")["rows"] == []
     cluster.log.create_topic("videos", partitions=2)
     queue = cluster.log.queue("videos")

@@ -161,7 +161,7 @@ class FakeCompactedLog:
 
 @pytest.mark.slow_cases("True")
 @pytest.mark.parametrize("newest", [False, True])
-def test_gaps_are_passed_in_few_fetches(newest: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_offset_gaps_are_skipped_in_few_fetches(newest: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(record_scan, "SEARCH_BYTES", 4_000)
     view = PartitionView("t", b"", 0, PartitionRow([]))
 

@@ -60,11 +60,11 @@ def test_a_time_is_exact_although_a_browser_would_round_it(browser: Browser, clu
     assert shown == dict(zip(times, ("", str(times[1]), ""), strict=True))
 
 
-def test_a_producer_id_is_a_text_because_a_browser_would_round_it(browser: Browser, topic: str) -> None:
+def test_producer_id_is_a_string_because_a_browser_would_round_it(browser: Browser, topic: str) -> None:
     assert rows(browser, topic=topic)[0]["batch"]["producer_id"].isdecimal()
 
 
-def test_a_value_is_text_or_bytes_and_cut(browser: Browser, topic: str) -> None:
+def test_value_is_returned_as_text_or_bytes_and_truncated(browser: Browser, topic: str) -> None:
     shown = {row["key"]["text"]: row for row in rows(browser, topic=topic)}
     assert list(shown) == [key.decode() for key in reversed(VALUES)]
     values = {key: row.get("value") for key, row in shown.items()}
@@ -77,7 +77,7 @@ def test_a_value_is_text_or_bytes_and_cut(browser: Browser, topic: str) -> None:
     assert shown["gone"]["headers"] == [["h", {"size": 1, "bytes": "/w=="}], ["h", None]]
 
 
-def test_a_cut_value_can_be_had_whole(browser: Browser, topic: str) -> None:
+def test_truncated_value_can_be_fetched_in_full(browser: Browser, topic: str) -> None:
     place = urlencode({"topic": topic, "partitions": 0, "offset": 5})
     assert browser.get(f"record?{place}")["value"]["text"] == "ä" * (1 << 19)
     assert browser.ask(f"/api/record/value?{place}")[2] == VALUES[b"long"]
@@ -85,7 +85,7 @@ def test_a_cut_value_can_be_had_whole(browser: Browser, topic: str) -> None:
     assert browser.ask(f"/api/record?{place}9")[0] == 400
 
 
-def test_a_search_goes_on_where_it_has_stopped(browser: Browser, topic: str) -> None:
+def test_search_resumes_where_it_stopped(browser: Browser, topic: str) -> None:
     first = lines(browser, topic=topic, count=4, **{"from": 1})
     assert [row["offset"] for line in first for row in line.get("rows", ())] == [1, 2, 3, 4]
     assert (first[0]["total"], first[-1]["end"]) == (5, False)
@@ -94,7 +94,7 @@ def test_a_search_goes_on_where_it_has_stopped(browser: Browser, topic: str) -> 
     assert second[-1] == {"rows": second[-1]["rows"], "looked_at": 5, "end": True}
 
 
-def test_it_finds_keys_text_and_times(browser: Browser, topic: str) -> None:
+def test_search_finds_keys_text_and_times(browser: Browser, topic: str) -> None:
     assert [row["offset"] for row in rows(browser, topic=topic, search="ALERT(".lower())] == [0]
     assert [row["offset"] for row in rows(browser, topic=topic, key="hex:7a65726f73")] == [2]
     assert [row["offset"] for row in rows(browser, topic=topic, search="hex:ff")] == []
@@ -190,9 +190,7 @@ def test_a_page_that_follows_does_not_keep_the_console_open(
 
 
 @pytest.mark.parametrize("begin", ["start", "end"])
-def test_records_that_are_deleted_meanwhile_are_passed(
-    cluster: LocalCluster, browser: Browser, begin: str
-) -> None:
+def test_records_deleted_meanwhile_are_skipped(cluster: LocalCluster, browser: Browser, begin: str) -> None:
     name = f"shrinks-{begin}"
     cluster.log.create_topic(name)
     with cluster.log.producer() as producer:

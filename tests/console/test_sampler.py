@@ -12,7 +12,7 @@ from tests.console.console_kit import Browser
 
 
 @pytest.mark.slow
-def test_it_goes_on_after_any_error(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sampler_continues_after_any_error(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     survey = Admin.survey
     errors = [TimeoutError("late"), ExceptionGroup("several", [ValueError("x")])]
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from raftlog.console.series import POINTS_MAX, Series
 
 
-def test_a_value_that_stays_is_kept_with_its_first_and_last_time() -> None:
+def test_constant_value_is_stored_with_its_first_and_last_time() -> None:
     series = Series(1000)
     for at, value in enumerate([5, 5, 5, 5, 7, 7, 7]):
         series.add(at, value)
     assert series.points() == [(0, 5), (3, 5), (4, 7), (6, 7)]
 
 
-def test_many_values_are_thinned_and_the_newest_stays() -> None:
+def test_long_series_is_downsampled_and_keeps_the_newest_value() -> None:
     series = Series(1e9)
     for at in range(10 * POINTS_MAX):
         series.add(at, at % 7)
@@ -23,7 +23,7 @@ def test_many_values_are_thinned_and_the_newest_stays() -> None:
     assert times[0] < POINTS_MAX
 
 
-def test_few_points_of_many_stay_the_same_while_values_are_added() -> None:
+def test_downsampled_points_are_stable_while_values_are_added() -> None:
     series = Series(1e9)
     shown: list[tuple[float, float]] = []
     for at in range(POINTS_MAX):
@@ -35,7 +35,7 @@ def test_few_points_of_many_stay_the_same_while_values_are_added() -> None:
             assert before[:-1] == shown[: len(before) - 1]
 
 
-def test_old_values_go() -> None:
+def test_old_values_expire() -> None:
     series = Series(10)
     for at in range(100):
         series.add(at, at)

@@ -13,14 +13,14 @@ from raftlog.testing import LocalCluster
 from tests.console.console_kit import Browser
 
 
-def test_every_page_is_the_same_file_and_may_load_only_the_consoles_own(browser: Browser) -> None:
+def test_every_page_is_the_same_file_and_may_load_only_the_consoles_resources(browser: Browser) -> None:
     for path in ("/", "/topics/orders"):
         status, headers, page = browser.ask(path, Authorization="")
         assert (status, b"<main" in page) == (200, True)
         assert "default-src 'none'; script-src 'self'" in headers["Content-Security-Policy"]
 
 
-def test_answers_need_the_token(browser: Browser) -> None:
+def test_api_requests_need_the_token(browser: Browser) -> None:
     assert browser.ask("/api/status")[0] == 200
     assert browser.ask("/api/status", Authorization="")[0] == 401
     assert browser.ask("/api/status", Authorization="Bearer ä")[0] == 401
@@ -44,7 +44,7 @@ def test_pages_of_other_origins_get_nothing(browser: Browser, headers: dict[str,
     assert (status, answer["error"]) == (403, "Refused")
 
 
-def test_the_consoles_own_pages_may_ask(browser: Browser) -> None:
+def test_same_origin_requests_are_allowed(browser: Browser) -> None:
     port = browser.console.port
     # The last host is how the console appears through a forwarded port.
     for host in (f"127.0.0.1:{port}", f"localhost:{port}", "localhost:9"):
@@ -77,7 +77,7 @@ def test_no_process_shows_the_token(
     assert not redirect_file.exists()
 
 
-def test_it_changes_nothing_unless_it_may_write(browser: Browser) -> None:
+def test_console_is_read_only_unless_writing_is_enabled(browser: Browser) -> None:
     status, _, answer = browser.ask("/api/status", "POST", {})
     assert (status, "--write" in answer["message"]) == (403, True)
 
@@ -88,13 +88,15 @@ def test_files_outside_of_the_package_are_not_served(browser: Browser) -> None:
     assert b"import" in browser.ask("/static/app.js")[2]
 
 
-def test_it_says_which_extra_it_needs(monkeypatch: pytest.MonkeyPatch, cluster: LocalCluster) -> None:
+def test_missing_dependency_error_names_the_extra(
+    monkeypatch: pytest.MonkeyPatch, cluster: LocalCluster
+) -> None:
     monkeypatch.setitem(sys.modules, "aiohttp", None)
     with pytest.raises(ConfigError, match=r"pip install 'raftlog\[console\]'"):
         raftlog.console(cluster.log)
 
 
-def test_a_port_that_is_taken_is_named_and_free_after_close(cluster: LocalCluster) -> None:
+def test_port_in_use_is_reported_and_close_frees_the_port(cluster: LocalCluster) -> None:
     with raftlog.console(cluster.log) as console:
         Browser(console).get("status")
         with pytest.raises(ConfigError, match=f"port {console.port}"):

@@ -36,7 +36,7 @@ def names(answer: dict[str, list[dict[str, str]]]) -> list[str]:
     return [row["name"] for row in answer["rows"]]
 
 
-def test_topics_are_searched_sorted_and_cut_into_pages(browser: Browser) -> None:
+def test_topics_are_searched_sorted_and_paginated(browser: Browser) -> None:
     assert names(browser.get("topics")) == ["a", "b", "c", "d", "e"]
     second = browser.get("topics?rows=2&page=2")
     assert (names(second), second["page"], second["pages"], second["total"]) == (["c", "d"], 2, 3, 5)

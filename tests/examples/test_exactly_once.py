@@ -18,7 +18,7 @@ DEATHS = 2
 IN_HAND = 500
 
 
-def test_the_three_semantics() -> None:
+def test_example_passes_with_all_three_delivery_semantics() -> None:
     """Killed at random: nothing lost or doubled. Killed at the worst moment: exactly what was in hand."""
     arguments = ["--flights", str(FLIGHTS), "--seconds", "10", "--deaths", str(DEATHS)]
     result = subprocess.run(

@@ -66,7 +66,7 @@ def test_a_flight_is_stamped_with_its_real_departure() -> None:
     assert msgspec.json.decode(cancelled.value)["dep_delay"] is None
 
 
-def test_everything_as_it_was_sent_exits_0(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unchanged_records_exit_0(capsys: pytest.CaptureFixture[str]) -> None:
     code, line = exit_code([as_read(row) for row in range(12)], list(PLACES), capsys)
     assert code == 0
     assert line == "12 acknowledged, 12 consumed, 0 lost, 0 duplicated, failover 42 ms"
@@ -155,7 +155,7 @@ def test_another_problem_alone_exits_1() -> None:
     assert "replicas differ" in out.getvalue()
 
 
-def test_totals_are_pandas_own_and_a_difference_is_named() -> None:
+def test_totals_match_pandas_and_a_difference_is_reported() -> None:
     found: dict[str, CarrierTotals] = {}
     for record in SENT:
         flights_accounts.add(found, msgspec.json.decode(record.value, type=Flight))

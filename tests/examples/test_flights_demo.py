@@ -32,7 +32,7 @@ def demo(data_dir: Path) -> tuple[int, list[str]]:
     return result.returncode, result.stdout.splitlines()
 
 
-def test_twice_on_one_directory(tmp_path: Path) -> None:
+def test_second_run_on_the_same_directory_checks_the_first(tmp_path: Path) -> None:
     code, lines = demo(tmp_path)
     assert code == 0, lines
     pattern = rf"{FLIGHTS} acknowledged, {FLIGHTS} consumed, 0 lost, 0 duplicated, failover \d+ ms"

@@ -33,7 +33,7 @@ def verdict(records: list[Record], lost: set[int], repeated: set[int], in_order:
     return Verdict("at-some-times", 2, tally, Counter(lost), Counter(repeated))
 
 
-def test_the_function_makes_what_pandas_makes() -> None:
+def test_enrichment_matches_pandas() -> None:
     enrich = Enricher(*read_names())
     made = [enrich(Record("flights", 0, row, 0, *SENT[row][:2], ())) for row in range(len(SENT))]
     assert made == EXPECTED
@@ -50,13 +50,13 @@ def test_the_function_makes_what_pandas_makes() -> None:
     )
 
 
-def test_everything_once_is_well() -> None:
+def test_each_flight_exactly_once_passes_the_check() -> None:
     found = verdict(everything(), set(), set())
     assert found.problems() == []
     assert found.summary() == "at-some-times: 0 lost, 0 duplicated, 2 killed"
 
 
-def test_what_was_expected_to_be_lost_or_doubled_is_well() -> None:
+def test_expected_losses_and_duplicates_pass_the_check() -> None:
     records = [each for each in everything() if each.value not in (EXPECTED[7], EXPECTED[8])]
     found = verdict(records, {7, 8}, set())
     assert (found.problems(), found.lost) == ([], 2)
@@ -93,14 +93,14 @@ def swap(records: list[Record]) -> None:
 
 
 @pytest.mark.parametrize("tamper", [lose, double, alter, alter_key, invent, write_garbage, swap])
-def test_one_record_that_is_not_right_is_told_of(tamper: Callable[[list[Record]], None]) -> None:
+def test_one_wrong_record_is_reported(tamper: Callable[[list[Record]], None]) -> None:
     records = everything()
     tamper(records)
     (problem,) = verdict(records, set(), set()).problems()
     assert problem.startswith("at-some-times: ")
 
 
-def test_a_crash_that_cost_nothing_is_told_of() -> None:
+def test_crash_without_the_expected_loss_or_duplicate_is_reported() -> None:
     """What must be lost or doubled and is not: then the crash was not where it had to be."""
     assert verdict(everything(), {7}, set()).problems() == [
         "at-some-times: flight 7 is not lost, although a worker crashed while holding it"

@@ -11,7 +11,7 @@ from raftlog import Consumer, Log, Producer, Transaction
 TEXT = (Path(__file__).parents[2] / "docs" / "FROM_KAFKA.md").read_text()
 
 
-def test_the_api_is_there() -> None:
+def test_documented_api_exists() -> None:
     handles = {"log": Log, "producer": Producer, "consumer": Consumer, "txn": Transaction, "raftlog": raftlog}
     section = TEXT.split("\n## The API side by side\n")[1].split("\n## ")[0]
     ours = " ".join(line.split(" | ")[1] for line in section.splitlines() if line.startswith("| "))

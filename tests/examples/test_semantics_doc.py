@@ -43,7 +43,7 @@ def test_an_error_is_of_one_class_at_most() -> None:
         assert sum(getattr(error, flag) for flag in CLASSES) <= 1, error.__name__
 
 
-def test_modes_are_the_settings_own() -> None:
+def test_documented_modes_match_the_settings() -> None:
     modes = {mode.strip('"') for mode in re.findall(r"^\| `(\"[a-z-]+\")` \|", TEXT, re.MULTILINE)}
     assert modes == set(ConsumerConfig.presets) == set(ProducerConfig.presets)
 
@@ -74,7 +74,7 @@ def test_the_transaction_moves_records_and_positions(log: raftlog.Log) -> None:
             assert seen == copied
 
 
-def test_a_sink_that_keeps_the_position_has_everything_once(log: raftlog.Log) -> None:
+def test_sink_that_stores_its_offset_gets_each_record_once(log: raftlog.Log) -> None:
     database = sqlite3.connect(":memory:")
     database.execute("create table bills (key, value)")
     database.execute("create table positions (topic, partition, next, primary key (topic, partition))")

@@ -40,7 +40,7 @@ def test_all_sums_are_right_after_all_processes_and_disks_were_lost() -> None:
     run(1)
 
 
-def test_twenty_times_in_a_row_with_an_object_store(tmp_path: Path) -> None:
+def test_twenty_total_losses_are_survived_with_an_object_store(tmp_path: Path) -> None:
     """Each cluster goes on from the one before, alternately with two brokers and three."""
     with minio(tmp_path) as endpoint:
         run(LOSSES, "--archive", f"s3://{BUCKET}/demo", **environment(endpoint))

@@ -13,7 +13,7 @@ import raftlog
 from raftlog.errors import AlreadyRunning, ArchiveUnavailable, ConfigError
 
 
-def test_all_disks_are_gone_and_everything_is_there(ray_session: None, tmp_path: Path) -> None:
+def test_all_data_is_restored_after_all_disks_are_lost(ray_session: None, tmp_path: Path) -> None:
     archive = (tmp_path / "archive").as_uri()
     log = raftlog.start("saved", brokers=3, data_dir=str(tmp_path / "one"), archive=archive)
     log.create_topic("orders", partitions=3)
@@ -38,7 +38,7 @@ def test_all_disks_are_gone_and_everything_is_there(ray_session: None, tmp_path:
     raftlog.shutdown("saved")
 
 
-def test_an_archive_that_is_not_mounted_is_not_begun_anew(ray_session: None, tmp_path: Path) -> None:
+def test_unmounted_archive_is_not_recreated(ray_session: None, tmp_path: Path) -> None:
     """Otherwise volumes would go to the disk below, where other nodes do not see them, and nobody later."""
     share = tmp_path / "share"
     options = {"brokers": 1, "data_dir": str(tmp_path / "data")}
@@ -62,7 +62,7 @@ def values_of(log: raftlog.Log) -> list[bytes]:
         return [record.value for record in consumer.records(until="end")]
 
 
-def test_an_archive_is_copied_moved_and_left(ray_session: None, tmp_path: Path) -> None:
+def test_archive_can_be_copied_moved_and_detached(ray_session: None, tmp_path: Path) -> None:
     first, second, third = (tmp_path / name for name in ("first", "second", "third"))
     options = {"brokers": 1, "data_dir": str(tmp_path / "data")}
     with raftlog.start("moving", **options, archive=first.as_uri()) as log:
@@ -96,7 +96,7 @@ def test_an_archive_is_copied_moved_and_left(ray_session: None, tmp_path: Path) 
     assert not second.exists()
 
 
-def test_a_start_says_what_the_archive_lacks_and_takes_an_older_cut(
+def test_start_reports_records_missing_from_the_archive_and_can_use_an_older_cut(
     ray_session: None, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     archive, cuts = (tmp_path / "archive").as_uri(), tmp_path / "archive/damaged/cuts"

@@ -60,7 +60,7 @@ def has_ended() -> bool:
     return False
 
 
-def test_ctrl_c_leaves_a_cluster_that_has_ended_with_everything_saved(archive: str, tmp_path: Path) -> None:
+def test_shutdown_still_archives_everything_after_ctrl_c(archive: str, tmp_path: Path) -> None:
     with being_saved(archive) as shutdown:
         shutdown.send_signal(signal.SIGINT)
         assert shutdown.wait(PATIENCE_S) == 130
@@ -71,7 +71,9 @@ def test_ctrl_c_leaves_a_cluster_that_has_ended_with_everything_saved(archive: s
     raftlog.shutdown(CLUSTER)
 
 
-def test_a_cluster_whose_metadata_actor_dies_meanwhile_goes_on(archive: str, tmp_path: Path) -> None:
+def test_cluster_keeps_running_if_its_metadata_actor_dies_during_shutdown(
+    archive: str, tmp_path: Path
+) -> None:
     pid = ray.get(metadata_actor(CLUSTER).pid.remote())
     with being_saved(archive):
         os.kill(pid, signal.SIGKILL)

@@ -15,7 +15,7 @@ from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import ArchiveTaken, DataDirError
 
 
-def test_a_minority_of_the_disks_is_set_aside(ray_session: None, tmp_path: Path) -> None:
+def test_surviving_minority_of_disks_is_set_aside_on_takeover(ray_session: None, tmp_path: Path) -> None:
     archive, data_dir = tmp_path / "archive", tmp_path / "data"
     options = {"brokers": 3, "data_dir": str(data_dir), "archive": archive.as_uri()}
     log = raftlog.start("lost", **options, config={"archive_interval_ms": 1000})

@@ -22,7 +22,7 @@ from raftlog.client.cluster.producer_id_pool import process_pool
 from raftlog.errors import AuthenticationFailed, NotRunning, PermissionDenied, TopicExists
 
 
-def test_a_cluster_that_runs_keeps_what_it_was_started_with(
+def test_running_cluster_keeps_its_original_settings(
     log: raftlog.Log, cluster_name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     for settings in ({}, {"brokers": 3}):
@@ -172,7 +172,7 @@ def test_a_task_that_is_cancelled_while_it_sends_leaves_whole_batches(log: raftl
         assert numbers == list(range(len(numbers))), "each once, in the order sent, and none left out"
 
 
-def test_start_attaches_to_what_runs(log: raftlog.Log, cluster_name: str) -> None:
+def test_start_attaches_to_a_running_cluster(log: raftlog.Log, cluster_name: str) -> None:
     again = raftlog.start(cluster_name)
     assert again.describe_cluster().cluster_id == log.describe_cluster().cluster_id
     assert len(again.describe_cluster().brokers) == 3
@@ -188,7 +188,7 @@ def test_brokers_leave_every_cpu_to_the_users_work(log: raftlog.Log) -> None:
     assert all(ray.get([each.there.remote() for each in everywhere], timeout=PATIENCE_S))
 
 
-def test_a_cluster_that_does_not_run_is_named(ray_session: None) -> None:
+def test_connecting_to_a_missing_cluster_names_it_in_the_error(ray_session: None) -> None:
     with pytest.raises(NotRunning, match="nobody"):
         raftlog.connect("nobody", timeout=1.0)
 
@@ -202,7 +202,7 @@ def test_a_topic_is_created_once(log: raftlog.Log) -> None:
     assert [len(partition.replicas) for partition in description.partitions] == [3, 3]
 
 
-def test_five_thousand_pending_refs_keep_nobody_waiting(log: raftlog.Log) -> None:
+def test_five_thousand_pending_refs_do_not_block_other_producers(log: raftlog.Log) -> None:
     """Brokers answer at once meanwhile, and every ref resolves to the offset acknowledged."""
     log.create_topic("refs", partitions=3)
     with log.producer(linger_ms=60_000) as producer:
@@ -217,7 +217,7 @@ def test_five_thousand_pending_refs_keep_nobody_waiting(log: raftlog.Log) -> Non
     assert len({(one.partition, one.offset) for one in resolved}) == 5000
 
 
-def test_a_ref_goes_into_a_task(log: raftlog.Log) -> None:
+def test_delivery_ref_can_be_passed_to_a_task(log: raftlog.Log) -> None:
     log.create_topic("ref-task")
 
     @ray.remote(num_cpus=0)
@@ -256,7 +256,7 @@ def make_attempts() -> Callable[[raftlog.Log], dict[str, str]]:
     return attempts
 
 
-def test_tasks_and_actors_with_a_token_may_do_what_its_user_may(
+def test_tasks_and_actors_with_a_token_have_its_users_permissions(
     log: raftlog.Log, cluster_name: str, tmp_path: Path
 ) -> None:
     """And no more: whether the token travels or a Log that has logged in, and over either transport."""

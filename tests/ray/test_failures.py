@@ -92,7 +92,9 @@ def test_a_killed_promises_actor_leaves_the_deliveries_alone(log: raftlog.Log) -
         )
 
 
-def test_produce_and_consume_go_on_without_the_metadata_actor(log: raftlog.Log, cluster_name: str) -> None:
+def test_producing_and_consuming_continue_without_the_metadata_actor(
+    log: raftlog.Log, cluster_name: str
+) -> None:
     log.create_topic("headless", partitions=3)
     old = metadata_actor(cluster_name)
     ray.kill(old, no_restart=True)

@@ -152,7 +152,7 @@ def test_a_node_comes_back_with_its_disk(tmp_path: Path, sessions: str) -> None:
         nodes.kill()
 
 
-def test_nobody_attaches_by_itself_to_a_ray_that_was_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_background_call_does_not_reattach_after_ray_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
     """A thread looks for the cluster again while the user goes from one Ray to another: Ray's own way is to
     begin anew with the old one at the next call."""
 

@@ -15,7 +15,7 @@ NODES = 3
 DATA_DIR = ("--data-dir", "$RAFTLOG_DISK/data")
 
 
-def test_the_last_disk_has_the_cluster_go_on(tmp_path: Path, sessions: str) -> None:
+def test_cluster_is_recovered_from_its_last_disk(tmp_path: Path, sessions: str) -> None:
     nodes = RayNodes(tmp_path, f"{sessions}/1", NODES)
 
     def produce(first: int, end: int) -> None:

@@ -63,7 +63,7 @@ def test_every_metric_that_the_dashboard_asks_for_is_there(seen: Seen) -> None:
     assert asked - seen.before.names == set()
 
 
-def test_all_carry_cluster_and_broker(seen: Seen) -> None:
+def test_all_metrics_have_cluster_and_broker_labels(seen: Seen) -> None:
     of_cluster = {f"ray_raftlog_{each}" for each in ("offline_partitions", "partitions", "brokers")}
     of_cluster |= {"ray_raftlog_moving_partitions", "ray_raftlog_controller_look_seconds"}
     for name, tags, _ in seen.before.series:
@@ -104,7 +104,7 @@ def test_groups_and_transactions(seen: Seen) -> None:
     assert scrape.sum("open_transactions") == 0
 
 
-def test_a_cluster_that_is_well(seen: Seen) -> None:
+def test_metrics_of_a_healthy_cluster(seen: Seen) -> None:
     scrape = seen.before
     assert scrape.sum("partitions") == PARTITIONS
     assert scrape.sum("leaders") == PARTITIONS + 1, "the metadata's is one"

@@ -53,7 +53,7 @@ def kill_worker(log: raftlog.Log) -> None:
 
 
 @pytest.mark.slow
-def test_each_task_is_done_once_whoever_is_killed(log: raftlog.Log) -> None:
+def test_each_task_is_done_once_while_workers_and_brokers_are_killed(log: raftlog.Log) -> None:
     log.create_topic("jobs", partitions=6)
     run: Any = ray.remote(num_cpus=0, max_retries=-1)(make_worker())
     workers = [run.remote(log) for _ in range(WORKERS)]

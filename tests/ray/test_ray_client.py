@@ -44,7 +44,7 @@ print("all of it")
 """
 
 
-def test_all_of_it_through_ray_client(tmp_path: Path, sessions: str) -> None:
+def test_producing_consuming_and_transactions_work_through_ray_client(tmp_path: Path, sessions: str) -> None:
     nodes = RayNodes(tmp_path, f"{sessions}/1", 1)
     try:
         nodes.raftlog("start", "--brokers", "1", "--data-dir", "$RAFTLOG_DISK/data")

@@ -127,7 +127,7 @@ def test_replicas_and_a_broker_are_killed(serving: None, log: raftlog.Log, clust
 
 
 @pytest.mark.slow
-def test_ten_deployments_amid_long_tasks(serving: None, cluster_name: str, tmp_path: Path) -> None:
+def test_long_tasks_survive_ten_redeployments(serving: None, cluster_name: str, tmp_path: Path) -> None:
     """Serve kills a replica sooner than ``stop_timeout`` is over."""
     config = TaskProcessorConfig(
         queue_name="films", adapter="raftlog.serve.TaskQueue", adapter_config={"cluster": cluster_name}
@@ -167,7 +167,7 @@ def test_ten_deployments_amid_long_tasks(serving: None, cluster_name: str, tmp_p
 
 
 @pytest.mark.slow
-def test_replicas_come_and_go_with_the_tasks(serving: None, cluster_name: str) -> None:
+def test_replicas_autoscale_with_the_backlog(serving: None, cluster_name: str) -> None:
     config = TaskProcessorConfig(
         queue_name="seldom", adapter="raftlog.serve.TaskQueue", adapter_config={"cluster": cluster_name}
     )
@@ -191,7 +191,7 @@ def test_replicas_come_and_go_with_the_tasks(serving: None, cluster_name: str) -
 
 
 @pytest.mark.slow
-def test_the_programs_of_the_page(serving: None, cluster_name: str) -> None:
+def test_examples_in_the_serve_documentation_work(serving: None, cluster_name: str) -> None:
     page = (Path(__file__).parents[2] / "docs" / "SERVE.md").read_text()
     application, scaling, *_ = re.findall(r"```py\n(.*?)```", page, re.DOTALL)
     names: dict[str, Any] = {"__name__": "__main__"}  # so that its classes travel whole

@@ -36,7 +36,7 @@ def through_actors(log: raftlog.Log, cluster_name: str, no_ports: None) -> Itera
     through.close()
 
 
-def test_auto_takes_the_actors_and_says_so(
+def test_auto_falls_back_to_the_actor_transport_and_logs_it(
     log: raftlog.Log, cluster_name: str, no_ports: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO, "raftlog.client"):
@@ -50,7 +50,7 @@ def test_auto_takes_the_actors_and_says_so(
     auto.close()
 
 
-def test_auto_takes_streams_where_they_lead_there(
+def test_auto_uses_streams_if_the_ports_are_reachable(
     log: raftlog.Log, cluster_name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with (
@@ -61,7 +61,9 @@ def test_auto_takes_streams_where_they_lead_there(
     assert "reached over transport='streams'" in caplog.text
 
 
-def test_streams_say_what_else_there_is(log: raftlog.Log, cluster_name: str, no_ports: None) -> None:
+def test_unreachable_streams_suggest_the_actor_transport(
+    log: raftlog.Log, cluster_name: str, no_ports: None
+) -> None:
     streams = raftlog.Log(replace(log.bootstrap, transport="streams"))  # not the one that has connections
     assert streams.transport == "streams"
     with pytest.raises(RaftlogError, match="transport='actor'"):
@@ -71,7 +73,7 @@ def test_streams_say_what_else_there_is(log: raftlog.Log, cluster_name: str, no_
         raftlog.connect(cluster_name, transport="pigeon")  # type: ignore[arg-type]
 
 
-def test_all_of_it_through_actors_while_a_broker_dies(
+def test_actor_transport_survives_a_broker_crash(
     log: raftlog.Log, cluster_name: str, through_actors: raftlog.Log
 ) -> None:
     through = through_actors
@@ -119,7 +121,7 @@ def test_large_values_through_actors(log: raftlog.Log, through_actors: raftlog.L
     assert values_of(through_actors, "large") == [large]
 
 
-def test_a_log_that_was_pickled_goes_the_same_way(log: raftlog.Log, through_actors: raftlog.Log) -> None:
+def test_pickled_log_keeps_its_transport(log: raftlog.Log, through_actors: raftlog.Log) -> None:
     through_actors.create_topic("pickled")
 
     @ray.remote(num_cpus=0)
@@ -132,7 +134,9 @@ def test_a_log_that_was_pickled_goes_the_same_way(log: raftlog.Log, through_acto
     assert values_of(through_actors, "pickled") == [b"1"]
 
 
-def test_the_asynchronous_face(log: raftlog.Log, cluster_name: str, no_ports: None) -> None:
+def test_asyncio_api_works_over_the_actor_transport(
+    log: raftlog.Log, cluster_name: str, no_ports: None
+) -> None:
     async def main() -> None:
         async with await raftlog.aio.connect(cluster_name, transport="auto") as through:
             assert through.transport == "actor"
@@ -143,7 +147,7 @@ def test_the_asynchronous_face(log: raftlog.Log, cluster_name: str, no_ports: No
     asyncio.run(main())
 
 
-def test_brokers_count_these_clients_too(
+def test_brokers_count_clients_of_the_actor_transport(
     log: raftlog.Log, cluster_name: str, through_actors: raftlog.Log
 ) -> None:
     through_actors.topics()

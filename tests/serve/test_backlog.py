@@ -43,7 +43,7 @@ def until_wanted(policy: Any, replicas: float, ctx: Any) -> None:
     until(f"{replicas} replicas", is_wanted)
 
 
-def test_as_many_replicas_as_there_is_work(cluster: LocalCluster, login: dict[str, Any]) -> None:
+def test_replica_count_follows_the_backlog(cluster: LocalCluster, login: dict[str, Any]) -> None:
     policy = policy_of(queue="videos", login=login)
     assert policy(context()) == (3, {}), "it stays until the brokers have answered"
     until_wanted(policy, 0, context())

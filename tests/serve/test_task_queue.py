@@ -1,4 +1,6 @@
-"""Ray Serve's tasks in a queue of raftlog, without Ray: Serve calls the same methods in its replicas."""
+"""Tests the Ray Serve task adapter without Ray, by calling the same methods that Serve calls in its
+replicas.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +80,7 @@ def ended(queue: TaskQueue, task_id: str) -> Any:
     return queue.get_task_status_sync(task_id)
 
 
-def test_an_application_for_celery(configure: Configures, log: Log) -> None:
+def test_application_written_for_celery_works(configure: Configures, log: Log) -> None:
     class Videos:
         @task_handler(name="render")
         def render(self, name: str, width: int = 1) -> dict[str, Any]:
@@ -122,7 +124,7 @@ def test_an_application_for_celery(configure: Configures, log: Log) -> None:
     assert other.get_task_status_sync(first.id).status == "SUCCESS"
 
 
-def test_failures(configure: Configures, log: Log) -> None:
+def test_failed_tasks_are_retried_and_then_dead_lettered(configure: Configures, log: Log) -> None:
     calls: list[str] = []
 
     class Videos:
@@ -174,7 +176,7 @@ def test_failures(configure: Configures, log: Log) -> None:
     assert told == [broken, "cannot read broken", "['broken']", "{}", "ValueError: cannot read broken"]
 
 
-def test_cancelled_tasks(configure: Configures) -> None:
+def test_cancelled_tasks_are_revoked(configure: Configures) -> None:
     began, ends = threading.Event(), threading.Event()
 
     class Videos:
@@ -202,7 +204,7 @@ def test_cancelled_tasks(configure: Configures) -> None:
         assert ended(queue, running).status == "REVOKED"
 
 
-def test_a_replica_that_is_removed(configure: Configures) -> None:
+def test_unfinished_tasks_of_a_removed_replica_are_done_once_elsewhere(configure: Configures) -> None:
     """It ends what it can within its time. The rest is done elsewhere, and once."""
     began: list[int] = []
     go_on = threading.Event()
@@ -230,7 +232,7 @@ def test_a_replica_that_is_removed(configure: Configures) -> None:
 
 
 @pytest.mark.slow
-def test_no_more_at_a_time_than_serve_allows(configure: Configures) -> None:
+def test_concurrency_stays_within_serves_limit(configure: Configures) -> None:
     lock, running, most = threading.Lock(), 0, 0
 
     class Videos:
@@ -260,7 +262,7 @@ def test_no_more_at_a_time_than_serve_allows(configure: Configures) -> None:
     assert most == 3
 
 
-def test_priorities_and_own_ids(configure: Configures, log: Log) -> None:
+def test_priorities_and_custom_ids(configure: Configures, log: Log) -> None:
     calls: list[str] = []
 
     class Videos:
@@ -283,7 +285,7 @@ def test_priorities_and_own_ids(configure: Configures, log: Log) -> None:
 
 
 @pytest.mark.parametrize("limit", ["rate_limit", "key_rate_limit"])
-def test_rate_limits_and_no_results(configure: Configures, log: Log, limit: str) -> None:
+def test_rate_limits_apply_and_results_can_be_disabled(configure: Configures, log: Log, limit: str) -> None:
     class Videos:
         @task_handler
         def render(self) -> str:
@@ -316,12 +318,12 @@ def test_a_status_does_not_wait_for_results_that_cannot_be_read_yet(
     assert ended(queue, task_id).result == 7
 
 
-def test_options_and_what_is_refused(configure: Configures) -> None:
+def test_delay_options_are_accepted_and_invalid_options_are_rejected(configure: Configures) -> None:
     queue = instantiate_adapter_from_config(configure())
     later = datetime.now(UTC) + timedelta(hours=1)
     for options in ({"countdown": 3600}, {"eta": later}, {"eta": later.replace(tzinfo=None)}):
         assert queue.enqueue_task_sync("render", **options).status == "PENDING"
-    with pytest.raises(TypeError, match="do not support the option 'expires', 'link'"):
+    with pytest.raises(TypeError, match="does not support the task option 'expires', 'link'"):
         queue.enqueue_task_sync("render", link=3, expires=5)
     with pytest.raises(ConfigError, match='needs "order": "priority"'):
         queue.enqueue_task_sync("render", priority=3)

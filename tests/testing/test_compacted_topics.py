@@ -68,7 +68,7 @@ def test_newest_values_survive_restarts_and_reach_new_brokers(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_whoever_reads_a_compacted_topic_gets_the_same() -> None:
+def test_all_readers_of_a_compacted_topic_get_the_same_records() -> None:
     """Consumers, tables, ``log.process`` and Kafka clients; and the topic's description fits."""
     with LocalCluster(brokers=1, kafka=True) as cluster:
         log = cluster.log

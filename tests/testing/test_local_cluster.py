@@ -62,7 +62,7 @@ def test_a_test_may_close_its_log(raftlog_cluster: LocalCluster) -> None:
     assert "closed-after" in raftlog_cluster.log.topics()
 
 
-def test_nothing_stays_if_the_log_does_not_close(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_is_cleaned_up_even_if_closing_the_log_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = LocalCluster().start()
     close = cluster.log.close
 
@@ -78,7 +78,7 @@ def test_nothing_stays_if_the_log_does_not_close(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
-def test_it_recovers_what_an_earlier_one_left(tmp_path: Path) -> None:
+def test_cluster_recovers_the_data_of_an_earlier_one(tmp_path: Path) -> None:
     with LocalCluster(brokers=3, data_dir=tmp_path) as cluster:
         cluster.log.create_topic("kept", partitions=2)
         with cluster.log.producer() as producer:
@@ -149,12 +149,12 @@ def test_directories_of_two_clusters_are_not_mixed(tmp_path: Path) -> None:
         LocalCluster(brokers=2, data_dir=tmp_path / "mixed").start()
 
 
-def test_a_cluster_has_brokers() -> None:
+def test_cluster_needs_at_least_one_broker() -> None:
     with pytest.raises(ValueError, match="at least one"):
         LocalCluster(brokers=0)
 
 
-def test_one_super_user_of_a_local_cluster_may_be_named_alone() -> None:
+def test_super_users_accepts_a_single_string() -> None:
     with LocalCluster(users={"root": "secret"}, super_users="root") as cluster:
         assert cluster.log.describe_security().settings.super_users == ("User:root",)
 

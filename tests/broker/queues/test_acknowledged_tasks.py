@@ -57,7 +57,7 @@ class Member:
         self._world.cluster.run(acknowledge(), node=broker_name(self._broker))
 
 
-def test_all_tasks_of_an_acknowledgement_are_settled_or_none(world: World) -> None:
+def test_acknowledgement_settles_all_of_its_tasks_or_none(world: World) -> None:
     put(world, world.leader(), 6)
     ann, bob = Member(world, "ann"), Member(world, "bob")
     assert (ann.take(3), bob.take(2)) == ([0, 1, 2], [3, 4])
@@ -86,7 +86,7 @@ def test_a_task_is_finished_with_its_last_attempt(world: World) -> None:
     assert describe(world, world.leader())[0].start == 3
 
 
-def test_a_lock_ends_unless_it_is_renewed(world: World) -> None:
+def test_task_lock_expires_unless_it_is_renewed(world: World) -> None:
     put(world, world.leader(), 2)
     ann, bob = Member(world, "ann"), Member(world, "bob")
     assert ann.take(2, limit_ms=1_000) == [0, 1]

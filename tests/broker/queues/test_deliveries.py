@@ -64,7 +64,7 @@ def test_each_task_goes_to_one_worker(world: World) -> None:
     assert states == {2: FINISHED, 4: RUNNING, 6: ""}
 
 
-def test_whoever_waits_gets_new_tasks_at_once_and_in_fair_shares(world: World) -> None:
+def test_waiting_workers_get_new_tasks_immediately_and_in_fair_shares(world: World) -> None:
     leader = world.leader()
     workers = [Worker(world, leader, name) for name in ("ann", "bob", "eve")]
     asked = [each.ask(10, wait_ms=10_000) for each in workers]
@@ -78,7 +78,7 @@ def test_whoever_waits_gets_new_tasks_at_once_and_in_fair_shares(world: World) -
     assert now_ms(world) - before < 50
 
 
-def test_whoever_waits_gets_new_tasks_in_the_step_that_commits_them(
+def test_waiting_workers_get_new_tasks_in_the_step_that_commits_them(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = world.leader()
@@ -139,7 +139,7 @@ def test_idle_workers_cost_little(world: World, monkeypatch: pytest.MonkeyPatch)
     world.until(lambda: all(each.done() for each in asked), 1.0)
 
 
-def test_a_failed_task_comes_again_after_its_pause(world: World) -> None:
+def test_failed_task_is_redelivered_after_its_backoff(world: World) -> None:
     leader = world.leader()
     put(world, leader, 2)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
@@ -154,7 +154,7 @@ def test_a_failed_task_comes_again_after_its_pause(world: World) -> None:
     assert describe(world, leader)[0].failed == 1
 
 
-def test_a_dead_worker_s_tasks_go_to_others_after_a_second(world: World) -> None:
+def test_tasks_of_a_dead_worker_are_redelivered_after_a_second(world: World) -> None:
     leader = world.leader()
     put(world, leader, 4)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
@@ -184,7 +184,7 @@ def test_a_worker_that_comes_back_in_time_keeps_its_tasks(world: World) -> None:
     assert back.settle(0) == []
 
 
-def test_a_silent_worker_is_given_up_and_its_late_end_refused(world: World) -> None:
+def test_silent_worker_loses_its_task_and_its_late_settlement_is_rejected(world: World) -> None:
     leader = world.leader()
     put(world, leader, 1)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
@@ -197,7 +197,7 @@ def test_a_silent_worker_is_given_up_and_its_late_end_refused(world: World) -> N
 
 
 @pytest.mark.slow
-def test_a_silent_worker_keeps_its_task_while_its_machine_answers(
+def test_silent_worker_keeps_its_task_while_its_machine_responds(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may be in a library that lets no other thread of its process run."""
@@ -213,7 +213,7 @@ def test_a_silent_worker_keeps_its_task_while_its_machine_answers(
     assert bob.take().taken == [0]
 
 
-def test_a_late_end_counts_while_nobody_else_has_the_task(world: World) -> None:
+def test_late_settlement_is_accepted_if_the_task_was_not_redelivered(world: World) -> None:
     leader = world.leader()
     put(world, leader, 1)
     ann = Worker(world, leader, "ann")
@@ -223,7 +223,7 @@ def test_a_late_end_counts_while_nobody_else_has_the_task(world: World) -> None:
     assert Worker(world, leader, "bob").take(wait_ms=100).taken == []
 
 
-def test_a_goodbye_gives_tasks_back_as_they_were(world: World) -> None:
+def test_worker_that_leaves_releases_its_tasks_unchanged(world: World) -> None:
     leader = world.leader()
     put(world, leader, 3)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
@@ -257,7 +257,7 @@ def test_a_cancelled_task_is_taken_away(world: World) -> None:
     assert ann.take(5).taken == [2]
 
 
-def test_a_new_leader_asks_who_has_what(world: World) -> None:
+def test_new_leader_learns_from_workers_which_tasks_they_hold(world: World) -> None:
     leader = world.leader()
     put(world, leader, 4)
     ann = Worker(world, leader, "ann")
@@ -279,7 +279,7 @@ def test_a_new_leader_asks_who_has_what(world: World) -> None:
     assert describe(world, heir)[0].start == 2
 
 
-def test_a_worker_that_was_replaced_claims_its_task_in_vain(world: World) -> None:
+def test_replaced_worker_cannot_reclaim_its_task(world: World) -> None:
     leader = world.leader()
     put(world, leader, 1)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
@@ -293,7 +293,7 @@ def test_a_worker_that_was_replaced_claims_its_task_in_vain(world: World) -> Non
     assert Worker(world, heir, "bob").take(0, wait_ms=0, held=[second]).lost == []
 
 
-def test_what_nobody_claims_is_given_out_again(world: World) -> None:
+def test_unclaimed_tasks_are_redelivered(world: World) -> None:
     leader = world.leader()
     put(world, leader, 2)
     ann = Worker(world, leader, "ann")
@@ -306,7 +306,7 @@ def test_what_nobody_claims_is_given_out_again(world: World) -> None:
     assert late.take(0, wait_ms=0, held=[HeldTasks(0, [(1, runs(0, 1))])]).lost == [0, 1]
 
 
-def test_markers_and_aborted_records_are_no_tasks(world: World) -> None:
+def test_markers_and_aborted_records_are_not_delivered_as_tasks(world: World) -> None:
     leader = world.leader()
     connection = world.dial(leader)
     machine = world.replica(leader).machine
@@ -324,7 +324,7 @@ def test_markers_and_aborted_records_are_no_tasks(world: World) -> None:
 
 
 @pytest.mark.parametrize("is_beside", [True, False])
-def test_what_is_no_task_is_finished_although_the_leader_was_busy(
+def test_markers_and_aborted_records_are_finished_even_after_a_busy_error(
     world: World, monkeypatch: pytest.MonkeyPatch, is_beside: bool
 ) -> None:
     leader = world.leader()
@@ -366,7 +366,7 @@ def test_a_transaction_finishes_tasks_if_it_commits(world: World) -> None:
 
 
 @pytest.mark.parametrize("commit", [False, True])
-def test_tasks_that_end_before_the_marker_of_their_transaction_do_not_stay_with_their_worker(
+def test_tasks_settled_before_their_transaction_marker_do_not_stay_with_the_worker(
     world: World, commit: bool
 ) -> None:
     """An abort is answered before its markers are written, and the worker gives its task back at once."""
@@ -383,7 +383,7 @@ def test_tasks_that_end_before_the_marker_of_their_transaction_do_not_stay_with_
     assert describe(world, leader)[0].failed == (not commit)
 
 
-def test_the_marker_of_a_transaction_is_no_old_task(world: World) -> None:
+def test_transaction_marker_is_not_reported_as_the_oldest_waiting_task(world: World) -> None:
     leader = world.leader()
     put(world, leader, 1)
     ann = Worker(world, leader, "ann")
@@ -394,7 +394,7 @@ def test_the_marker_of_a_transaction_is_no_old_task(world: World) -> None:
     assert (row.end, row.waiting, row.running, row.oldest_ms) == (2, 0, 0, -1)
 
 
-def test_the_next_transaction_brings_the_end_of_the_one_before(world: World) -> None:
+def test_settlement_in_the_next_transaction_commits_the_previous_one(world: World) -> None:
     leader = world.leader()
     put(world, leader, 2)
     ann = Worker(world, leader, "ann")
@@ -417,7 +417,7 @@ def test_tasks_of_a_dead_worker_wait_for_the_end_of_its_transaction(world: World
     assert bob.answer(asked).taken == [0]
 
 
-def test_one_task_of_a_key_at_a_time(world: World) -> None:
+def test_only_one_task_per_key_runs_at_a_time(world: World) -> None:
     leader = world.leader()
     world.written(world.dial(leader), keyed(b"a", b"b", b"a", b"a", None, None, b"b"))
     ann = Worker(world, leader, "ann", by_key=True)
@@ -430,7 +430,7 @@ def test_one_task_of_a_key_at_a_time(world: World) -> None:
     assert ann.take(9).taken == [3, 6]
 
 
-def test_what_compaction_removes_at_the_last_moment_holds_up_nobody(
+def test_task_compacted_just_before_delivery_blocks_no_other_task(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = world.leader()
@@ -452,7 +452,7 @@ def test_what_compaction_removes_at_the_last_moment_holds_up_nobody(
     assert describe(world, leader)[0].running == 0
 
 
-def test_with_too_many_gaps_only_the_oldest_tasks_are_given_out(
+def test_with_too_many_gaps_only_the_oldest_tasks_are_delivered(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deliveries, "GAPS_MAX", 3)
@@ -467,7 +467,7 @@ def test_with_too_many_gaps_only_the_oldest_tasks_are_given_out(
     assert bob.take(5).taken == [10, 11, 12, 13, 14]
 
 
-def test_a_queue_is_moved_or_deleted_when_nobody_has_tasks(world: World) -> None:
+def test_queue_can_be_reset_or_deleted_only_when_no_worker_holds_tasks(world: World) -> None:
     leader = world.leader()
     put(world, leader, 4)
     ann = Worker(world, leader, "ann")
@@ -550,7 +550,7 @@ def test_a_closing_connection_gets_no_tasks(world: World, monkeypatch: pytest.Mo
     assert bob.take().taken == [0]
 
 
-def test_a_goodbye_counts_while_tasks_are_read_for_the_worker(
+def test_worker_that_leaves_while_its_tasks_are_being_read_does_not_keep_them(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = world.leader()
@@ -569,7 +569,7 @@ def test_a_goodbye_counts_while_tasks_are_read_for_the_worker(
     assert bob.take(wait_ms=3_000).taken == [0]
 
 
-def test_whoever_is_gone_sets_no_limit_to_the_tasks_of_others(
+def test_time_limit_of_a_departed_worker_does_not_apply_to_the_next_worker(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = world.leader()
@@ -595,7 +595,7 @@ def test_whoever_is_gone_sets_no_limit_to_the_tasks_of_others(
     assert "bob" in queue.leases, "he has it without a limit"
 
 
-def test_tasks_that_were_lost_on_their_way_go_to_others(world: World) -> None:
+def test_tasks_lost_in_transit_are_redelivered(world: World) -> None:
     leader = world.leader()
     put(world, leader, 2)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
@@ -610,7 +610,9 @@ def test_tasks_that_were_lost_on_their_way_go_to_others(world: World) -> None:
     assert back.settle(0) == []
 
 
-def test_the_time_limits_of_many_workers_end_together(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expiring_the_time_limits_of_many_workers_at_once_is_cheap(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     leader = world.leader()
     put(world, leader, 1_000, size=1_000)
     assert Worker(world, leader, "first", limit_ms=5_000).take(10).taken == list(range(10))
@@ -634,7 +636,7 @@ def test_the_time_limits_of_many_workers_end_together(world: World, monkeypatch:
     assert next(asked) < 10_000, "not each task is looked for at each worker"
 
 
-def test_a_time_limit_holds_under_the_next_leader(world: World) -> None:
+def test_time_limit_survives_a_leader_change(world: World) -> None:
     old = world.leader()
     put(world, old, 1)
     assert Worker(world, old, "ann", limit_ms=5_000).take().taken == [0]
@@ -662,7 +664,7 @@ def test_finished_tasks_leave_no_time_limits(world: World, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("by_key", [False, True])
-def test_deleted_records_hold_nothing_up(world: World, by_key: bool) -> None:
+def test_deleted_records_do_not_block_the_queue(world: World, by_key: bool) -> None:
     leader = world.leader()
     connection = world.dial(leader)
     world.written(connection, keyed(b"a", b"b", b"c", b"a"))

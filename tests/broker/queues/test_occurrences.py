@@ -33,17 +33,17 @@ def following(cron, after, count, zone="Europe/Berlin"):
     return found
 
 
-def test_a_time_that_is_left_out_in_spring_is_due_when_the_clock_jumps():
+def test_time_skipped_by_daylight_saving_is_due_when_the_clock_jumps():
     assert following("30 2 * * *", "2026-03-28T12:00+01:00", 2) == ["29 03:00+0200", "30 02:30+0200"]
     assert following("15,45 2 * * *", "2026-03-28T12:00+01:00", 2) == ["29 03:00+0200", "30 02:15+0200"]
 
 
-def test_a_time_that_comes_twice_in_autumn_is_due_once():
+def test_time_repeated_by_daylight_saving_is_due_once():
     assert following("30 2 * * *", "2026-10-24T12:00+02:00", 2) == ["25 02:30+0200", "26 02:30+0100"]
     assert following("30 2 * * *", "2026-10-25T02:10+01:00", 1) == ["26 02:30+0100"]
 
 
-def test_hourly_lines_follow_the_hours_as_they_pass():
+def test_hourly_cron_is_due_once_per_elapsed_hour_across_daylight_saving():
     assert following("30 * * * *", "2026-10-25T02:00+02:00", 2) == ["25 02:30+0200", "25 02:30+0100"]
     assert following("30 * * * *", "2026-03-29T01:00+01:00", 2) == ["29 01:30+0100", "29 03:30+0200"]
 
@@ -60,7 +60,7 @@ def test_hourly_lines_follow_the_hours_as_they_pass():
         ("Australia/Lord_Howe", "2026-10-03T15:30Z"),
     ],
 )
-def test_the_newest_missed_ones_are_those_that_would_have_been_put(cron, zone, change):
+def test_catch_up_returns_the_newest_occurrences_of_the_normal_sequence(cron, zone, change):
     given, begin = schedule(cron, zone, missed_max=3), ms(change) - 100 * HOUR
     every = [next_after(given, begin)]
     while every[-1] < ms(change) + 3 * HOUR:
@@ -107,6 +107,6 @@ def test_a_short_outage_misses_nothing():
         ),
     ],
 )
-def test_what_is_no_timing_is_refused(given, why):
+def test_invalid_schedule_timing_is_rejected(given, why):
     with pytest.raises(ConfigError, match=why):
         check_timing(given, ms("2026-01-01T00:00Z"))

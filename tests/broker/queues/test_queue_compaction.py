@@ -132,7 +132,7 @@ class Kept(QueueWorld):
         return self.run(describe(), "admin")
 
 
-def test_finished_tasks_go_behind_those_that_wait_and_the_log_start_follows_these() -> None:
+def test_finished_tasks_are_removed_and_the_log_starts_at_the_oldest_waiting_task() -> None:
     with Kept(3) as world:
         world.fill(400)
         world.finish_but(3, 7, 215)
@@ -153,7 +153,7 @@ def test_finished_tasks_go_behind_those_that_wait_and_the_log_start_follows_thes
 
 
 @pytest.mark.parametrize("limit", [{}, {"retention_ms": None, "retention_bytes": 3 * SEGMENT_BYTES}])
-def test_only_what_retention_would_remove_goes(limit: dict[str, Any]) -> None:
+def test_only_records_past_their_retention_are_removed(limit: dict[str, Any]) -> None:
     with Kept(**{"retention_ms": 200_000, **limit}) as world:
         world.fill(200)
         world.loop.run_for(150.0)
@@ -175,7 +175,7 @@ def test_a_backlog_is_not_rewritten_whether_it_waits_or_is_worked_on() -> None:
         assert rewrites == []
 
 
-def test_finished_tasks_before_the_one_that_waits_leave_the_disk_too() -> None:
+def test_finished_tasks_before_a_waiting_task_are_removed_from_disk() -> None:
     with Kept() as world:
         world.fill(30)
         world.finish_but(29)
@@ -183,7 +183,7 @@ def test_finished_tasks_before_the_one_that_waits_leave_the_disk_too() -> None:
         assert (world.offsets(), world.counted_records()) == ([29], 1)
 
 
-def test_tasks_that_end_one_by_one_are_copied_a_few_times_only() -> None:
+def test_tasks_that_finish_one_by_one_are_rewritten_only_a_few_times() -> None:
     with Kept() as world:
         rewrites = world.count_rewrites()
         world.fill(160)
@@ -200,7 +200,7 @@ def test_tasks_that_end_one_by_one_are_copied_a_few_times_only() -> None:
         assert len(rewrites) == count
 
 
-def test_a_few_finished_tasks_amid_a_backlog_go_with_the_next_sweep(
+def test_few_finished_tasks_in_a_backlog_are_removed_by_the_next_sweep(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(queue_compaction, "SWEEP_MS", 200_000)
@@ -234,7 +234,7 @@ def test_a_task_stays_while_any_queue_keeps_it() -> None:
 
 
 @pytest.mark.parametrize("change", ["open", "move", "retention"])
-def test_nothing_goes_that_is_wanted_again_while_volumes_are_made(change: str) -> None:
+def test_compaction_is_abandoned_if_its_tasks_are_needed_again_meanwhile(change: str) -> None:
     with Kept() as world:
         begun: list[bool] = []
 
@@ -257,7 +257,7 @@ def test_nothing_goes_that_is_wanted_again_while_volumes_are_made(change: str) -
         assert not [name for name in files if ".vol" in name]
 
 
-def test_a_queue_that_is_opened_later_gets_what_is_left_and_comes_to_its_end() -> None:
+def test_queue_opened_after_compaction_gets_the_remaining_tasks_and_drains() -> None:
     with Kept() as world:
         world.fill(120)
         world.finish_but(2, 77)
@@ -276,7 +276,7 @@ def test_a_queue_that_is_opened_later_gets_what_is_left_and_comes_to_its_end() -
         assert done == [2, 77]
 
 
-def test_open_transactions_hold_it_back_and_aborted_tasks_go() -> None:
+def test_open_transactions_delay_compaction_and_aborted_tasks_are_removed() -> None:
     with Kept(delete_retention_ms=16_000) as world:
         world.fill(40)
         world.written(world.dial(0), batch(b"40:", producer=7, sequence=0, transactional=True))
@@ -320,7 +320,7 @@ def test_compressed_batches_lose_their_finished_tasks() -> None:
         assert world.offsets() == [4, 6]
 
 
-def test_brokers_that_were_away_get_what_is_left_and_their_disks_are_sound() -> None:
+def test_returning_brokers_get_the_remaining_tasks_and_their_disks_verify() -> None:
     with Kept(3) as world:
         away = (world.leader() + 1) % 3
         world.cluster.cut_power(away)
@@ -340,7 +340,7 @@ def test_brokers_that_were_away_get_what_is_left_and_their_disks_are_sound() -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("config", [None, ARCHIVE], ids=["plain", "archived"])
-def test_the_only_replica_with_the_new_volumes_is_lost(
+def test_tasks_survive_losing_the_only_replica_with_the_compacted_volumes(
     config: BrokerConfig | None,
 ) -> None:
     with Kept(3, config=config) as world:
@@ -358,7 +358,7 @@ def test_the_only_replica_with_the_new_volumes_is_lost(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("left", [(3, 150), tuple(range(0, 200, 2))], ids=["few", "many"])
-def test_the_archive_loses_finished_tasks_too_and_takes_what_comes_later(left: tuple[int, ...]) -> None:
+def test_archive_drops_finished_tasks_too_and_keeps_archiving_new_ones(left: tuple[int, ...]) -> None:
     with Kept(3, config=ARCHIVE, volume_bytes=2 * SEGMENT_BYTES) as world:
         world.fill(200)
         world.finish_but(*left)
@@ -378,7 +378,7 @@ def test_the_archive_loses_finished_tasks_too_and_takes_what_comes_later(left: t
 
 
 @pytest.mark.slow
-def test_another_cluster_goes_on_from_the_archive_with_the_tasks_that_are_left() -> None:
+def test_cluster_restored_from_the_archive_has_the_remaining_tasks() -> None:
     with Kept(config=ARCHIVE) as world:
         world.fill(120)
         world.finish_but(3, 70)
@@ -391,7 +391,7 @@ def test_another_cluster_goes_on_from_the_archive_with_the_tasks_that_are_left()
         assert Worker(world, world.leader(), "worker").take(3, 5_000).taken == [3, 70, 120]
 
 
-def test_a_batch_that_does_not_decode_stays_whole_and_is_not_rewritten_for_ever(
+def test_undecodable_batch_is_kept_whole_and_not_rewritten_repeatedly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def refuse(*_: Any) -> None:
@@ -407,7 +407,7 @@ def test_a_batch_that_does_not_decode_stays_whole_and_is_not_rewritten_for_ever(
         assert len(rewrites) == 1
 
 
-def test_it_begins_with_its_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_compaction_starts_only_at_its_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MetadataState, "level_max", queue_compaction.QUEUE_COMPACTION_LEVEL - 1)
     with Kept() as world:
         world.fill(80)

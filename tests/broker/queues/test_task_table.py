@@ -9,7 +9,7 @@ from raftlog.record.runs import Runs
 
 
 @pytest.mark.parametrize("start", list(MOVES))
-def test_a_task_leaves_its_place_only_by_a_move_of_the_table(start):
+def test_task_changes_state_only_through_a_transition_of_the_table(start):
     for to in set(TaskState) - {start}:
         table = TaskTable()
         table.move(Runs([(0, 3)]), start)
@@ -25,7 +25,7 @@ def test_a_task_leaves_its_place_only_by_a_move_of_the_table(start):
         ]
 
 
-def test_a_task_keeps_its_worker_while_it_ends():
+def test_task_keeps_its_worker_while_it_is_being_settled():
     table = TaskTable()
     table.move(Runs.of([0]), TaskState.STAGED)
     table.lease("ann", Runs([(0, 3)]))

@@ -9,7 +9,7 @@ from raftlog.broker.queues.task_times import TaskTimes
 from raftlog.record.runs import Runs
 
 
-def test_they_end_as_single_ones_would(monkeypatch):
+def test_range_deadlines_expire_like_per_task_deadlines(monkeypatch):
     monkeypatch.setattr(task_times, "OUTDATED_MAX", 3)
     random, limits, single, ended = Random(1), TaskTimes(), {}, 0
     for now_ms in range(3_000):

@@ -11,7 +11,7 @@ from raftlog.client.admin.topics import Admin
 from simulator.environment.sim_cluster import SimCluster
 
 
-def test_the_more_partitions_the_longer_a_broker_may_take(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_timeout_grows_with_the_number_of_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(topics, "STATUS_TIMEOUT_S", 0.0)
     monkeypatch.setattr(topics, "STATUS_TIMEOUT_PER_PARTITION_S", 0.1)
     cluster = SimCluster(1, 3)

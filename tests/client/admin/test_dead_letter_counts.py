@@ -55,7 +55,7 @@ def test_the_count_follows_failures_retries_removals_and_a_restart(tmp_path):
 
 
 @pytest.mark.slow
-def test_letters_that_a_consumer_group_has_revived_do_not_count_and_unread_ones_do(monkeypatch):
+def test_count_includes_unread_dead_letters_but_not_those_revived_by_a_group(monkeypatch):
     with LocalCluster(brokers=1) as cluster:
         log = cluster.log
         log.create_topic("videos")

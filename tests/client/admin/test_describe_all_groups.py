@@ -11,7 +11,7 @@ from raftlog.client.log import Log
 from raftlog.testing import LocalCluster
 
 
-def test_they_are_described_as_one_by_one() -> None:
+def test_describing_all_groups_matches_describing_each_one() -> None:
     with LocalCluster() as cluster:
         log = cluster.log
         for name in ("orders", "payments", "deleted"):
@@ -46,7 +46,7 @@ def describe_all(log: Log, nothing_left: dict[Span, bool]) -> list[GroupDescript
     return list(client.io.call(GroupAdmin(client.cluster).describe_all(topics, nothing_left)))
 
 
-def test_where_nothing_is_committed_everything_counts() -> None:
+def test_lag_counts_all_records_if_no_offset_is_committed() -> None:
     """Consumers do not commit by default, and the next consumer starts at the first record."""
     with LocalCluster() as cluster:
         log = cluster.log

@@ -59,7 +59,7 @@ def kinds(health: Health) -> list[str]:
     return [each.kind for each in health.problems]
 
 
-def test_all_is_well() -> None:
+def test_healthy_cluster_has_no_problems() -> None:
     health = judge(cluster(), [topic()], [group(10)])
     assert (health.state, str(health)) == ("well", "all is well")
     old = msgspec.structs.replace(cluster(), metadata=None)  # older brokers do not report it
@@ -114,7 +114,7 @@ def test_a_drained_broker_that_was_stopped_is_not_missed() -> None:
     assert judge(cluster(b2={"state": "lost", "replicas": 0}), []).state == "well"
 
 
-def test_without_a_majority_the_archive_is_named() -> None:
+def test_lost_majority_suggests_restoring_from_the_archive() -> None:
     lost = {"state": "lost"}
     without, kept = (
         cluster(partition(leader=None), b0=b0, b1=lost, b2=lost) for b0 in ({}, {"unsaved_s": 5})
@@ -134,7 +134,7 @@ def test_internal_partitions_are_counted_apart() -> None:
     assert str(alone).startswith("orders[0], orders[1] (and 2 internal partitions) are under-replicated")
 
 
-def test_an_election_is_waited_for() -> None:
+def test_leaderless_partition_advises_waiting_for_the_election() -> None:
     assert "wait a few seconds" in str(judge(cluster(), [topic(partition(leader=None))]))
 
 
@@ -144,7 +144,7 @@ def powerless(topic_name: str, *faulty: int, **config: Any) -> TopicDescription:
     return TopicDescription(topic_name, "t", {"flush": "interval"} | config, [stuck])
 
 
-def test_partitions_that_lost_power_wait_for_consent() -> None:
+def test_partitions_that_lost_power_need_unclean_election_to_be_allowed() -> None:
     health = judge(cluster(), [powerless("orders", 0, 1, 2)])
     assert (health.state, kinds(health)) == ("failing", ["power"])
     assert str(health) == (
@@ -180,7 +180,7 @@ def test_a_full_disk_says_what_is_free() -> None:
     assert "full" not in str(failed)
 
 
-def test_internal_topics_hold_up_no_drain() -> None:
+def test_internal_topics_do_not_block_a_drain() -> None:
     """Internal topics move together with the users' topics, with fewer replicas if necessary."""
     groups = msgspec.structs.replace(topic(), name="__groups")
     draining = {"state": "draining"}
@@ -188,7 +188,7 @@ def test_internal_topics_hold_up_no_drain() -> None:
     assert judge(described, []).state == "well"
 
 
-def test_a_drain_that_has_nowhere_to_go() -> None:
+def test_drain_without_a_destination_is_reported() -> None:
     health = judge(cluster(b2={"state": "draining"}), [topic()])
     assert kinds(health) == ["drain"]
     assert "raftlog drain 2 --undo" in str(health)
@@ -196,7 +196,7 @@ def test_a_drain_that_has_nowhere_to_go() -> None:
     assert judge(cluster(b2={"state": "draining"}), [topic(narrow)]).state == "well", "broker 1 takes it"
 
 
-def test_a_group_far_behind() -> None:
+def test_group_with_high_lag_is_reported() -> None:
     health = judge(cluster(), [topic()], [group(200_000)])
     assert "group billing is 200,000 records behind and has no members" in str(health)
     assert "2 groups are more than 100,000 records behind" in str(judge(cluster(), [], [group(200_000)] * 2))
@@ -205,7 +205,7 @@ def test_a_group_far_behind() -> None:
     assert r"`raftlog groups describe $'$(id)\u001b[2J'`" in str(judge(cluster(), [topic()], [strange]))
 
 
-def test_internal_topics_count_too() -> None:
+def test_unwritable_internal_topic_is_reported() -> None:
     groups = TopicDescription("__groups", "t", {}, [partition(leader=None)])
     seen = msgspec.structs.replace(cluster(), internal=[groups])
     assert "__groups[0] cannot be written" in str(judge(seen, [topic()]))
@@ -218,7 +218,7 @@ def real() -> Any:
 
 
 @pytest.mark.slow
-def test_a_real_cluster(real: LocalCluster) -> None:
+def test_health_of_a_real_cluster(real: LocalCluster) -> None:
     real.log.create_topic("orders", partitions=2)
 
     def is_well() -> None:
@@ -255,7 +255,7 @@ def test_a_real_cluster(real: LocalCluster) -> None:
     until_passes(is_well)
 
 
-def test_what_an_only_replica_has_lost() -> None:
+def test_records_lost_by_a_sole_replica_are_reported() -> None:
     lacks = msgspec.structs.replace(partition(), replicas=[0], missing=[(100, 250), (300, 301)])
     health = judge(cluster(), [topic(lacks)])
     assert (health.state, kinds(health)) == ("attention", ["missing"])
@@ -265,7 +265,7 @@ def test_what_an_only_replica_has_lost() -> None:
     assert judge(cluster(), [accepts]).state == "well"
 
 
-def test_an_only_replica_that_cannot_run() -> None:
+def test_sole_replica_that_cannot_run_is_reported() -> None:
     fault = "cannot be repaired: entry 7 in the journal does not follow entry 5"
     damaged = msgspec.structs.replace(partition(leader=None, lagging=(0,)), replicas=[0], faults={0: fault})
     health = judge(cluster(), [topic(damaged)])
@@ -284,7 +284,7 @@ def test_a_cluster_with_an_expired_certificate_says_so(tmp_path: Path) -> None:
         assert "the certificate of broker 0 has expired" in str(raftlog.health(started.log))
 
 
-def test_what_a_loss_of_all_disks_would_cost() -> None:
+def test_unarchived_data_is_reported() -> None:
     def of_all(**changes: Any) -> Health:
         return judge(cluster(b0=changes, b1=changes, b2=changes), [topic()])
 
@@ -307,7 +307,7 @@ def test_what_a_loss_of_all_disks_would_cost() -> None:
 
 
 @pytest.mark.parametrize(("host", "is_open"), [(None, False), ("127.0.0.1", False), ("0.0.0.0", True)])
-def test_a_start_knows_whether_others_reach_the_port_for_kafka_clients(host, is_open) -> None:
+def test_exposed_kafka_port_is_detected(host, is_open) -> None:
     settings = {} if host is None else {"kafka_host": host}
     assert is_kafka_port_exposed(cluster(b1={"settings": settings})) is is_open
 

@@ -41,7 +41,7 @@ def test_markers_are_not_counted_in_segments_in_memory_and_after_a_restart(tmp_p
 
 
 @pytest.mark.slow
-def test_markers_among_deleted_records_are_not_counted_in_the_end() -> None:
+def test_count_eventually_excludes_markers_after_records_are_deleted() -> None:
     with LocalCluster(brokers=1) as cluster:
         log = cluster.log
         log.create_topic(TOPIC)
@@ -62,7 +62,7 @@ def test_markers_among_deleted_records_are_not_counted_in_the_end() -> None:
 
 
 @pytest.mark.slow
-def test_what_the_first_release_wrote_is_counted_by_offsets(tmp_path: Path) -> None:
+def test_data_from_the_first_release_is_counted_by_offsets(tmp_path: Path) -> None:
     """The first release did not count transaction markers, so its counts may be too high, but never too
     low.
     """

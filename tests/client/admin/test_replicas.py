@@ -70,7 +70,7 @@ def test_a_healthy_partition_has_a_leader_and_followers_in_sync(world):
     assert replicas_table(topics, cluster) is None
 
 
-def test_a_broken_link_is_told_from_a_dead_broker(world):
+def test_broken_link_is_distinguished_from_a_dead_broker(world):
     follower, leader = follower_of(world), world.leader()
     world.isolate(follower)
     write(world, 5)
@@ -90,7 +90,7 @@ def test_a_broken_link_is_told_from_a_dead_broker(world):
     )
 
 
-def test_a_disk_that_stalls_is_named(world):
+def test_stalled_disk_is_reported(world):
     follower = follower_of(world)
     world.loop.call_soon(world.cluster.disks[follower].stall, 30)
     write(world, 3)
@@ -102,7 +102,7 @@ def test_a_disk_that_stalls_is_named(world):
     assert replica_on(world, follower).state == "in sync"
 
 
-def test_a_full_disk_is_named(world):
+def test_full_disk_is_reported(world):
     follower = follower_of(world)
     disk = world.cluster.disks[follower]
     disk.capacity = disk.used_bytes
@@ -127,7 +127,7 @@ def test_a_follower_that_waits_for_its_snapshot_says_so(world):
     assert "queued behind other snapshots" in found.reason
 
 
-def test_a_leader_of_an_older_release_only_says_who_lags(world):
+def test_leader_of_an_older_release_reports_lag_without_a_reason(world):
     follower, leader = follower_of(world), world.leader()
     world.isolate(follower)
     write(world, 2)
@@ -138,7 +138,7 @@ def test_a_leader_of_an_older_release_only_says_who_lags(world):
     assert (found.broker, found.lag, found.lag_entries) == (follower, 4, None)
 
 
-def test_health_notices_a_controller_that_has_stopped_asking(world):
+def test_health_notices_a_controller_that_has_stopped_polling(world):
     assert survey(world)[0].controller_silent_s is None
     connection = world.dial(0, "controller")
     world.call(connection, ReportRequest())
@@ -158,7 +158,7 @@ def not_ready(world):
     return {each for each, name in names.items() if why_not_ready(*seen, lambda at, name=name: name in at)}
 
 
-def test_only_the_machine_on_which_others_cannot_rely_is_not_ready(world):
+def test_readiness_fails_only_on_affected_machines(world):
     follower = follower_of(world)
     assert not_ready(world) == set()
     world.isolate(follower)

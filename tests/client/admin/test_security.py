@@ -21,7 +21,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
-def test_who_may_do_what(cluster: LocalCluster) -> None:
+def test_users_acls_and_quotas_can_be_changed(cluster: LocalCluster) -> None:
     log = cluster.log
     log.add_user("ann", "secret")
     with pytest.raises(UserExists, match="set_password"):
@@ -64,7 +64,7 @@ def test_who_may_do_what(cluster: LocalCluster) -> None:
     asyncio.run(undo())
 
 
-def test_a_wrong_password_is_not_repeated(cluster: LocalCluster) -> None:
+def test_invalid_password_is_not_echoed_in_the_error(cluster: LocalCluster) -> None:
     for password in ("", None, b"hidden"):
         with pytest.raises(ConfigError) as caught:
             cluster.log.add_user("tom", password)  # type: ignore[arg-type]

@@ -38,7 +38,7 @@ def pretty(described):
     return "".join(printer)
 
 
-def test_fields_and_rows():
+def test_descriptions_display_their_fields_and_rows():
     whole = Whole(
         "orders", {"retention_ms": 604_800_000}, [Part(0, 1_200_000), Part(1, 0)], 1_767_258_000_000
     )
@@ -57,7 +57,7 @@ def test_fields_and_rows():
     assert repr(whole).startswith("Whole(name='orders'")
 
 
-def test_names_stay_text_and_long_lists_end():
+def test_names_are_escaped_and_long_lists_are_truncated():
     whole = Whole("<script>\x1b[2J", {}, [Part(each, 0, {1: "<b>"}) for each in range(1000)], 2**62)
     page = whole._repr_html_()
     assert ("<script" in page, "&lt;script" in page, "1=&lt;b&gt;" in page) == (False, True, True)
@@ -66,7 +66,7 @@ def test_names_stay_text_and_long_lists_end():
     assert page.count("<tr>") == 2 + 1 + ROWS_MAX
 
 
-def test_all_public_descriptions_are_shown_so():
+def test_all_public_descriptions_display_as_tables():
     named = [getattr(raftlog, name) for name in raftlog.__all__ if name.endswith("Description")]
     assert len(named) > 10
     assert all(issubclass(each, Description) for each in (*named, raftlog.Health))

@@ -67,7 +67,7 @@ def test_settings_are_shown_as_soon_as_they_are_changed(cluster: LocalCluster) -
         (TOPIC, {"flush": "interval"}, ConfigError),
     ],
 )
-def test_what_cannot_be_changed(
+def test_invalid_topic_changes_are_rejected(
     cluster: LocalCluster, name: str, config: Any, error: type[RaftlogError]
 ) -> None:
     with pytest.raises(error):

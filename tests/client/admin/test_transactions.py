@@ -11,7 +11,7 @@ from raftlog.errors import ConcurrentTransactions
 from tests.client.transaction_kit import OTHER, TXN, TransactionWorld
 
 
-def test_what_is_ending_under_the_last_epoch_of_a_producer_id_does_not_hang(
+def test_committing_transaction_with_an_exhausted_epoch_is_not_treated_as_hanging(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The transactional id already has a new producer id, but an operator must not abort its committed
@@ -40,7 +40,7 @@ def test_what_is_ending_under_the_last_epoch_of_a_producer_id_does_not_hang(
         assert world.read(OTHER) == [b"committed"]
 
 
-def test_what_hangs_is_seen_and_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_transaction_is_listed_and_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
     """The producer writes without enlisting the partition, so no coordinator knows that it needs a marker."""
 
     def begin_window(self: TransactionManager, view: PartitionView) -> tuple[Identity, int]:

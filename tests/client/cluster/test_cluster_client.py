@@ -61,7 +61,7 @@ def view(leader: int, term: int) -> PartitionView:
         ((NO_LEADER, 3), (1, 3), (1, 3)),
     ],
 )
-def test_the_newer_term_counts_and_a_term_has_one_leader(
+def test_newer_term_wins_and_each_term_has_one_leader(
     known: tuple[int, int], heard: tuple[int, int], after: tuple[int, int]
 ) -> None:
     partition = view(*known)
@@ -69,7 +69,7 @@ def test_the_newer_term_counts_and_a_term_has_one_leader(
     assert (partition.leader, partition.term) == after
 
 
-def test_a_denial_counts_from_the_leader_itself() -> None:
+def test_cached_leader_is_cleared_only_by_its_own_not_leader_response() -> None:
     partition = view(0, 3)
     partition.deny(1, 3)
     partition.deny(2, 5)
@@ -79,7 +79,7 @@ def test_a_denial_counts_from_the_leader_itself() -> None:
     assert (partition.leader, partition.term) == (NO_LEADER, 3)
 
 
-def test_a_term_in_which_nobody_leads_hides_no_leader() -> None:
+def test_leaderless_term_does_not_hide_a_known_leader() -> None:
     """A candidate may report its term, and die before persisting it (simulator seed 3104516)."""
     partition = view(0, 3)
     partition.deny(0, 9)
@@ -98,7 +98,7 @@ def row(name: str, topic_id: bytes, partitions: int = 1) -> TopicRow:
     return TopicRow(name, topic_id, [PartitionRow([0], 0, 1)] * partitions, {})
 
 
-def test_an_older_answer_neither_deletes_nor_revives_a_topic() -> None:
+def test_stale_metadata_neither_deletes_nor_revives_a_topic() -> None:
     cache = MetadataCache()
     cache.merge(answer(5, row("a", b"1")))
     first = cache.topics["a"].partitions[0]
@@ -116,7 +116,7 @@ def test_an_older_answer_neither_deletes_nor_revives_a_topic() -> None:
     assert cache.topics["a"].topic_id == b"2"
 
 
-def test_backoff_climbs_to_its_bound() -> None:
+def test_backoff_grows_to_its_maximum() -> None:
     dice = random.Random(1)
     delays = [BACKOFF.delay(attempt, dice) for attempt in range(1, 40)]
     assert all(0.015 <= delay <= 0.625 for delay in delays)
@@ -152,7 +152,7 @@ def test_retry_keeps_to_its_deadline_on_the_loops_clock(world: SimWorld) -> None
     assert len(attempts) > 15
 
 
-def test_an_unknown_topic_is_doubted_for_a_moment_only(world: SimWorld) -> None:
+def test_unknown_topic_is_retried_only_briefly(world: SimWorld) -> None:
     async def work(client: ClusterClient) -> float:
         began = world.loop.time()
         with pytest.raises(UnknownTopic):
@@ -162,7 +162,7 @@ def test_an_unknown_topic_is_doubted_for_a_moment_only(world: SimWorld) -> None:
     assert 0.2 < run(world, work) < 0.7
 
 
-def test_a_broker_that_has_not_heard_of_a_new_topic_does_not_hide_it(world: SimWorld) -> None:
+def test_broker_with_stale_metadata_does_not_hide_a_new_topic(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
     for broker in (0, 1):
         world.cluster.brokers[broker].blind = True
@@ -179,7 +179,7 @@ def test_a_broker_that_has_not_heard_of_a_new_topic_does_not_hide_it(world: SimW
     run(world, again)
 
 
-def test_a_topic_that_is_known_is_described_whatever_an_old_broker_says(world: SimWorld) -> None:
+def test_known_topic_is_described_despite_a_stale_broker(world: SimWorld) -> None:
     """Regression test: a broker that had just restarted reported that an existing topic did not exist."""
     world.cluster.create(TOPIC)
 
@@ -195,7 +195,7 @@ def test_a_topic_that_is_known_is_described_whatever_an_old_broker_says(world: S
     world.run(work())
 
 
-def test_without_a_metadata_leader_nobody_can_say_that_there_is_no_topic(world: SimWorld) -> None:
+def test_topic_is_not_reported_unknown_without_a_metadata_leader(world: SimWorld) -> None:
     """Regression test (simulator seed 70055): after a power failure, all brokers briefly had stale metadata,
     and a consumer was told that its topic did not exist.
     """
@@ -214,7 +214,7 @@ def test_without_a_metadata_leader_nobody_can_say_that_there_is_no_topic(world: 
     run(world, work)
 
 
-def test_a_broker_that_cannot_help_is_not_the_only_one_asked(world: SimWorld) -> None:
+def test_other_brokers_are_tried_if_one_cannot_help(world: SimWorld) -> None:
     """The only connected broker may be partitioned from the others (simulator seed 10105)."""
     asked: list[int] = []
 
@@ -239,7 +239,7 @@ def test_a_broker_that_cannot_help_is_not_the_only_one_asked(world: SimWorld) ->
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_broker_of_another_release_is_not_the_only_one_asked(seed: int) -> None:
+def test_other_brokers_are_tried_if_one_runs_another_release(seed: int) -> None:
     world = SimWorld(3, seed)
 
     def replace(broker_id: int) -> None:
@@ -260,7 +260,7 @@ def test_a_broker_of_another_release_is_not_the_only_one_asked(seed: int) -> Non
     world.close()
 
 
-def test_many_partitions_look_for_their_leaders_together(world: SimWorld) -> None:
+def test_leader_lookups_of_many_partitions_are_batched(world: SimWorld) -> None:
     partitions = world.cluster.create(TOPIC, 60)
 
     async def work(client: ClusterClient) -> None:
@@ -279,7 +279,7 @@ def test_many_partitions_look_for_their_leaders_together(world: SimWorld) -> Non
     run(world, work)
 
 
-def test_producers_hear_of_new_leaders_in_the_order_in_which_they_were_made(
+def test_producers_are_notified_of_new_leaders_in_creation_order(
     world: SimWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If they were notified in order of memory address, producers would send in a different order in each
@@ -325,7 +325,7 @@ def test_a_broker_that_hosts_the_partition_no_more_is_not_asked_again(
     assert world.run(work()) < 0.5
 
 
-def test_who_seeks_a_leader_hears_of_the_topics_end_and_of_the_clients(world: SimWorld) -> None:
+def test_leader_lookup_ends_when_the_topic_is_deleted_or_the_client_closes(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     partition.leader = None
 
@@ -347,7 +347,7 @@ def test_who_seeks_a_leader_hears_of_the_topics_end_and_of_the_clients(world: Si
     run(world, work)
 
 
-def test_metadata_are_asked_for_again_when_nobody_has_answered(world: SimWorld) -> None:
+def test_metadata_request_is_retried_if_no_broker_responds(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
 
     async def work(client: ClusterClient) -> None:
@@ -401,7 +401,7 @@ def test_creating_a_topic_returns_when_all_partitions_have_leaders(world: SimWor
     assert 1.5 <= world.run(work()) < 1.8
 
 
-def test_a_lost_answer_to_create_is_no_topic_exists(world: SimWorld) -> None:
+def test_lost_create_response_does_not_raise_topic_exists(world: SimWorld) -> None:
     world.cluster.create_faults.append(LeadershipLost("stepped down"))
 
     async def work() -> None:
@@ -414,7 +414,7 @@ def test_a_lost_answer_to_create_is_no_topic_exists(world: SimWorld) -> None:
     world.run(work())
 
 
-def test_a_topic_without_leaders_is_told_in_time(world: SimWorld) -> None:
+def test_create_topic_times_out_if_no_leaders_are_elected(world: SimWorld) -> None:
     world.cluster.born_leaderless = True
 
     async def work() -> None:
@@ -453,7 +453,7 @@ def test_without_a_metadata_leader_creating_fails_in_time(world: SimWorld) -> No
         ({"config": {"retention.msec": 5}}, ConfigError),
     ],
 )
-def test_what_is_wrong_with_a_topic_is_told_before_anything_is_sent(
+def test_invalid_topic_is_rejected_before_any_request_is_sent(
     world: SimWorld, arguments: dict[str, Any], error: type[RaftlogError]
 ) -> None:
     async def work() -> None:
@@ -467,7 +467,7 @@ def test_what_is_wrong_with_a_topic_is_told_before_anything_is_sent(
     assert world.cluster.configs[TOPIC] == {"max_message_bytes": 4096}
 
 
-def test_nobody_answers(world: SimWorld) -> None:
+def test_metadata_request_times_out_and_names_the_unreachable_address(world: SimWorld) -> None:
     async def work() -> float:
         nowhere = Bootstrap("fake", "c1", b"", (("nowhere", 1),))
         client = ClusterClient(world.runtime("client"), nowhere, "client")
@@ -480,7 +480,7 @@ def test_nobody_answers(world: SimWorld) -> None:
     assert world.run(work()) < 3.1
 
 
-def test_descriptions_are_put_together_from_what_brokers_say(world: SimWorld) -> None:
+def test_descriptions_combine_the_responses_of_all_brokers(world: SimWorld) -> None:
     world.cluster.create(TOPIC, 2)
 
     async def work() -> None:
@@ -509,7 +509,7 @@ def test_descriptions_are_put_together_from_what_brokers_say(world: SimWorld) ->
 
 
 @pytest.mark.parametrize("taken", [False, True], ids=["nobody is there", "another broker is there"])
-def test_a_leader_that_is_gone_is_dialed_now_and_then(
+def test_unreachable_leader_is_redialed_with_backoff(
     world: SimWorld, monkeypatch: pytest.MonkeyPatch, taken: bool
 ) -> None:
     (partition,) = world.cluster.create(TOPIC)

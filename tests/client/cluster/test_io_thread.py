@@ -42,7 +42,7 @@ def test_no_callback_of_asyncio_runs_on_a_users_thread() -> None:
 
 
 @pytest.mark.parametrize(("level", "is_shown"), [("info", False), ("debug", True)])
-def test_errors_come_without_their_way_through_the_thread(
+def test_tracebacks_omit_the_frames_of_the_io_thread(
     monkeypatch: pytest.MonkeyPatch, level: str, is_shown: bool
 ) -> None:
     async def fail() -> None:
@@ -57,7 +57,7 @@ def test_errors_come_without_their_way_through_the_thread(
 
 
 @pytest.mark.slow
-def test_it_runs_on_a_python_without_the_private_function_that_it_uses() -> None:
+def test_io_thread_works_without_the_private_python_function_it_uses() -> None:
     program = """
 import asyncio
 del asyncio.tasks._unregister_task

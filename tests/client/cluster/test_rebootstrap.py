@@ -13,7 +13,7 @@ from raftlog.net.rpc import InitProducerRequest
 from tests.client.fake_cluster import TOPIC, SimWorld
 
 
-def test_when_no_address_answers_new_ones_are_asked_for(world: SimWorld) -> None:
+def test_client_looks_up_new_addresses_when_none_responds(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
     asked = []
 
@@ -31,7 +31,7 @@ def test_when_no_address_answers_new_ones_are_asked_for(world: SimWorld) -> None
     world.run(work())
 
 
-def test_when_all_hosts_are_gone_and_nobody_says_so_leaders_are_sought_at_new_addresses(
+def test_leaders_are_found_at_new_addresses_after_all_hosts_vanish_silently(
     world: SimWorld,
 ) -> None:
     """Connections to a vanished host time out instead of being refused, and the lookup through Ray is
@@ -62,7 +62,7 @@ def test_when_all_hosts_are_gone_and_nobody_says_so_leaders_are_sought_at_new_ad
     assert world.run(work()) < 8
 
 
-def test_hosts_that_are_silent_take_no_longer_than_the_caller_has(world: SimWorld) -> None:
+def test_silent_hosts_do_not_exceed_the_callers_timeout(world: SimWorld) -> None:
     """The search for other hosts continues in the background, so a later call finds them."""
     silent = world.cluster.bootstrap
     for broker_id, broker in world.cluster.brokers.items():

@@ -13,7 +13,7 @@ from tests.client.fake_cluster import SimWorld
 
 
 @pytest.mark.parametrize("reset", ["earliest", "latest", "none"])
-def test_polls_get_their_records(world: SimWorld, reset: str) -> None:
+def test_poll_returns_records_of_added_partitions(world: SimWorld, reset: str) -> None:
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 10)
 
@@ -27,7 +27,7 @@ def test_polls_get_their_records(world: SimWorld, reset: str) -> None:
     consume(world, work, auto_offset_reset=reset)
 
 
-def test_an_iteration_that_waits_gets_them(world: SimWorld) -> None:
+def test_waiting_iteration_gets_records_of_added_partitions(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
 
     async def work(consumer: aio.Consumer) -> None:
@@ -41,7 +41,7 @@ def test_an_iteration_that_waits_gets_them(world: SimWorld) -> None:
     consume(world, work)
 
 
-def test_reading_to_the_end_includes_them_at_once(world: SimWorld) -> None:
+def test_reading_to_the_end_includes_added_partitions_immediately(world: SimWorld) -> None:
     """Another client has just added the partitions, so this client's metadata does not include them yet."""
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 10)
@@ -57,7 +57,7 @@ def test_reading_to_the_end_includes_them_at_once(world: SimWorld) -> None:
     consume(world, work)
 
 
-def test_an_iteration_to_the_end_takes_in_those_that_it_hears_of(world: SimWorld) -> None:
+def test_iteration_to_the_end_includes_partitions_discovered_meanwhile(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 2000)
 
@@ -74,7 +74,7 @@ def test_an_iteration_to_the_end_takes_in_those_that_it_hears_of(world: SimWorld
     consume(world, work)
 
 
-def test_partitions_of_assign_stay_the_same(world: SimWorld) -> None:
+def test_manual_assignment_ignores_added_partitions(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work(consumer: aio.Consumer) -> None:

@@ -47,7 +47,7 @@ def with_table(world: TransactionWorld | SimWorld, work: Work, **options: Any) -
     return world.run(run())
 
 
-def test_it_shows_the_newest_value_of_each_key() -> None:
+def test_table_shows_the_newest_value_of_each_key() -> None:
     async def work(_: aio.Log, producer: aio.Producer, table: aio.Table) -> None:
         assert dict(table) == {}
         for number in range(100):
@@ -84,7 +84,7 @@ def test_aborted_records_are_never_seen() -> None:
         with_table(world, work)
 
 
-def test_partitions_that_are_added_belong_to_it() -> None:
+def test_table_includes_added_partitions() -> None:
     async def work(log: aio.Log, producer: aio.Producer, table: aio.Table) -> None:
         await (await producer.send(TOPIC, b"old", key=b"k", partition=0))
         await log.add_partitions(TOPIC, 2, allow_key_reorder=True)
@@ -122,7 +122,7 @@ def test_a_topic_that_is_created_again_has_none_of_the_old_rows() -> None:
 
 
 @pytest.mark.parametrize("first", ["catch_up", "lag"])
-def test_a_table_catches_up_with_the_topic_that_has_its_name_now(first: str) -> None:
+def test_table_catches_up_with_a_recreated_topic(first: str) -> None:
     """The table learns of the topic's deletion while it is looking up the end offsets."""
 
     async def replace() -> None:
@@ -146,7 +146,7 @@ def test_a_table_catches_up_with_the_topic_that_has_its_name_now(first: str) -> 
 
 
 @pytest.mark.parametrize("error", [OffsetOutOfRange("gone"), LogTruncated("gone", offset=1)])
-def test_what_may_have_changed_unseen_is_read_anew(
+def test_table_is_reloaded_if_it_may_have_missed_changes(
     world: SimWorld, error: Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
     (partition,) = world.cluster.create(TOPIC)
@@ -165,7 +165,7 @@ def test_what_may_have_changed_unseen_is_read_anew(
     assert "reloading table" in caplog.text
 
 
-def test_keys_and_values_are_deserialised_when_they_are_looked_at(world: SimWorld) -> None:
+def test_keys_and_values_are_deserialised_on_access(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
 
     async def work(log: aio.Log, producer: aio.Producer, table: aio.Table) -> None:
@@ -202,7 +202,7 @@ def test_records_without_a_key_are_left_out(world: SimWorld, caplog: pytest.LogC
     assert caplog.text.count("without a key") == 1
 
 
-def test_what_cannot_be_looked_up_or_waited_for_says_so(world: SimWorld) -> None:
+def test_invalid_lookups_and_catch_up_targets_raise(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
 
     async def work(log: aio.Log, _: aio.Producer, table: aio.Table) -> None:

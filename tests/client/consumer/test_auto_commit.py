@@ -69,7 +69,7 @@ def test_an_iteration_commits_what_it_has_returned(world: GroupWorld) -> None:
     assert committed(world) == 42
 
 
-def test_records_in_hand_come_again_after_an_exception(world: GroupWorld) -> None:
+def test_unprocessed_records_are_redelivered_after_an_exception(world: GroupWorld) -> None:
     async def work(consumer: aio.Consumer) -> None:
         await consumer.poll(10)
         raise ZeroDivisionError
@@ -83,7 +83,7 @@ def test_records_in_hand_come_again_after_an_exception(world: GroupWorld) -> Non
     assert consume(world, again, "two") == 0
 
 
-def test_who_takes_over_a_partition_begins_behind_what_was_processed(world: GroupWorld) -> None:
+def test_new_owner_of_a_partition_resumes_after_the_processed_records(world: GroupWorld) -> None:
     async def slow(consumer: aio.Consumer) -> list[int]:
         seen: list[int] = []
         while records := await consumer.poll(20):
@@ -108,7 +108,7 @@ def test_who_takes_over_a_partition_begins_behind_what_was_processed(world: Grou
     assert (begun, found) == (0, list(range(10, 100)))
 
 
-def test_partitions_that_move_while_both_read_bring_nothing_twice() -> None:
+def test_rebalance_between_active_members_causes_no_duplicates() -> None:
     with GroupWorld(partitions=4) as world:
         world.produce(0, 400)
         seen: list[bytes | None] = []
@@ -181,6 +181,6 @@ def test_a_refused_commit_does_not_end_the_program(
         {"auto_commit": True, "semantics": "exactly-once", "group": "g"},
     ],
 )
-def test_contradictions_are_refused(settings: dict[str, Any]) -> None:
+def test_contradictory_settings_are_rejected(settings: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match="auto_commit"):
         ConsumerConfig(**settings)

@@ -43,7 +43,7 @@ def left(gone: Any, start: int = 0, end: int = 40) -> list[bytes]:
 
 
 @pytest.mark.parametrize("gone", GONE)
-def test_what_is_left_is_read_to_the_end(world: SimWorld, gone: Any) -> None:
+def test_remaining_records_are_read_to_the_end(world: SimWorld, gone: Any) -> None:
     partition = compacted(world, gone)
 
     async def work(consumer: aio.Consumer) -> None:
@@ -73,7 +73,7 @@ def test_reading_begins_at_the_next_record_that_is_left(world: SimWorld, gone: A
 
 
 @pytest.mark.parametrize("gone", GONE)
-def test_records_are_handed_out_once_however_they_are_taken(world: SimWorld, gone: Any) -> None:
+def test_records_are_returned_once_by_every_read_method(world: SimWorld, gone: Any) -> None:
     """The test alternates between polls of various sizes, iteration and Arrow polls."""
     compacted(world, gone)
 
@@ -103,7 +103,7 @@ def test_records_are_handed_out_once_however_they_are_taken(world: SimWorld, gon
     consume(world, work)
 
 
-def test_a_reader_stops_where_the_partition_ended_though_that_was_compacted_since(world: SimWorld) -> None:
+def test_reader_stops_at_the_end_offset_even_if_it_was_compacted_meanwhile(world: SimWorld) -> None:
     partition = compacted(world, ())
 
     async def work(consumer: aio.Consumer) -> list[int]:
@@ -119,7 +119,7 @@ def test_a_reader_stops_where_the_partition_ended_though_that_was_compacted_sinc
     assert consume(world, work) == [*range(12)]
 
 
-def test_a_time_leads_to_the_next_record_that_is_left(world: SimWorld) -> None:
+def test_seek_to_time_finds_the_next_remaining_record(world: SimWorld) -> None:
     compacted(world, range(5, 25))
 
     async def work(consumer: aio.Consumer) -> list[int]:

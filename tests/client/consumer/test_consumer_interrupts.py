@@ -130,7 +130,7 @@ def in_time(work: Callable[[], bool]) -> bool:
 @pytest.mark.slow_cases("iterate-at-most-once")
 @pytest.mark.parametrize("semantics", [None, "at-most-once"])
 @pytest.mark.parametrize("use", [poll, iterate])
-def test_an_interrupt_at_any_point_passes_nothing_over(
+def test_interrupt_at_any_point_skips_no_record(
     log: Log, use: Callable[[Consumer, list[Place]], None], semantics: str | None
 ) -> None:
     settings = {} if semantics is None else {"semantics": semantics}
@@ -153,7 +153,7 @@ def test_an_interrupt_at_any_point_passes_nothing_over(
 
 @pytest.mark.parametrize("use", [poll, iterate])
 @pytest.mark.parametrize("method", ["commit", "close"])
-def test_a_signal_handler_may_use_the_consumer_or_is_told_why_not(
+def test_signal_handler_can_use_the_consumer_or_gets_a_clear_error(
     log: Log, use: Callable[[Consumer, list[Place]], None], method: str
 ) -> None:
     """The handler runs at any point of the interrupted call. Nothing hangs, and no record is committed before

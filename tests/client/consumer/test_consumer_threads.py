@@ -42,7 +42,7 @@ def wait_until(condition: Callable[[], bool], seconds: float = PATIENCE_S) -> No
         event.wait(0.005)
 
 
-def test_two_threads_share_and_one_takes_over(log: Log) -> None:
+def test_two_threads_share_the_partitions_and_one_takes_over(log: Log) -> None:
     read: list[list[int]] = [[], []]
     calls: list[list[tuple[str, list[TopicPartition]]]] = [[], []]
     consumers: list[Consumer] = []
@@ -164,7 +164,7 @@ def test_groups_are_described_reset_and_deleted(log: Log) -> None:
     assert log.groups() == []
 
 
-def test_a_dropped_consumer_leaves(log: Log) -> None:
+def test_garbage_collected_consumer_leaves_its_group(log: Log) -> None:
     consumer = log.consumer(TOPIC, group=GROUP)
     while not consumer.poll(timeout=1.0):
         pass
@@ -172,7 +172,7 @@ def test_a_dropped_consumer_leaves(log: Log) -> None:
     wait_until(lambda: log.describe_group(GROUP).state == "empty")
 
 
-def test_closing_the_log_copes_with_whatever_its_loops_have_ended_with(
+def test_closing_the_log_tolerates_errors_in_its_background_loops(
     log: Log, caplog: pytest.LogCaptureFixture
 ) -> None:
     begun, go_on = threading.Event(), threading.Event()

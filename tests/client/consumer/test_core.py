@@ -32,7 +32,7 @@ from tests.client.consumer_kit import TOPIC, consume, fill, numbered, poll_all, 
 from tests.client.fake_cluster import SimWorld
 
 
-def test_all_records_of_all_partitions_in_the_order_of_each(world: SimWorld) -> None:
+def test_all_records_are_read_in_order_within_each_partition(world: SimWorld) -> None:
     partitions = world.cluster.create(TOPIC, 5)
     for index, partition in enumerate(partitions):
         fill(partition, index * 1000, index * 1000 + 500)
@@ -120,7 +120,7 @@ def test_a_seek_while_a_fetch_is_waiting_does_not_wait_for_it(world: SimWorld) -
     consume(world, work, fetch_wait_ms=10_000)
 
 
-def test_an_answer_from_before_a_seek_is_dropped(world: SimWorld) -> None:
+def test_fetch_response_from_before_a_seek_is_dropped(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 10)
 
@@ -189,7 +189,7 @@ def test_seek_to_time_looks_inside_the_batch(world: SimWorld) -> None:
 
 
 @pytest.mark.parametrize(("reset", "first"), [("earliest", b"0020"), ("latest", b"0050")])
-def test_where_there_is_no_position_the_settings_say_where_to_begin(
+def test_auto_offset_reset_applies_when_there_is_no_position(
     world: SimWorld, reset: str, first: bytes
 ) -> None:
     (partition,) = world.cluster.create(TOPIC)
@@ -229,7 +229,7 @@ def test_with_no_reset_a_consumer_has_to_seek(world: SimWorld) -> None:
 
 
 @pytest.mark.parametrize("away", [3, 77])
-def test_out_of_range_goes_where_the_settings_say(
+def test_out_of_range_offset_follows_auto_offset_reset(
     world: SimWorld, away: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     (partition,) = world.cluster.create(TOPIC)
@@ -244,7 +244,7 @@ def test_out_of_range_goes_where_the_settings_say(
     assert "continuing at the earliest record" in caplog.text
 
 
-def test_who_has_read_nothing_yet_begins_with_what_is_left(world: SimWorld) -> None:
+def test_seek_to_zero_starts_at_the_first_retained_record(world: SimWorld) -> None:
     """A group starts this way in newly added partitions, regardless of ``auto_offset_reset``."""
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 50)
@@ -257,7 +257,7 @@ def test_who_has_read_nothing_yet_begins_with_what_is_left(world: SimWorld) -> N
     consume(world, work, auto_offset_reset="latest")
 
 
-def test_retention_that_overtakes_a_consumer_comes_after_what_was_fetched(world: SimWorld) -> None:
+def test_fetched_records_are_returned_before_a_reset_caused_by_retention(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 10)
 
@@ -279,7 +279,7 @@ def test_retention_that_overtakes_a_consumer_comes_after_what_was_fetched(world:
 # -- pause, assign, until ------------------------------------------------------------------------------------
 
 
-def test_a_paused_partition_is_silent_and_keeps_its_place(world: SimWorld) -> None:
+def test_paused_partition_returns_nothing_and_keeps_its_position(world: SimWorld) -> None:
     first, second = world.cluster.create(TOPIC, 2)
     fill(first, 0, 30)
     fill(second, 1000, 1030)
@@ -327,7 +327,7 @@ def test_assign_reads_these_partitions_and_no_others(world: SimWorld) -> None:
         ((TOPIC,), {"auto_offset_reset": "first"}, ConfigError),
     ],
 )
-def test_what_cannot_be_read_is_told_at_once(
+def test_unreadable_topics_and_partitions_raise_immediately(
     world: SimWorld, topics: tuple[str, ...], settings: dict[str, Any], error: type[RaftlogError]
 ) -> None:
     world.cluster.create(TOPIC)
@@ -418,7 +418,7 @@ def test_close_ends_an_iteration_and_wakes_a_poll(world: SimWorld) -> None:
 # -- bad records ---------------------------------------------------------------------------------------------
 
 
-def test_a_record_that_does_not_deserialise_can_be_sought_past(world: SimWorld) -> None:
+def test_consumer_can_seek_past_a_record_that_fails_to_deserialise(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     partition.append(memoryview(encode_batch([b"1", b"2", b"x", None, b"5"], None, 0)), 0)
 
@@ -438,7 +438,7 @@ def test_a_record_that_does_not_deserialise_can_be_sought_past(world: SimWorld) 
 
 
 @pytest.mark.parametrize("where", [5, 20, 45, 120])
-def test_damage_is_told_after_what_comes_before_it_and_for_as_long_as_it_is_there(
+def test_corruption_is_raised_after_the_preceding_records_and_on_every_retry(
     world: SimWorld, where: int
 ) -> None:
     (partition,) = world.cluster.create(TOPIC)
@@ -459,7 +459,7 @@ def test_damage_is_told_after_what_comes_before_it_and_for_as_long_as_it_is_ther
     consume(world, work, auto_offset_reset="earliest")
 
 
-def test_a_truncated_log_is_told(world: SimWorld) -> None:
+def test_log_truncation_is_reported(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 10)
 
@@ -477,7 +477,7 @@ def test_a_truncated_log_is_told(world: SimWorld) -> None:
 # -- faults --------------------------------------------------------------------------------------------------
 
 
-def test_consuming_goes_on_through_moves_lost_connections_and_refusals(world: SimWorld) -> None:
+def test_consumer_survives_leader_changes_lost_connections_and_errors(world: SimWorld) -> None:
     partitions = world.cluster.create(TOPIC, 2)
 
     def disturb(step: int) -> None:
@@ -509,7 +509,7 @@ def test_consuming_goes_on_through_moves_lost_connections_and_refusals(world: Si
     consume(world, work)
 
 
-def test_a_silent_leader_is_left(world: SimWorld) -> None:
+def test_consumer_abandons_an_unresponsive_leader(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 10)
 
@@ -525,7 +525,7 @@ def test_a_silent_leader_is_left(world: SimWorld) -> None:
     consume(world, work)
 
 
-def test_frames_that_are_no_batches_do_not_make_a_consumer_spin(world: SimWorld) -> None:
+def test_non_batch_frames_do_not_make_the_consumer_spin(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 10)
 
@@ -574,7 +574,7 @@ def test_lag_counts_from_the_position(world: SimWorld) -> None:
     consume(world, work)
 
 
-def test_where_nobody_leads_the_position_is_asked_for_in_vain(world: SimWorld) -> None:
+def test_position_and_lag_time_out_without_a_leader(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work(consumer: aio.Consumer) -> None:

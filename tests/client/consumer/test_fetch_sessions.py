@@ -34,7 +34,7 @@ def fetches(world: SimWorld) -> list[FetchRequest]:
     return [each for _, each in world.cluster.requests if isinstance(each, FetchRequest)]
 
 
-def test_a_waiting_consumer_names_each_partition_once(world: SimWorld) -> None:
+def test_idle_consumer_sends_each_partition_only_once(world: SimWorld) -> None:
     partitions = world.cluster.create(TOPIC, PARTITIONS)
 
     async def work(consumer: aio.Consumer) -> None:
@@ -50,7 +50,7 @@ def test_a_waiting_consumer_names_each_partition_once(world: SimWorld) -> None:
     consume(world, work)
 
 
-def test_all_records_come_once_whatever_moves(either: SimWorld) -> None:
+def test_all_records_arrive_once_while_leaders_move(either: SimWorld) -> None:
     partitions = either.cluster.create(TOPIC, 6)
     for partition in partitions:
         fill(partition, 0, 20)
@@ -78,7 +78,7 @@ def test_all_records_come_once_whatever_moves(either: SimWorld) -> None:
     consume(either, work)
 
 
-def test_seek_pause_and_resume_while_the_broker_remembers(either: SimWorld) -> None:
+def test_seek_pause_and_resume_work_within_a_fetch_session(either: SimWorld) -> None:
     partitions = either.cluster.create(TOPIC, 3)
     for partition in partitions:
         fill(partition, 0, 10)
@@ -116,7 +116,7 @@ def test_after_an_error_the_consumer_begins_a_new_session(either: SimWorld) -> N
     consume(either, work)
 
 
-def test_a_closed_consumer_is_forgotten(world: SimWorld) -> None:
+def test_broker_drops_the_session_of_a_closed_consumer(world: SimWorld) -> None:
     world.cluster.create(TOPIC, 6)
 
     async def work() -> None:
@@ -131,7 +131,7 @@ def test_a_closed_consumer_is_forgotten(world: SimWorld) -> None:
     world.run(work())
 
 
-def test_a_broker_forgets_also_the_last_partition(world: SimWorld) -> None:
+def test_last_partition_is_removed_from_the_session_too(world: SimWorld) -> None:
     world.cluster.create(TOPIC, 6)
 
     async def work(consumer: aio.Consumer) -> None:

@@ -39,7 +39,7 @@ async def drained(consumer: aio.Consumer) -> list[int]:
         (lambda c: c.resume(), None, [*range(10)]),
     ],
 )
-def test_what_is_done_first_takes_effect(
+def test_first_call_before_poll_takes_effect(
     first: Callable[[aio.Consumer], Awaitable[Any]], answer: Any, comes: list[int]
 ) -> None:
     with GroupWorld(partitions=2) as world:
@@ -55,7 +55,7 @@ def test_what_is_done_first_takes_effect(
         world.run(work(), node="one")
 
 
-def test_a_member_that_comes_later_waits_for_its_share() -> None:
+def test_late_member_waits_for_its_assignment() -> None:
     with GroupWorld(partitions=2) as world:
         world.reader("one")
         world.until(world.is_shared_by_one)

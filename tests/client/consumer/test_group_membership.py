@@ -72,7 +72,7 @@ def test_a_killed_members_partitions_are_taken_over_after_a_second() -> None:
         world.until(lambda: len(one.records) == 40)
 
 
-def test_a_broken_connection_costs_nothing() -> None:
+def test_broken_connection_does_not_disturb_the_group() -> None:
     with GroupWorld() as world:
         one, two = world.reader("one"), world.reader("two")
         world.until(world.is_shared)
@@ -86,7 +86,7 @@ def test_a_broken_connection_costs_nothing() -> None:
         assert one.called("on_revoked") == [] or two.called("on_revoked") == []
 
 
-def test_a_coordinators_end_is_not_noticed() -> None:
+def test_coordinator_failover_is_invisible_to_members() -> None:
     with GroupWorld() as world:
         readers = [world.reader(name) for name in ("one", "two", "three")]
         world.until(world.is_shared)
@@ -106,7 +106,7 @@ def test_a_coordinators_end_is_not_noticed() -> None:
         assert not any(reader.errors for reader in readers)
 
 
-def test_several_topics_and_one_that_is_made_anew() -> None:
+def test_group_reads_several_topics_including_a_recreated_one() -> None:
     with GroupWorld() as world:
         world.run(world.admin.create_topic("other", 2))
         got: list[TopicPartition] = []
@@ -147,7 +147,7 @@ def member(world: GroupWorld, work: Any, node: str = "m", *topics: str, **settin
     return world.run(run(), node=node)
 
 
-def test_commit_is_what_was_handed_out_and_not_what_was_fetched() -> None:
+def test_commit_covers_returned_records_and_not_prefetched_ones() -> None:
     with GroupWorld(1) as world:
         world.produce(0, 100)
 
@@ -183,7 +183,7 @@ def test_commit_is_what_was_handed_out_and_not_what_was_fetched() -> None:
         member(world, third)
 
 
-def test_who_seeks_back_and_commits_goes_back_whatever_has_committed_since(
+def test_commit_after_seeking_back_rewinds_the_committed_offset(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with GroupWorld(1) as world:
@@ -235,7 +235,7 @@ def test_without_a_committed_offset_the_reset_decides(reset: str) -> None:
         member(world, work, auto_offset_reset=reset)
 
 
-def test_records_until_the_end_of_the_members_share() -> None:
+def test_reading_until_the_end_covers_the_members_assignment() -> None:
     with GroupWorld() as world:
         world.produce(0, 100)
 
@@ -281,7 +281,7 @@ def test_callbacks_may_seek_and_commit_and_wait() -> None:
         assert world.offsets() == {0: 9, 1: 9}
 
 
-def test_what_a_callback_raises_comes_out_and_the_partitions_have_moved_all_the_same() -> None:
+def test_callback_error_is_raised_and_the_rebalance_still_completes() -> None:
     with GroupWorld(2) as world:
         world.produce(0, 20)
 
@@ -305,7 +305,7 @@ def test_what_a_callback_raises_comes_out_and_the_partitions_have_moved_all_the_
 # -- user code in the way ------------------------------------------------------------------------------------
 
 
-def test_user_code_takes_its_time_and_what_it_works_on_does_not_move() -> None:
+def test_partitions_do_not_move_while_slow_user_code_processes_them() -> None:
     with GroupWorld() as world:
         one = world.reader("one", session_timeout_ms=6_000)
         world.until(lambda: len(one.assigned) == 4)
@@ -322,7 +322,7 @@ def test_user_code_takes_its_time_and_what_it_works_on_does_not_move() -> None:
         assert not one.errors
 
 
-def test_who_is_not_used_within_the_rebalance_timeout_loses_what_others_want_and_nothing_else() -> None:
+def test_member_idle_past_the_rebalance_timeout_loses_only_the_reassigned_partitions() -> None:
     with GroupWorld() as world:
         world.produce(0, 40)
         one = world.reader("one", rebalance_timeout_ms=10_000)
@@ -348,7 +348,7 @@ def test_who_is_not_used_within_the_rebalance_timeout_loses_what_others_want_and
         assert all(count == 1 for place, count in again.items() if TopicPartition(*place[:2]) in kept)
 
 
-def test_a_commit_that_is_too_late_for_some_partitions_is_one_for_the_others() -> None:
+def test_commit_that_is_too_late_for_some_partitions_applies_to_the_others() -> None:
     with GroupWorld() as world:
         world.produce(0, 40)
         one = world.reader("one", rebalance_timeout_ms=5_000, commit=False)
@@ -432,7 +432,7 @@ def test_with_auto_commit_a_crash_loses_and_never_repeats() -> None:
         assert lost <= set(range(got, got + 10)), "at most what one poll was about to return"
 
 
-def test_records_one_by_one_are_committed_before_and_what_is_left_over_is_not() -> None:
+def test_at_most_once_iteration_commits_only_the_records_it_returns() -> None:
     with GroupWorld(1) as world:
         world.produce(0, 50)
 
@@ -454,7 +454,7 @@ def test_records_one_by_one_are_committed_before_and_what_is_left_over_is_not() 
         assert world.offsets() == {0: 45}
 
 
-def test_what_cannot_be_committed_before_is_not_handed_out() -> None:
+def test_at_most_once_returns_no_records_whose_commit_failed() -> None:
     with GroupWorld(1) as world:
         world.produce(0, 10)
         one = world.reader("one", session_timeout_ms=3_000, enable_auto_commit=True, commit=False)
@@ -473,7 +473,7 @@ def test_what_cannot_be_committed_before_is_not_handed_out() -> None:
         assert two.values == [*range(10, 20)]
 
 
-def test_records_come_again_when_they_could_not_be_committed_before(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_at_most_once_refetches_records_whose_commit_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     with GroupWorld(1) as world:
         world.produce(0, 10)
         failures = [RequestTimeout("lost"), RequestTimeout("lost")]
@@ -499,7 +499,7 @@ def test_records_come_again_when_they_could_not_be_committed_before(monkeypatch:
 # -- settings ------------------------------------------------------------------------------------------------
 
 
-def test_what_needs_a_group_says_so() -> None:
+def test_group_operations_without_a_group_raise() -> None:
     with GroupWorld(1) as world:
 
         async def work() -> None:
@@ -528,7 +528,7 @@ def test_what_needs_a_group_says_so() -> None:
         world.run(work())
 
 
-def test_a_group_that_is_full_refuses_in_poll(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_joining_a_full_group_raises_in_poll(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftlog.broker.coordinators.group_coordinator.MEMBERS_MAX", 1)
     with GroupWorld(1) as world:
         world.reader("one")
@@ -541,7 +541,7 @@ def test_a_group_that_is_full_refuses_in_poll(monkeypatch: pytest.MonkeyPatch) -
         member(world, work)
 
 
-def test_an_answer_to_who_falls_out_while_it_is_taken_in_is_of_no_concern(
+def test_assignment_is_ignored_if_the_member_is_fenced_while_applying_it(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A commit discovers that the member was fenced while the topics of its new assignment are being looked

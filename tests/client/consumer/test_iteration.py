@@ -13,7 +13,7 @@ from tests.client.consumer_kit import TOPIC, consume, fill, numbered, values
 from tests.client.fake_cluster import SimWorld
 
 
-def test_nothing_is_handed_out_after_close(world: SimWorld) -> None:
+def test_no_records_are_returned_after_close(world: SimWorld) -> None:
     """Even decoded records are withheld after ``close``, because in a group other members own the partitions
     by then.
     """
@@ -32,7 +32,7 @@ def test_nothing_is_handed_out_after_close(world: SimWorld) -> None:
 
 
 @pytest.mark.parametrize("later", [0, 0.5])
-def test_of_two_tasks_that_iterate_over_one_consumer_one_is_refused(world: SimWorld, later: float) -> None:
+def test_second_concurrent_iteration_is_rejected(world: SimWorld, later: float) -> None:
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 100)
 
@@ -52,7 +52,7 @@ def test_of_two_tasks_that_iterate_over_one_consumer_one_is_refused(world: SimWo
     consume(world, work)
 
 
-def test_an_iteration_that_was_left_is_in_nobodys_way(world: SimWorld) -> None:
+def test_abandoned_iteration_does_not_block_the_next(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 30)
 
@@ -74,7 +74,7 @@ def test_an_iteration_that_was_left_is_in_nobodys_way(world: SimWorld) -> None:
 
 
 @pytest.mark.parametrize("until", ["latest", 0, 17, True])
-def test_an_end_that_is_none_is_refused(world: SimWorld, until: Any) -> None:
+def test_invalid_until_is_rejected(world: SimWorld, until: Any) -> None:
     world.cluster.create(TOPIC)
 
     async def work(consumer: aio.Consumer) -> None:

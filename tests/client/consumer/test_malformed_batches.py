@@ -44,7 +44,7 @@ def check(error: CorruptBatch) -> None:
 
 
 @pytest.mark.parametrize("arrow", [False, True])
-def test_a_poll_names_what_cannot_be_read_and_goes_on_behind_it(
+def test_poll_reports_a_malformed_batch_and_can_continue_after_it(
     world_with_one: SimWorld, arrow: bool
 ) -> None:
     async def work(consumer: aio.Consumer) -> None:
@@ -65,7 +65,7 @@ def test_a_poll_names_what_cannot_be_read_and_goes_on_behind_it(
     consume(world_with_one, work)
 
 
-def test_an_iteration_goes_on_behind_it(world_with_one: SimWorld) -> None:
+def test_iteration_can_continue_after_a_malformed_batch(world_with_one: SimWorld) -> None:
     async def work(consumer: aio.Consumer) -> None:
         got = []
         records = consumer.records(until="end")

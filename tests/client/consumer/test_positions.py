@@ -16,7 +16,7 @@ from tests.client.processing.test_process_loop import ProcessWorld
 from tests.client.transaction_kit import OTHER
 
 
-def test_at_most_once_nothing_comes_twice_if_another_task_closes_the_consumer() -> None:
+def test_at_most_once_has_no_duplicates_if_another_task_closes_the_consumer() -> None:
     """Regression test: closing committed the current position, but the iterator kept returning the rest of
     the batch.
     """
@@ -51,7 +51,7 @@ def test_at_most_once_nothing_comes_twice_if_another_task_closes_the_consumer() 
         assert not set(one) & set(two)
 
 
-def test_who_closes_may_commit_as_the_last_thing() -> None:
+def test_on_revoked_can_commit_during_close() -> None:
     with GroupWorld(partitions=1) as world:
         world.produce(0, 10)
 
@@ -70,7 +70,7 @@ def test_who_closes_may_commit_as_the_last_thing() -> None:
         assert world.offsets() == {0: 10}
 
 
-def test_a_commit_in_a_signal_handler_leaves_the_records_of_the_poll_to_the_next(
+def test_commit_in_a_signal_handler_excludes_the_records_of_the_interrupted_poll(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with GroupWorld(partitions=1) as world:
@@ -101,7 +101,7 @@ def test_a_commit_in_a_signal_handler_leaves_the_records_of_the_poll_to_the_next
 
 
 @pytest.mark.parametrize("to", ["end", "committed"])
-def test_a_jump_while_a_request_is_made_is_not_answered_from_the_beginning(
+def test_seek_while_a_fetch_is_being_built_does_not_read_from_the_beginning(
     monkeypatch: pytest.MonkeyPatch, to: str
 ) -> None:
     """This race affects the blocking consumer, which seeks on one thread and fetches on another."""
@@ -134,7 +134,7 @@ def test_a_jump_while_a_request_is_made_is_not_answered_from_the_beginning(
 
 @pytest.mark.parametrize("semantics", ["at-least-once", "exactly-once"])
 @pytest.mark.parametrize("dies", [False, True])
-def test_a_group_that_begins_at_the_end_passes_nothing_over(semantics: str, dies: bool) -> None:
+def test_group_that_starts_at_latest_skips_no_record(semantics: str, dies: bool) -> None:
     """Regression test: the group had committed nothing when its first batch was retried, so it skipped to the
     end again.
     """
@@ -162,7 +162,7 @@ def test_a_group_that_begins_at_the_end_passes_nothing_over(semantics: str, dies
 
 
 @pytest.mark.parametrize("delay", [0.0, 0.002, 0.005, 0.01])
-def test_where_a_group_begins_is_not_committed_over_what_its_user_has(delay: float) -> None:
+def test_initial_offset_commit_does_not_overwrite_the_users_commit(delay: float) -> None:
     with GroupWorld(partitions=1) as world:
         world.produce(0, 10)
 

@@ -65,7 +65,7 @@ def test_aborted_records_and_markers_are_never_seen_and_positions_move_over_them
         world.run(work())
 
 
-def test_what_is_open_holds_back_what_comes_after_it() -> None:
+def test_open_transaction_holds_back_later_records() -> None:
     with GroupWorld(1) as world:
 
         async def work() -> None:
@@ -88,7 +88,7 @@ def test_what_is_open_holds_back_what_comes_after_it() -> None:
         world.run(work())
 
 
-def test_of_one_producer_the_aborted_is_hidden_and_the_committed_is_not() -> None:
+def test_aborted_records_are_hidden_and_committed_ones_of_the_same_producer_are_not() -> None:
     with GroupWorld(1) as world:
 
         async def work() -> None:
@@ -113,7 +113,7 @@ def test_of_one_producer_the_aborted_is_hidden_and_the_committed_is_not() -> Non
 
 @pytest.mark.slow_cases("1024")
 @pytest.mark.parametrize("bytes_max", [1 << 10, 1 << 20])
-def test_a_long_run_of_hidden_batches_holds_nobody_up(bytes_max: int) -> None:
+def test_long_run_of_aborted_batches_does_not_stall_the_consumer(bytes_max: int) -> None:
     with GroupWorld(1) as world:
 
         async def work() -> None:

@@ -26,7 +26,7 @@ def until_the_end(world: GroupWorld, node: str) -> tuple[list[int], asyncio.Task
     return found, world.loop.run_as(node, work())
 
 
-def test_who_comes_later_reads_until_the_end_of_what_others_give_up_for_it() -> None:
+def test_late_member_reads_its_reassigned_partitions_to_the_end() -> None:
     with GroupWorld(2) as world:
         world.produce(0, 300, partitions=[1])
         one, first = until_the_end(world, "one")
@@ -36,7 +36,7 @@ def test_who_comes_later_reads_until_the_end_of_what_others_give_up_for_it() -> 
         assert (one + two, bool(two)) == ([*range(300)], True)
 
 
-def test_who_falls_out_reads_until_the_end_of_its_next_share() -> None:
+def test_expelled_member_reads_its_next_assignment_to_the_end() -> None:
     with GroupWorld(2) as world:
         world.produce(0, 100)
         one, first = until_the_end(world, "one")
@@ -49,7 +49,7 @@ def test_who_falls_out_reads_until_the_end_of_its_next_share() -> None:
         assert set(one) == {*range(100)}
 
 
-def test_who_gets_no_partition_is_at_the_end_at_once() -> None:
+def test_member_without_partitions_finishes_immediately() -> None:
     with GroupWorld(1) as world:
         world.produce(0, 100)
         one, first = until_the_end(world, "one")

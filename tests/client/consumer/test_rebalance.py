@@ -67,7 +67,7 @@ def test_fifty_members_share_five_hundred_partitions(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.slow
-def test_who_keeps_a_partition_reads_on_while_others_move() -> None:
+def test_member_keeps_reading_its_partitions_while_others_move() -> None:
     """Records arrive at a steady rate. In a partition that does not move, the longest gap between two records
     is the same as without a rebalance.
     """

@@ -30,7 +30,7 @@ def topic(log: raftlog.Log) -> str:
 
 
 @pytest.mark.slow
-def test_copies_share_what_the_process_has_loaded(
+def test_unpickled_copies_share_the_rows_loaded_by_the_process(
     log: raftlog.Log, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     table = log.table(topic, key_serde=raftlog.serde.string)

@@ -35,7 +35,7 @@ async def report(log: aio.Log, value: bytes, **settings: object) -> None:
 
 
 @pytest.mark.parametrize("settings", [{}, LINGER, {"acks": 0, **LINGER}])
-def test_what_was_sent_when_the_loop_ends_is_delivered(
+def test_buffered_records_are_delivered_when_the_loop_ends(
     world: RealWorld, settings: dict[str, object], caplog: pytest.LogCaptureFixture
 ) -> None:
     (partition,) = world.cluster.topics[TOPIC]
@@ -89,7 +89,7 @@ def test_a_producer_that_is_dropped_is_freed_while_its_log_is_open(world: RealWo
     assert partition.values() == [b"v"]
 
 
-def test_what_cannot_be_delivered_when_the_loop_ends_is_told(
+def test_undeliverable_records_are_reported_when_the_loop_ends(
     world: RealWorld, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = aio.Log(world.bootstrap)
@@ -107,9 +107,7 @@ def test_what_cannot_be_delivered_when_the_loop_ends_is_told(
 
 @pytest.mark.slow_cases("del producer")
 @pytest.mark.parametrize("end", ["del producer", "pass"])
-def test_a_loop_that_is_closed_without_its_end_takes_no_record_along_silently(
-    world: RealWorld, end: str
-) -> None:
+def test_loop_closed_without_shutdown_reports_undelivered_records(world: RealWorld, end: str) -> None:
     program = f"""
 import asyncio, sys
 import msgspec

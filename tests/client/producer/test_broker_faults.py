@@ -59,7 +59,7 @@ def produce(world: SimWorld, values: list[bytes], **settings: Any) -> list[Any]:
 
 @pytest.mark.parametrize("name", FAULTS)
 @pytest.mark.parametrize("position", [0, 2, 4])
-def test_a_failure_anywhere_in_the_window_neither_loses_nor_doubles_nor_reorders(
+def test_failure_anywhere_in_the_window_causes_no_loss_duplicate_or_reordering(
     world: SimWorld, name: str, position: int
 ) -> None:
     (partition,) = world.cluster.create(TOPIC)
@@ -143,7 +143,7 @@ def test_a_dead_leader_is_replaced_as_soon_as_another_is_elected(world: SimWorld
     assert partition.values() == numbered(2)
 
 
-def test_a_leader_behind_a_partition_is_left_when_another_is_elected(world: SimWorld) -> None:
+def test_partitioned_leader_is_abandoned_when_another_is_elected(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work() -> float:
@@ -159,7 +159,7 @@ def test_a_leader_behind_a_partition_is_left_when_another_is_elected(world: SimW
     assert partition.values() == numbered(2)
 
 
-def test_a_late_answer_of_a_leader_that_was_left_is_stale(world: SimWorld) -> None:
+def test_late_response_from_an_abandoned_leader_is_ignored(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     held: list[Any] = []
 
@@ -186,7 +186,7 @@ def test_a_late_answer_of_a_leader_that_was_left_is_stale(world: SimWorld) -> No
     assert partition.values() == numbered(1)
 
 
-def test_all_brokers_gone_and_back_costs_nothing_but_time(world: SimWorld) -> None:
+def test_outage_of_all_brokers_only_delays_delivery(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work() -> list[Any]:
@@ -236,7 +236,9 @@ def test_delivery_timeout_says_whether_it_may_have_been_written(world: SimWorld)
 
 
 @pytest.mark.parametrize("refused", ["records", "the producer id"])
-def test_a_full_disk_is_told_at_once_and_in_later_errors(world: SimWorld, caplog: Any, refused: str) -> None:
+def test_full_disk_is_reported_immediately_and_in_later_errors(
+    world: SimWorld, caplog: Any, refused: str
+) -> None:
     world.cluster.create(TOPIC)
     full = StorageFull("no room on the device")
     if refused == "records":
@@ -271,7 +273,7 @@ def test_a_delivery_that_waited_for_a_producer_id_says_why_there_was_none(world:
     assert "no room" in str(error)
 
 
-def test_what_is_in_doubt_is_never_sent_under_another_identity(world: SimWorld) -> None:
+def test_in_doubt_batch_is_never_resent_under_another_producer_id_or_epoch(world: SimWorld) -> None:
     """Record 0000 is appended without a response. When it times out, 0001 to 0004 may also have been written
     and must not be resent, while records that were never sent continue under a new epoch.
     """
@@ -301,7 +303,7 @@ def test_what_is_in_doubt_is_never_sent_under_another_identity(world: SimWorld) 
     assert world.cluster.count(InitProducerRequest) == 1
 
 
-def test_what_was_given_up_and_comes_late_is_fenced_by_what_followed(world: SimWorld) -> None:
+def test_expired_batch_that_arrives_late_is_fenced_by_later_batches(world: SimWorld) -> None:
     """Found by simulation: a receiver was slow enough that a batch arrived after later batches of the same
     producer.
     """
@@ -324,7 +326,7 @@ def test_what_was_given_up_and_comes_late_is_fenced_by_what_followed(world: SimW
     assert partition.values() == [b"later"]
 
 
-def test_a_batch_refused_for_good_fails_alone_and_the_rest_goes_on_in_order(world: SimWorld) -> None:
+def test_permanently_rejected_batch_fails_alone_and_the_rest_stay_in_order(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     world.cluster.faults.extend([None, refuse(CorruptBatch("no"))])
 
@@ -349,7 +351,7 @@ def test_a_batch_refused_for_good_fails_alone_and_the_rest_goes_on_in_order(worl
     assert partition.values() == values, "in order, under a new identity"
 
 
-def test_a_producer_that_the_partition_forgot_goes_on_under_a_new_identity(world: SimWorld) -> None:
+def test_producer_unknown_to_the_partition_continues_under_a_new_identity(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work() -> list[int]:
@@ -363,7 +365,7 @@ def test_a_producer_that_the_partition_forgot_goes_on_under_a_new_identity(world
     assert partition.values() == numbered(4)
 
 
-def test_in_doubt_and_forgotten_is_told_and_not_doubled(world: SimWorld) -> None:
+def test_in_doubt_batch_of_an_unknown_producer_fails_instead_of_being_duplicated(world: SimWorld) -> None:
     """An acknowledgement is lost, and then the partition forgets the producer. Resending would duplicate the
     batch.
     """
@@ -390,7 +392,7 @@ def test_in_doubt_and_forgotten_is_told_and_not_doubled(world: SimWorld) -> None
     assert partition.values() == numbered(3)
 
 
-def test_a_log_that_lost_what_it_acknowledged_is_not_papered_over(world: SimWorld) -> None:
+def test_loss_of_acknowledged_records_raises_out_of_order_sequence(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
     world.cluster.faults.extend([None, refuse(OutOfOrderSequence("gap"))])
     outcomes = produce_quietly(world, numbered(3))
@@ -414,7 +416,7 @@ def produce_quietly(world: SimWorld, values: list[bytes]) -> list[Any]:
     return world.run(work())
 
 
-def test_a_topic_deleted_under_way_fails_what_is_buffered(world: SimWorld) -> None:
+def test_deleting_the_topic_fails_the_buffered_records(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
 
     async def work() -> None:
@@ -433,7 +435,7 @@ def test_a_topic_deleted_under_way_fails_what_is_buffered(world: SimWorld) -> No
     world.run(work())
 
 
-def test_a_consumer_leaves_a_silent_leader_as_soon_as_the_producer(world: SimWorld) -> None:
+def test_consumer_abandons_a_silent_leader_as_soon_as_the_producer_does(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work() -> tuple[float, float]:
@@ -454,7 +456,7 @@ def test_a_consumer_leaves_a_silent_leader_as_soon_as_the_producer(world: SimWor
 
 
 @pytest.mark.parametrize("more", [0, 2])
-def test_what_a_silent_leader_never_answered_goes_to_one_that_another_handle_heard_of_first(
+def test_unacknowledged_batches_move_to_a_new_leader_discovered_by_a_consumer(
     world: SimWorld, more: int
 ) -> None:
     (partition,) = world.cluster.create(TOPIC)

@@ -19,7 +19,7 @@ from raftlog.state.transactions import Phase
 from tests.client.transaction_kit import PARTITIONS, TOPIC, TXN, TransactionWorld, spy_on_calls, transact
 
 
-def test_transactions_in_a_row_ask_for_their_ends_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_back_to_back_transactions_send_only_their_end_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """No partition needs enlisting again, and the coordinator sends no markers, because the next records
     carry the commit.
     """
@@ -50,7 +50,7 @@ def test_transactions_in_a_row_ask_for_their_ends_alone(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("wait_s", [0.0, 0.99, 1.0, 1.001, 30.0])
-def test_a_transaction_that_nobody_wants_is_given_back(wait_s: float) -> None:
+def test_unused_next_transaction_is_aborted(wait_s: float) -> None:
     with TransactionWorld() as world:
 
         async def work() -> None:
@@ -86,7 +86,7 @@ async def lose_the_answer(txn: aio.Transaction, monkeypatch: pytest.MonkeyPatch)
             await txn.commit(timeout=1.0)
 
 
-def test_who_is_fenced_before_it_hears_of_its_commit_is_not_told_that_it_was_aborted(
+def test_producer_fenced_before_its_commit_response_is_not_told_it_aborted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with TransactionWorld() as world:
@@ -108,7 +108,7 @@ def test_who_is_fenced_before_it_hears_of_its_commit_is_not_told_that_it_was_abo
         assert world.read() == [b"0"]
 
 
-def test_the_answer_to_a_commit_may_come_when_the_next_transaction_is_over(
+def test_commit_can_be_retried_after_the_next_transaction_has_timed_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The commit began the next transaction, which timed out because the producer never got the response."""

@@ -41,7 +41,7 @@ from tests.client.fake_cluster import (
 # -- the way of a record -------------------------------------------------------------------------------------
 
 
-def test_what_is_acknowledged_is_where_the_metadata_says(world: SimWorld) -> None:
+def test_acknowledged_records_are_at_the_reported_offsets(world: SimWorld) -> None:
     partitions = world.cluster.create(TOPIC, 4)
 
     async def work() -> list[Any]:
@@ -65,7 +65,7 @@ def test_what_is_acknowledged_is_where_the_metadata_says(world: SimWorld) -> Non
     assert all(len(used) == 1 for used in by_key.values()), "equal keys go to equal partitions"
 
 
-def test_records_that_linger_travel_together_and_one_that_is_waited_for_does_not_linger(
+def test_lingering_records_are_batched_and_an_awaited_record_is_sent_immediately(
     world: SimWorld,
 ) -> None:
     world.cluster.create(TOPIC)
@@ -106,7 +106,7 @@ def test_a_full_batch_goes_without_lingering(world: SimWorld) -> None:
     assert len(partition.values()) == 30
 
 
-def test_without_a_key_partitions_take_turns_batch_by_batch(world: SimWorld) -> None:
+def test_keyless_records_rotate_through_partitions_batch_by_batch(world: SimWorld) -> None:
     partitions = world.cluster.create(TOPIC, 3)
 
     async def work() -> None:
@@ -185,7 +185,7 @@ def test_send_batch_and_send_keep_their_order(world: SimWorld) -> None:
         ({"value": b"", "timestamp_ms": 2**70}, InvalidRecord),
     ],
 )
-def test_what_send_refuses_is_not_buffered_and_the_next_record_goes(
+def test_rejected_record_is_not_buffered_and_does_not_affect_the_next(
     world: SimWorld, arguments: dict[str, Any], error: type[RaftlogError]
 ) -> None:
     (partition, _) = world.cluster.create(TOPIC, 2, max_message_bytes=10_000)
@@ -205,7 +205,7 @@ def test_what_send_refuses_is_not_buffered_and_the_next_record_goes(
 
 @pytest.mark.parametrize("letter", ["a", "\xe4", "\u732b", "\U0001f41f"])
 @pytest.mark.parametrize("kind", [list, iter])
-def test_names_of_headers_take_as_much_as_they_are_long(
+def test_header_names_count_toward_the_record_size_in_bytes(
     world: SimWorld, letter: str, kind: Callable[[Any], Any]
 ) -> None:
     (partition,) = world.cluster.create(TOPIC, max_message_bytes=10_000)
@@ -222,7 +222,7 @@ def test_names_of_headers_take_as_much_as_they_are_long(
     assert partition.values() == [b""]
 
 
-def test_an_open_producer_learns_how_large_records_may_be_now(world: SimWorld) -> None:
+def test_open_producer_picks_up_a_changed_record_size_limit(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC, max_message_bytes=10_000)
 
     async def work() -> None:
@@ -285,7 +285,7 @@ def test_send_batch_refuses_before_anything_is_sent(world: SimWorld) -> None:
     assert partition.values() == [b"good", None]
 
 
-def test_a_serializer_that_raises_is_about_that_record(world: SimWorld) -> None:
+def test_serializer_error_affects_only_its_record(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     def encode(value: int) -> bytes:
@@ -304,7 +304,7 @@ def test_a_serializer_that_raises_is_about_that_record(world: SimWorld) -> None:
     assert [(record.key, record.value) for record in partition.records()] == [(b"k", b"2"), (None, None)]
 
 
-def test_settings_that_make_no_sense_are_refused(world: SimWorld) -> None:
+def test_invalid_settings_are_rejected(world: SimWorld) -> None:
     async def work() -> None:
         log = world.log()
         with pytest.raises(ConfigError, match="acks=0 contradicts transactional_id"):
@@ -336,7 +336,7 @@ def test_a_thousand_producers_one_after_another_take_one_producer_id(world: SimW
         assert len(partition.state.producers) == 1
 
 
-def test_producers_at_the_same_time_have_identities_of_their_own(world: SimWorld) -> None:
+def test_concurrent_producers_have_separate_identities(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work() -> None:
@@ -351,7 +351,7 @@ def test_producers_at_the_same_time_have_identities_of_their_own(world: SimWorld
     assert partition.values() == [b"one", b"other"] * 3
 
 
-def test_a_producer_with_something_in_doubt_leaves_nothing_to_the_next(world: SimWorld) -> None:
+def test_identity_with_an_in_doubt_batch_is_not_reused(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work() -> None:
@@ -373,9 +373,7 @@ def test_a_producer_with_something_in_doubt_leaves_nothing_to_the_next(world: Si
 
 
 @pytest.mark.parametrize("kept", [0, 1])
-def test_what_a_partition_lost_of_an_earlier_producer_does_not_concern_the_next(
-    world: SimWorld, kept: int
-) -> None:
+def test_lost_records_of_an_earlier_producer_do_not_fail_the_next(world: SimWorld, kept: int) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work() -> None:
@@ -393,7 +391,7 @@ def test_what_a_partition_lost_of_an_earlier_producer_does_not_concern_the_next(
     assert world.cluster.producer_ids == 1001, "the same one, in its next epoch"
 
 
-def test_a_producer_hears_of_its_own_record_that_was_lost(world: SimWorld) -> None:
+def test_producer_is_told_when_its_own_record_was_lost(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work() -> None:
@@ -443,7 +441,7 @@ def test_a_full_buffer_blocks_and_then_raises(world: SimWorld) -> None:
     assert partition.values()[-1] == b"there is room again"
 
 
-def test_nothing_lingers_while_somebody_waits_for_room(world: SimWorld) -> None:
+def test_batches_do_not_linger_while_a_sender_waits_for_buffer_space(world: SimWorld) -> None:
     partitions = world.cluster.create(TOPIC, 8)
 
     async def work() -> float:
@@ -459,7 +457,7 @@ def test_nothing_lingers_while_somebody_waits_for_room(world: SimWorld) -> None:
     assert world.cluster.batches() < 250, "batches still fill while others are under way"
 
 
-def test_flush_tells_of_failures_that_nobody_looked_at_once(world: SimWorld) -> None:
+def test_flush_reports_unobserved_failures_once(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
     world.cluster.faults.extend([refuse(CorruptBatch("bad luck"))])
 
@@ -481,7 +479,7 @@ def test_flush_tells_of_failures_that_nobody_looked_at_once(world: SimWorld) -> 
     world.run(work())
 
 
-def test_failures_that_were_looked_at_are_not_kept_for_a_flush_that_never_comes(world: SimWorld) -> None:
+def test_observed_failures_are_freed_without_a_flush(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
     world.cluster.every_fault = refuse(CorruptBatch("bad luck"))
 
@@ -502,7 +500,7 @@ def test_failures_that_were_looked_at_are_not_kept_for_a_flush_that_never_comes(
     world.run(work())
 
 
-def test_flush_in_time_or_not(world: SimWorld) -> None:
+def test_flush_completes_or_times_out(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
     world.cluster.faults.extend([ignore])
 
@@ -518,7 +516,7 @@ def test_flush_in_time_or_not(world: SimWorld) -> None:
     world.run(work())
 
 
-def test_close_gives_up_what_does_not_get_through_in_time(world: SimWorld) -> None:
+def test_close_fails_records_that_are_not_delivered_in_time(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
     world.cluster.every_fault = ignore
 
@@ -552,7 +550,7 @@ def test_closing_the_log_flushes_every_producer_though_one_fails(world: SimWorld
 
 
 @pytest.mark.parametrize("kind", [RuntimeError, SystemExit])
-def test_callbacks_run_once_and_their_errors_stay_theirs(
+def test_callbacks_run_once_and_their_errors_are_isolated(
     world: SimWorld, caplog: pytest.LogCaptureFixture, kind: type[BaseException]
 ) -> None:
     world.cluster.create(TOPIC)
@@ -576,7 +574,7 @@ def test_callbacks_run_once_and_their_errors_stay_theirs(
     assert "not your business" in caplog.text
 
 
-def test_blocking_on_the_loop_that_has_to_deliver_is_refused(world: SimWorld) -> None:
+def test_blocking_on_the_producers_own_event_loop_is_rejected(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
 
     async def work() -> None:
@@ -593,7 +591,7 @@ def test_blocking_on_the_loop_that_has_to_deliver_is_refused(world: SimWorld) ->
 # -- at most once --------------------------------------------------------------------------------------------
 
 
-def test_acks_0_is_written_once_and_never_again(world: SimWorld) -> None:
+def test_acks_0_never_retries(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work() -> list[int]:
@@ -609,7 +607,7 @@ def test_acks_0_is_written_once_and_never_again(world: SimWorld) -> None:
     assert not partition.state.producers
 
 
-def test_acks_0_finds_the_new_leader_by_asking_now_and_then(world: SimWorld) -> None:
+def test_acks_0_finds_the_new_leader_by_refreshing_periodically(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work() -> None:

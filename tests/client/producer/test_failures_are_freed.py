@@ -54,7 +54,7 @@ async def wait(delivery: Delivery) -> None:
     ],
     ids=["result", "exception", "await", "batch"],
 )
-def test_a_failure_is_freed(
+def test_failed_record_and_caller_locals_are_garbage_collected(
     look: Callable[[Completion, Delivery], object],
 ) -> None:
     loop = asyncio.new_event_loop()

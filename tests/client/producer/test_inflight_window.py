@@ -66,7 +66,7 @@ def test_sequences_count_records_and_wrap() -> None:
     assert [send(window, 3).sequence for _ in range(2)] == [2**31 - 2, 1]
 
 
-def test_no_more_than_five_beyond_the_oldest_even_if_later_ones_are_answered() -> None:
+def test_window_allows_five_batches_from_the_oldest_unacknowledged_one() -> None:
     window = begun()
     batches = [send(window) for _ in range(5)]
     assert not window.may_send_new()
@@ -77,7 +77,7 @@ def test_no_more_than_five_beyond_the_oldest_even_if_later_ones_are_answered() -
     assert window.may_send_new()
 
 
-def test_after_a_failure_nothing_goes_until_all_are_answered_then_all_in_order() -> None:
+def test_after_a_failure_resending_waits_for_all_responses_and_keeps_the_order() -> None:
     window = begun()
     first, second, third, fourth = (send(window) for _ in range(4))
     window.acknowledged(first)
@@ -93,7 +93,7 @@ def test_after_a_failure_nothing_goes_until_all_are_answered_then_all_in_order()
     assert window.may_send_new()
 
 
-def test_doubt_once_stays() -> None:
+def test_in_doubt_batch_stays_in_doubt() -> None:
     window = begun()
     batch = send(window)
     window.refused(batch, RequestTimeout(""))
@@ -107,7 +107,7 @@ def test_doubt_once_stays() -> None:
     assert not batch.in_doubt
 
 
-def test_giving_up_breaks_the_window_and_only_what_is_certainly_not_there_moves() -> None:
+def test_after_giving_up_only_definitely_unwritten_batches_move_to_a_new_identity() -> None:
     window = begun()
     lost, refused_later, doubtful = (send(window) for _ in range(3))
     window.give_up(lost)
@@ -122,7 +122,7 @@ def test_giving_up_breaks_the_window_and_only_what_is_certainly_not_there_moves(
     assert send(window).sequence == 0
 
 
-def test_an_answer_to_an_attempt_that_was_given_up_is_stale() -> None:
+def test_response_to_an_abandoned_attempt_is_ignored() -> None:
     window = begun()
     batch = send(window)
     attempt = batch.attempt
@@ -151,13 +151,13 @@ def test_an_answer_to_an_attempt_that_was_given_up_is_stale() -> None:
         (ProducerFenced(""), True, False, False, Verdict.FAIL),
     ],
 )
-def test_what_an_error_means(
+def test_each_error_maps_to_the_right_verdict(
     error: RaftlogError, oldest: bool, broken: bool, in_doubt: bool, verdict: Verdict
 ) -> None:
     assert judge(error, oldest=oldest, broken=broken, in_doubt=in_doubt) is verdict
 
 
-def test_what_an_earlier_producer_wrote_and_the_partition_lost_is_not_this_one_s_to_tell() -> None:
+def test_sequence_gap_from_an_earlier_producer_renews_the_identity() -> None:
     window: InflightWindow[Batch] = InflightWindow()
     window.begin(Identity(7, 0), 200)
     first = send(window)
@@ -218,6 +218,6 @@ def test_whatever_fails_the_log_holds_each_batch_once_and_in_order(fates: list[s
     assert leader.log == sent
 
 
-def test_epochs_run_out() -> None:
+def test_identity_cannot_be_renewed_after_the_last_epoch() -> None:
     assert Identity(7, 0).renewed() == Identity(7, 1)
     assert Identity(7, 2**15 - 1).renewed() is None

@@ -55,7 +55,7 @@ def test_one_request_for_each_broker(world: SimWorld) -> None:
     world.run(work())
 
 
-def test_unacknowledged_ones_too(world: SimWorld, topic: list[FakePartition]) -> None:
+def test_acks_0_batches_also_share_one_request(world: SimWorld, topic: list[FakePartition]) -> None:
     async def work() -> None:
         async with world.log() as log, log.producer(linger_ms=0, acks=0) as producer:
             await everywhere(producer)
@@ -69,7 +69,7 @@ def test_unacknowledged_ones_too(world: SimWorld, topic: list[FakePartition]) ->
     world.run(work())
 
 
-def test_a_batch_that_is_not_settled_holds_no_other(world: SimWorld) -> None:
+def test_unresolved_batch_does_not_delay_the_others(world: SimWorld) -> None:
     held: list[tuple[FakeBroker, FakePartition, memoryview, Answer]] = []
 
     def hold(broker: FakeBroker, at: FakePartition, payload: memoryview, reply: Answer) -> None:
@@ -95,7 +95,7 @@ def test_a_batch_that_is_not_settled_holds_no_other(world: SimWorld) -> None:
 
 @pytest.mark.parametrize("name", FAULTS)
 @pytest.mark.parametrize("position", range(4))
-def test_what_befalls_one_batch_of_a_request_neither_loses_nor_doubles_any(
+def test_fault_in_one_batch_of_a_request_causes_no_loss_or_duplicate(
     world: SimWorld, topic: list[FakePartition], name: str, position: int
 ) -> None:
     async def work() -> None:
@@ -110,7 +110,7 @@ def test_what_befalls_one_batch_of_a_request_neither_loses_nor_doubles_any(
     assert [partition.state.next_offset for partition in topic] == [3] * PARTITIONS
 
 
-def test_one_that_expires_fails_alone(world: SimWorld) -> None:
+def test_expired_batch_fails_alone(world: SimWorld) -> None:
     async def work() -> None:
         async with (
             world.log() as log,
@@ -149,7 +149,7 @@ NONSENSE = {
 
 
 @pytest.mark.parametrize("name", NONSENSE)
-def test_an_answer_that_makes_no_sense_ends_the_connection_and_the_batches_go_again(
+def test_malformed_response_closes_the_connection_and_the_batches_are_resent(
     world: SimWorld, topic: list[FakePartition], name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     produce = FakeBroker._produce
@@ -175,7 +175,7 @@ def test_an_answer_that_makes_no_sense_ends_the_connection_and_the_batches_go_ag
     assert [partition.state.next_offset for partition in topic] == [2] * PARTITIONS
 
 
-def test_whoever_closes_the_producer_at_one_answer_does_not_break_the_others(
+def test_closing_the_producer_on_one_response_does_not_break_the_others(
     world: SimWorld, topic: list[FakePartition]
 ) -> None:
     async def work() -> None:

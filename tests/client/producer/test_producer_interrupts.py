@@ -66,7 +66,7 @@ def world() -> Iterator[RealWorld]:
     made.close()
 
 
-def test_an_exception_at_any_step_of_a_producer_leaves_it_whole(world: RealWorld) -> None:
+def test_exception_at_any_step_leaves_the_producer_usable(world: RealWorld) -> None:
     (partition,) = world.cluster.topics[TOPIC]
     Run(world, -1)()
     promised: set[bytes] = set()
@@ -87,7 +87,7 @@ def test_an_exception_at_any_step_of_a_producer_leaves_it_whole(world: RealWorld
 
 
 @pytest.mark.parametrize("call", ["send", "flush", "close"])
-def test_a_signal_handler_uses_the_producer_in_which_its_thread_stands(world: RealWorld, call: str) -> None:
+def test_signal_handler_can_use_the_producer_that_it_interrupted(world: RealWorld, call: str) -> None:
     (partition,) = world.cluster.topics[TOPIC]
     Run(world, -1)()
     promised: set[bytes] = set()
@@ -106,7 +106,7 @@ def test_a_signal_handler_uses_the_producer_in_which_its_thread_stands(world: Re
 
 
 @pytest.mark.slow
-def test_an_exception_at_any_step_of_a_transaction_leaves_all_of_it_or_nothing() -> None:
+def test_exception_at_any_step_keeps_a_transaction_atomic() -> None:
     """The producer can run the next transaction, and every committed record is in the log."""
     with LocalCluster(brokers=1) as cluster:
         log = cluster.log
@@ -138,7 +138,7 @@ def test_an_exception_at_any_step_of_a_transaction_leaves_all_of_it_or_nothing()
 
 
 @pytest.mark.slow
-def test_a_signal_handler_uses_the_log_that_its_thread_uses_for_the_first_time(world: RealWorld) -> None:
+def test_signal_handler_can_use_a_log_whose_first_use_it_interrupted(world: RealWorld) -> None:
     """A thread that is interrupted during its first use of a Log can also use that Log again."""
 
     def use(log: Log) -> None:

@@ -26,7 +26,7 @@ def world() -> Iterator[RealWorld]:
     made.close()
 
 
-def test_what_a_dropped_producer_was_given_is_delivered(world: RealWorld) -> None:
+def test_records_of_a_dropped_producer_are_delivered(world: RealWorld) -> None:
     """A function creates a Log and a producer, sends a record, and returns without closing either."""
     (partition,) = world.do(world.cluster.create, TOPIC)
 
@@ -113,7 +113,7 @@ def test_a_callback_sends_a_batch_to_a_topic_that_was_not_used_before(world: Rea
     assert other.values() == [b"0", b"1", b"2", b"3"]
 
 
-def test_what_has_no_end_fills_no_memory(world: RealWorld) -> None:
+def test_endless_iterables_do_not_exhaust_memory(world: RealWorld) -> None:
     (partition,) = world.do(world.cluster.create, TOPIC)
     value = bytes(60_000)
     with world.log.producer(buffer_bytes=1 << 20, compression="none") as producer:
@@ -148,7 +148,7 @@ def test_what_has_no_end_fills_no_memory(world: RealWorld) -> None:
 
 
 @pytest.mark.parametrize("by", ["gevent", "eventlet"])
-def test_threads_that_are_none_are_refused_at_once(world: RealWorld, by: str) -> None:
+def test_monkey_patched_green_threads_are_rejected_immediately(world: RealWorld, by: str) -> None:
     program = f"""
 import _thread, sys
 def start_new_thread(*_): raise AssertionError("a greenlet")

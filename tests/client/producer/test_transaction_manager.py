@@ -67,7 +67,7 @@ def test_a_transaction_commits_at_the_end_of_with() -> None:
         assert world.read(OTHER) == [b"0", b"1", b"2"]
 
 
-def test_an_exception_aborts_and_goes_on() -> None:
+def test_exception_aborts_the_transaction_and_propagates() -> None:
     with TransactionWorld() as world:
 
         async def work() -> None:
@@ -85,7 +85,7 @@ def test_an_exception_aborts_and_goes_on() -> None:
         assert b"a" in world.read(isolation="read_uncommitted")
 
 
-def test_what_is_refused() -> None:
+def test_invalid_uses_of_transactions_are_rejected() -> None:
     with TransactionWorld() as world:
 
         async def work() -> None:
@@ -144,7 +144,7 @@ def test_several_partitions_are_enlisted_at_once(monkeypatch: pytest.MonkeyPatch
         )
 
 
-def test_what_was_usual_and_is_gone_costs_nothing(
+def test_deleting_a_previously_used_topic_does_not_slow_the_next_transaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with TransactionWorld() as world:
@@ -230,7 +230,7 @@ def test_offsets_are_committed_with_the_transaction_or_not_at_all() -> None:
         assert world.read() == [b"%d" % number for number in range(4)]
 
 
-def test_a_consumer_that_fell_out_of_its_group_commits_nothing() -> None:
+def test_consumer_expelled_from_its_group_commits_nothing() -> None:
     with TransactionWorld() as world:
         world.run(world.produce(OTHER, 3))
 
@@ -260,7 +260,7 @@ def test_a_consumer_that_fell_out_of_its_group_commits_nothing() -> None:
 
 
 @pytest.mark.parametrize("touched", [False, True])
-def test_whoever_opens_the_id_fences_the_producer_before(touched: bool) -> None:
+def test_new_producer_with_the_same_transactional_id_fences_the_previous_one(touched: bool) -> None:
     with TransactionWorld() as world:
 
         async def work() -> None:
@@ -338,7 +338,7 @@ def test_each_transaction_is_aborted_within_a_second_of_its_timeout() -> None:
 
 
 @pytest.mark.parametrize("early_ms", [-40, -10, 0, 10, 40])
-def test_timeout_against_commit_has_one_outcome(early_ms: int) -> None:
+def test_race_between_timeout_and_commit_has_one_outcome(early_ms: int) -> None:
     """The timeout scan runs either just before or just after the commit."""
     with TransactionWorld(seed=100 + early_ms) as world:
 
@@ -399,7 +399,7 @@ def test_the_client_dies_at_any_step_and_its_successor_goes_on(delay_ms: int) ->
 
 @pytest.mark.slow_cases("20")
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
-def test_the_coordinator_dies_at_any_step_and_nothing_is_seen_of_it(delay_ms: int) -> None:
+def test_coordinator_crash_at_any_step_is_invisible_to_the_producer(delay_ms: int) -> None:
     with TransactionWorld(seed=delay_ms + 50) as world:
         world.run(world.commit_once())
 
@@ -424,7 +424,7 @@ def test_the_coordinator_dies_at_any_step_and_nothing_is_seen_of_it(delay_ms: in
 
 
 @pytest.mark.parametrize("heard", [True, False], ids=["answer lost", "request lost"])
-def test_a_commit_without_an_answer_is_in_doubt_until_it_is_asked_again(heard: bool) -> None:
+def test_commit_without_a_response_is_in_doubt_until_it_is_retried(heard: bool) -> None:
     """Pulsar issue 19744 (mistake 15): a completed transaction must be remembered, so that a retry of its
     commit succeeds.
     """
@@ -526,7 +526,7 @@ def test_mistake_8_a_batch_in_doubt_is_not_sent_again_under_another_epoch(
         assert world.read(isolation="read_uncommitted").count(b"b") == 0
 
 
-def test_mistake_18_a_batch_given_up_leaves_its_bytes_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mistake_18_an_expired_batch_does_not_have_its_buffer_reused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Kafka issue 21065: an expired batch's buffer was reused while in flight, and a record appeared in
     another topic.
 
@@ -603,7 +603,7 @@ def test_a_producer_that_is_closed_aborts_what_is_open() -> None:
         assert world.read() == [b"1"] * PARTITIONS
 
 
-def test_identities_go_on_from_transaction_to_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_transaction_keeps_the_producer_id_and_bumps_the_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each transaction has its own epoch (KIP-890), and its sequence numbers start at 0."""
     with TransactionWorld() as world:
         asked = spy_on_calls(world, monkeypatch)

@@ -95,7 +95,7 @@ def test_threads_share_a_queue(log: Log) -> None:
 
 
 @pytest.mark.slow
-def test_whoever_is_interrupted_loses_no_task(log: Log) -> None:
+def test_interrupt_at_any_point_loses_no_task(log: Log) -> None:
     log.create_topic("interrupts")
     number = 0
 
@@ -171,7 +171,7 @@ class Together(deque[Any]):
         self._both.wait(PATIENCE_S)
 
 
-def test_the_loop_hears_of_tasks_that_end_at_the_same_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_io_loop_is_notified_of_tasks_that_finish_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[Any] = []
     core = QueueCore(cast(Any, None), "both", QueueConfig(), calls.append)
     monkeypatch.setattr(core, "_pending_outcomes", Together())
@@ -184,7 +184,7 @@ def test_the_loop_hears_of_tasks_that_end_at_the_same_time(monkeypatch: pytest.M
     assert calls, "the loop collects the notes"
 
 
-def test_the_loop_is_woken_once_for_all_tasks_that_are_done_within_a_while(
+def test_io_loop_is_woken_once_for_tasks_that_finish_close_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It would take the interpreter from the thread that works on them."""
@@ -202,7 +202,7 @@ def test_the_loop_is_woken_once_for_all_tasks_that_are_done_within_a_while(
     assert len(calls) == 2
 
 
-def test_threads_that_begin_during_an_outage_wait_as_long_as_they_like(
+def test_threads_started_during_an_outage_wait_for_their_own_timeouts(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("raftlog.client.queue.core.MIN_OPEN_TIMEOUT_S", 0.0)
@@ -217,7 +217,7 @@ def test_threads_that_begin_during_an_outage_wait_as_long_as_they_like(
         assert iterating.result(PATIENCE_S) == []
 
 
-def test_wrong_arguments_are_named(log: Log) -> None:
+def test_invalid_arguments_are_named_in_the_error(log: Log) -> None:
     log.create_topic("wrong")
     soon: Any = "soon"
     with log.queue("wrong") as queue:
@@ -241,7 +241,7 @@ def test_a_leader_is_told_the_term_of_the_newest_task(monkeypatch: pytest.Monkey
     assert told == [(0, Runs([(5, 7), (10, 11)]), 3)]
 
 
-def test_a_worker_that_waits_for_a_processor_takes_many_tasks_at_once(
+def test_cpu_starved_worker_still_fetches_tasks_in_large_chunks(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """How long its thread takes to begin says nothing about its tasks."""
@@ -265,7 +265,7 @@ def test_a_worker_that_waits_for_a_processor_takes_many_tasks_at_once(
     assert waits < 100
 
 
-def test_a_thread_whose_wait_has_ended_is_woken_the_next_time(log: Log) -> None:
+def test_tasks_that_arrive_after_a_wait_timed_out_wake_the_next_wait(log: Log) -> None:
     """Its tasks came when it had given up."""
     log.create_topic("late")
     with log.queue("late") as queue:
@@ -278,9 +278,7 @@ def test_a_thread_whose_wait_has_ended_is_woken_the_next_time(log: Log) -> None:
         assert len(receiver.chunk.tasks) == 1
 
 
-def test_an_error_of_the_queue_itself_reaches_whoever_waits(
-    log: Log, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_queue_error_is_raised_in_waiting_threads(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     log.create_topic("broken")
     with log.queue("broken") as queue:
         monkeypatch.setattr(queue._core, "collect", lambda: 1 / 0)

@@ -17,7 +17,7 @@ def world() -> Iterator[QueueWorld]:
         yield world
 
 
-def test_tasks_of_new_partitions_are_done_by_workers_that_run(world: QueueWorld) -> None:
+def test_running_workers_process_tasks_of_added_partitions(world: QueueWorld) -> None:
     """Their leaders give them out before the workers know that there are more partitions."""
     done: list[bytes] = []
 
@@ -44,7 +44,7 @@ def test_tasks_of_new_partitions_are_done_by_workers_that_run(world: QueueWorld)
     assert sorted(done) == sorted([b"first", *(b"%d" % each for each in range(8))])
 
 
-def test_a_queue_goes_on_when_its_topic_is_created_again(world: QueueWorld) -> None:
+def test_queue_continues_when_its_topic_is_recreated(world: QueueWorld) -> None:
     done: list[bytes] = []
 
     async def serve() -> None:

@@ -55,7 +55,7 @@ def values(found):
     return [each.value for each in found]
 
 
-def test_letters_are_listed_retried_and_removed_one_by_one():
+def test_dead_letters_are_listed_retried_and_removed_individually():
     with QueueWorld(1) as world:
         assert dead(world) == retry(world) == []
         ids = fail(world, b"a", b"b", b"c", b"d", key=b"k", headers=[("by", b"me")], delay=1)
@@ -84,7 +84,7 @@ def test_letters_are_listed_retried_and_removed_one_by_one():
         assert not queue.keeps
 
 
-def test_what_an_earlier_release_has_revived_stays_so():
+def test_dead_letters_revived_by_an_earlier_release_are_not_retried_again():
     async def revive_as_group(log):
         async with log.process(DEAD, TOPIC, group=f"{TOPIC}.revive", fn=revived, until="end") as work:
             await work.wait()
@@ -101,7 +101,7 @@ def test_what_an_earlier_release_has_revived_stays_so():
         assert values(world.read(TOPIC)) == [b"a", b"b", b"c", b"d"]
 
 
-def test_several_at_a_time_retry_each_letter_once_while_a_broker_dies(monkeypatch):
+def test_concurrent_retries_revive_each_dead_letter_once_while_a_broker_dies(monkeypatch):
     monkeypatch.setattr(browsing, "PAGE_RECORDS", 3)
     letters = [b"%02d" % each for each in range(20)]
 
@@ -151,7 +151,7 @@ def test_an_interrupted_retry_is_completed_by_the_next(is_killed, moment):
         assert dead(world) == []
 
 
-def test_aborted_letters_are_none():
+def test_aborted_records_are_not_dead_letters():
     async def abort(log):
         async with log.producer(transactional_id="t") as producer:
             with suppress(TransactionAborted):
@@ -167,7 +167,7 @@ def test_aborted_letters_are_none():
         assert retry(world, ["0:1"])[0].refusal
 
 
-def test_a_letter_that_cannot_be_a_task_stays_dead_and_holds_up_no_others():
+def test_dead_letter_that_cannot_be_requeued_stays_and_blocks_no_others():
     def left_out(offset):
         why = {"topic": TOPIC, "partition": "0", "offset": str(offset), "left_out": "9 bytes"}
         return None, [(f"dead.{name}", each.encode()) for name, each in why.items()]
@@ -181,7 +181,7 @@ def test_a_letter_that_cannot_be_a_task_stays_dead_and_holds_up_no_others():
         assert [each.id for each in dead(world)] == ["0:1", "0:3"]
 
 
-def test_letters_of_several_partitions_and_deleted_ones():
+def test_dead_letters_are_listed_across_partitions_without_deleted_ones():
     async def use(log):
         await log.create_topic("failed", partitions=2)
         async with log.producer() as producer:

@@ -76,7 +76,7 @@ def test_a_worker_that_is_paused_while_it_waits_keeps_nothing(world):
     assert (ann, bob) == ([], [b"only"])
 
 
-def test_a_paused_worker_goes_on_with_what_nobody_has_taken(world):
+def test_resumed_worker_continues_with_tasks_that_no_other_worker_took(world):
     done = []
     start(world, "ann", done, seconds=10)
     world.loop.run_for(1)
@@ -92,7 +92,7 @@ def test_a_paused_worker_goes_on_with_what_nobody_has_taken(world):
     assert done == [b"only"]
 
 
-def test_a_broker_that_stands_still_takes_nothing_from_who_has_begun(world):
+def test_paused_brokers_do_not_revoke_a_started_task(world):
     done, leader = [], f"broker-{world.leader()}"
     start(world, "ann", done, seconds=20)
     world.loop.run_for(1)
@@ -114,7 +114,7 @@ async def put_one(world):
         await queue.put(b"only")
 
 
-def test_a_killed_worker_has_had_no_attempt_at_what_it_had_only_fetched(world):
+def test_prefetched_tasks_of_a_killed_worker_do_not_lose_an_attempt(world):
     fill(world, 300)
     done = []
     start(world, "ann", done, seconds=0.006)
@@ -143,7 +143,7 @@ def start_pool(world, size, seconds):
 
 
 @pytest.mark.parametrize("size", [4, 100])
-def test_a_pool_takes_what_it_works_on_and_a_small_backlog(world, size):
+def test_pool_holds_only_its_running_tasks_and_a_small_backlog(world, size):
     fill(world, 2_000)
     done = start_pool(world, size, 5.0)
     for _ in range(4):
@@ -205,7 +205,7 @@ def test_short_tasks_are_done_once_while_leaders_change(world):
     assert Counter(Counter(done).values()) == {1: 900}
 
 
-def test_a_task_of_a_leader_that_its_worker_did_not_know_is_done_once():
+def test_task_from_a_newly_elected_leader_is_done_once():
     with QueueWorld(3, partitions=3, latency=(0.0001, 0.0002)) as world:
         done = []
         for name in ("ann", "bob"):
@@ -218,7 +218,7 @@ def test_a_task_of_a_leader_that_its_worker_did_not_know_is_done_once():
         assert done == [b"once"]
 
 
-def test_a_task_that_takes_long_to_reach_any_worker_begins(world):
+def test_task_that_is_slow_to_transfer_still_starts(world):
     done = []
     for name in ("ann", "bob"):
         start(world, name, done)

@@ -35,7 +35,7 @@ def log() -> Iterator[Log]:
 @pytest.mark.parametrize(
     ("end", "moment"), [*((end, "at-once") for end in ENDS), ("large", "prepared"), ("dead", "begun")]
 )
-def test_a_program_that_closes_nothing_delivers(log: Log, end: str, moment: str) -> None:
+def test_outcomes_are_delivered_even_if_the_program_closes_nothing(log: Log, end: str, moment: str) -> None:
     topic, (finish, state) = f"{end}-{moment}", ENDS[end]
 
     async def main() -> None:

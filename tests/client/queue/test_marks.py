@@ -87,7 +87,9 @@ def blocked_loop(cluster):
     ("hanging", "brokers", "tls"),
     [(blocked_loop, 1, False), pytest.param(paused_process, 3, True, marks=pytest.mark.slow)],
 )
-def test_the_rest_of_a_chunk_goes_to_others_and_nothing_is_done_twice(monkeypatch, hanging, brokers, tls):
+def test_hung_workers_unstarted_tasks_are_redelivered_and_none_is_done_twice(
+    monkeypatch, hanging, brokers, tls
+):
     monkeypatch.setattr(
         receiver.TaskReceiver, "chunk_size", property(lambda self: self.wanted)
     )  # on any machine
@@ -152,7 +154,7 @@ def test_a_silent_worker_keeps_what_it_has_marked_as_begun(world):
     assert (held(world), world.finished()) == ([2, 3], 2)
 
 
-def test_of_a_killed_worker_only_the_begun_task_has_had_an_attempt(world):
+def test_only_the_started_task_of_a_killed_worker_loses_an_attempt(world):
     take_and_mark(world, (0, []), (1, [0]))
     world.kill("silent")
     wait(world, 2)
@@ -160,7 +162,7 @@ def test_of_a_killed_worker_only_the_begun_task_has_had_an_attempt(world):
     assert list(world.replica(world.leader()).machine.queues.queue("workers").returned) == [1]
 
 
-def test_marks_finish_nothing_while_a_cut_is_made(world):
+def test_marks_finish_no_task_while_an_archive_cut_is_in_progress(world):
     take_and_mark(world, (0, []), (NO_TASK, [0]))
     part = world.cluster.brokers[world.leader()].cut_participant
     part.is_held = True
@@ -171,7 +173,7 @@ def test_marks_finish_nothing_while_a_cut_is_made(world):
     assert world.finished() == 1
 
 
-def test_marks_of_tasks_that_the_worker_does_not_have_leave_nothing(world):
+def test_marks_for_tasks_the_worker_does_not_hold_are_bounded_and_discarded(world):
     take_and_mark(
         world, *((each, [-each, 2**63 + each]) for each in range(10, 3 * task_queues._MARKS_MAX, 5))
     )
@@ -182,7 +184,7 @@ def test_marks_of_tasks_that_the_worker_does_not_have_leave_nothing(world):
     assert (held(world), world.finished(), session.marks, session.done) == ([], 0, {}, {})
 
 
-def test_a_task_that_was_lost_after_its_end_is_not_marked_as_done():
+def test_finished_task_whose_lease_was_lost_is_not_marked_as_done():
     async def run():
         sent = []
         cluster = SimpleNamespace(runtime=SimpleNamespace(clock_s=float))

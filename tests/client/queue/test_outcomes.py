@@ -120,7 +120,7 @@ def test_each_result_is_in_the_topic_once_whatever_happens_to_leaders(world, fau
     assert Counter(Counter(each.key for each in world.read(RESULTS)).values()) == {1: 200}
 
 
-def test_a_task_runs_until_its_result_can_be_read(world, monkeypatch):
+def test_task_counts_as_running_until_its_result_is_readable(world, monkeypatch):
     async def refuse(*_):
         raise Busy("not now")
 
@@ -137,7 +137,7 @@ def test_a_task_runs_until_its_result_can_be_read(world, monkeypatch):
     assert results_of(world, [first, second]) == [b"aa", b"bb"]
 
 
-def test_results_go_on_in_a_topic_that_was_deleted(world):
+def test_results_are_still_written_after_their_topic_is_deleted(world):
     start_doubling(world)
     for value in (b"a", b"b", b"c"):
         ids = world.put(value)
@@ -148,7 +148,7 @@ def test_results_go_on_in_a_topic_that_was_deleted(world):
             on_queue(world, lambda queue: queue.create())
 
 
-def test_a_result_that_its_topic_does_not_take_is_a_failure_of_that_task_alone(world):
+def test_rejected_result_fails_only_its_own_task(world):
     on_log(world, lambda log: log.create_topic(RESULTS, 1, config={"max_message_bytes": 2_000}))
     small, large = on_queue(world, lambda queue: queue.put_many([b"a", bytes(5_000)]))
     start_doubling(world)
@@ -157,7 +157,7 @@ def test_a_result_that_its_topic_does_not_take_is_a_failure_of_that_task_alone(w
         results_of(world, [large])
 
 
-def test_a_status_tells_all_ends_apart(world):
+def test_status_distinguishes_all_outcomes(world):
     async def use(queue):
         ids = [await queue.put(value) for value in (b"done", b"nothing", b"failed", b"running")]
         ids += [
@@ -250,7 +250,7 @@ def test_without_results_there_is_no_topic_for_them(world):
     assert len(world.read(f"{TOPIC}.dead")) == 1
 
 
-def test_a_task_with_an_id_exists_once(world):
+def test_task_with_a_custom_id_is_enqueued_only_once(world):
     async def put_all(queue):
         return await asyncio.gather(*(queue.put(b"%d" % n, id=name) for n, name in enumerate(names * 2)))
 
@@ -277,7 +277,7 @@ def test_a_task_with_an_id_exists_once(world):
     assert on_queue(world, use) == 0
 
 
-def test_an_id_is_known_with_more_partitions_and_another_key(world):
+def test_custom_id_is_deduplicated_despite_added_partitions_or_another_key(world):
     for number in range(6):
         world.put(b"first", id=f"id-{number}")
     on_log(world, lambda log: log.add_partitions(TOPIC, 4, allow_key_reorder=True))
@@ -286,7 +286,7 @@ def test_an_id_is_known_with_more_partitions_and_another_key(world):
     assert [each.value for each in world.read(TOPIC)] == [b"first"] * 6
 
 
-def test_an_id_is_known_for_as_long_as_its_task_waits():
+def test_custom_id_is_remembered_while_its_task_waits():
     with QueueWorld(1, config=BrokerConfig(producer_expiry_ms=60_000)) as world:
         world.put(b"reminder", id="reminder", delay=86_400)
         world.put(b"done", id="done")
@@ -301,7 +301,7 @@ def test_an_id_is_known_for_as_long_as_its_task_waits():
         assert [each.value for each in world.read(TOPIC)] == [b"reminder", b"done", b"done again"]
 
 
-def test_no_id_pushes_out_that_of_a_task_that_waits(world, monkeypatch):
+def test_new_ids_do_not_evict_the_id_of_a_waiting_task(world, monkeypatch):
     monkeypatch.setattr(PartitionState, "PRODUCERS_MAX", 5)
     monkeypatch.setattr(custom_task_ids, "_IN_FLIGHT_HEADROOM", 1)
     for number in range(5):
@@ -314,7 +314,7 @@ def test_no_id_pushes_out_that_of_a_task_that_waits(world, monkeypatch):
 
 
 @pytest.mark.parametrize("own_ids_only", [True, False])
-def test_one_task_that_waits_keeps_its_id_and_no_other(monkeypatch, own_ids_only):
+def test_waiting_task_keeps_its_id_without_blocking_the_eviction_of_others(monkeypatch, own_ids_only):
     monkeypatch.setattr(PartitionState, "PRODUCERS_MAX", 6)
     monkeypatch.setattr(custom_task_ids, "_IN_FLIGHT_HEADROOM", 1)
     monkeypatch.setattr(custom_task_ids, "_EVICTION_LOOKAHEAD", 3)
@@ -328,7 +328,7 @@ def test_one_task_that_waits_keeps_its_id_and_no_other(monkeypatch, own_ids_only
         assert [each.value for each in world.read(TOPIC)] == [b"reminder", *[b"x"] * 8]
 
 
-def test_results_that_are_refused_keep_no_other_task_from_ending(monkeypatch):
+def test_rejected_results_do_not_block_other_tasks(monkeypatch):
     def refuse(*_):
         raise PermissionDenied("you may not write results")
 

@@ -76,7 +76,9 @@ def test_a_program_that_closes_nothing_delivers_its_last_result(log: Log, pickle
         assert queue.result(task_id, PATIENCE_S) == b"thumbnail"
 
 
-def test_a_consumer_and_a_producer_that_are_garbage_with_their_log_end_well(log: Log, pickled: str) -> None:
+def test_consumer_and_producer_garbage_collected_with_their_log_shut_down_cleanly(
+    log: Log, pickled: str
+) -> None:
     program = """
 from raftlog import Log
 def main():
@@ -116,7 +118,7 @@ os._exit(0)
             os.write(worker.stdin.fileno(), b"the child still reads this")
 
 
-def test_a_loop_of_ones_own_gives_its_task_back_after_sigterm(log: Log, pickled: str) -> None:
+def test_hand_written_worker_loop_releases_its_task_after_sigterm(log: Log, pickled: str) -> None:
     program = """
 import signal
 queue = connect().queue("own")

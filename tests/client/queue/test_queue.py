@@ -59,7 +59,7 @@ def test_many_tasks_are_done_once_by_several_workers(world: QueueWorld) -> None:
 
 
 @pytest.mark.slow
-def test_a_long_task_keeps_nobody_waiting(world: QueueWorld) -> None:
+def test_long_task_does_not_block_other_tasks(world: QueueWorld) -> None:
     world.put(b"long", *(b"%d" % each for each in range(20)))
     done: list[bytes] = []
 
@@ -106,7 +106,7 @@ def test_short_tasks_do_not_wait_behind_a_long_one(world: QueueWorld) -> None:
     assert done.count(b"long") == 1
 
 
-def test_a_worker_without_tasks_says_at_once_how_the_last_one_ended(world: QueueWorld) -> None:
+def test_idle_worker_reports_its_last_outcome_immediately(world: QueueWorld) -> None:
     """Else its acknowledgement is written when the next task comes, which then waits for the disk."""
     done: list[float] = []
 
@@ -124,7 +124,7 @@ def test_a_worker_without_tasks_says_at_once_how_the_last_one_ended(world: Queue
         assert now(world) - done[-1] < outcomes.ACK_LINGER_S
 
 
-def test_a_killed_worker_s_task_is_with_another_after_a_second(world: QueueWorld) -> None:
+def test_task_of_a_killed_worker_is_redelivered_after_a_second(world: QueueWorld) -> None:
     world.put(b"a")
     begun: list[tuple[str, int, float]] = []
 
@@ -229,7 +229,7 @@ def test_a_task_that_may_have_killed_its_worker_is_a_suspect(world: QueueWorld) 
     assert seen == [(1, False), (2, True), (3, False)]
 
 
-def test_a_task_goes_back_for_a_while_or_to_other_dead_letters(world: QueueWorld) -> None:
+def test_task_can_be_released_with_a_delay_or_sent_to_another_dead_letter_topic(world: QueueWorld) -> None:
     (task_id,) = world.put(b"a")
 
     async def use() -> None:
@@ -252,7 +252,7 @@ def test_a_task_goes_back_for_a_while_or_to_other_dead_letters(world: QueueWorld
     assert [letter.value for letter in world.read("elsewhere")] == [b"a"]
 
 
-def test_results_reach_whoever_asks(world: QueueWorld) -> None:
+def test_results_can_be_read_by_any_client(world: QueueWorld) -> None:
     ids = world.put(*(b"%d" % each for each in range(30)))
 
     async def double() -> None:
@@ -303,7 +303,7 @@ def test_a_result_behind_an_open_transaction_is_waited_for(world: QueueWorld) ->
     world.run(use())
 
 
-def test_a_worker_that_dies_amid_its_transaction_holds_nobody_up(
+def test_worker_that_dies_in_a_transaction_does_not_block_the_queue(
     world: QueueWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ids = world.put(*(b"%d" % each for each in range(20)))
@@ -357,7 +357,7 @@ def test_values_and_results_are_objects_with_a_serde(world: QueueWorld) -> None:
     assert letter.value == b'{"numbers":[]}'
 
 
-def test_a_batch_with_a_wrong_value_puts_nothing(world: QueueWorld) -> None:
+def test_batch_with_an_invalid_value_enqueues_nothing(world: QueueWorld) -> None:
     async def use() -> None:
         async with world.log("main") as log, log.queue(TOPIC) as queue:
             with pytest.raises(InvalidRecord, match="a task must be bytes, got int"):
@@ -517,7 +517,7 @@ def test_work_goes_on_when_leaders_change(world: QueueWorld) -> None:
     assert len(done) == 60, "each of them once"
 
 
-def test_no_leader_hears_that_a_worker_has_what_it_has_given_back(world: QueueWorld) -> None:
+def test_worker_does_not_claim_a_task_that_it_has_released(world: QueueWorld) -> None:
     """It could take the claim for newer than the return."""
     world.put(*(b"%d" % each for each in range(9)))
 
@@ -560,7 +560,7 @@ def test_a_broker_that_hangs_holds_up_its_own_tasks_only(world: QueueWorld) -> N
     assert max(pauses) < 5
 
 
-def test_what_nobody_can_do_is_refused(world: QueueWorld) -> None:
+def test_invalid_queue_operations_are_rejected(world: QueueWorld) -> None:
     (task_id,) = world.put(b"a")
 
     async def misuse() -> None:
@@ -593,7 +593,9 @@ def test_what_nobody_can_do_is_refused(world: QueueWorld) -> None:
     world.run(misuse())
 
 
-def test_a_forgotten_task_is_tried_again(world: QueueWorld, caplog: pytest.LogCaptureFixture) -> None:
+def test_task_dropped_without_being_settled_is_retried(
+    world: QueueWorld, caplog: pytest.LogCaptureFixture
+) -> None:
     world.put(b"a")
     seen: list[int] = []
 
@@ -611,7 +613,7 @@ def test_a_forgotten_task_is_tried_again(world: QueueWorld, caplog: pytest.LogCa
 
 
 @pytest.mark.slow
-def test_a_task_that_its_worker_gets_again_at_once_is_its_own(world: QueueWorld) -> None:
+def test_task_redelivered_to_the_same_worker_stays_with_that_worker(world: QueueWorld) -> None:
     world.put(b"a")
     begun: list[tuple[str, int]] = []
 
@@ -801,7 +803,7 @@ def test_the_size_is_right_while_leaders_change(world: QueueWorld) -> None:
     assert world.run(watch(), "watcher") == {30}
 
 
-def test_many_tasks_are_given_back_in_several_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_tasks_are_released_in_several_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outcomes, "RANGES_MAX", 7)
     monkeypatch.setattr(outcomes, "ITEMS_MAX", 20)
     count, told = 120, list[int]()
@@ -866,6 +868,6 @@ def test_a_delay_may_have_a_unit(world):
 
 
 @pytest.mark.parametrize("given", [("abc",), ({"a": 1},), (["a", "b"], "xy")])
-def test_one_text_is_not_many_tasks(world, given):
+def test_single_string_is_not_treated_as_many_tasks(world, given):
     with pytest.raises(InvalidRecord, match="must be a list"):
         world.use(lambda log: log.queue(TOPIC, serde=serde.json).put_many(*given))

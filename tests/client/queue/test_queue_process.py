@@ -107,7 +107,7 @@ def test_each_result_is_there_once_when_workers_are_killed(world: QueueWorld) ->
     assert sorted(each.value for each in world.read(OUT)) == sorted(b"%d" % each * 2 for each in range(count))
 
 
-def test_what_keeps_failing_becomes_a_dead_letter(world: QueueWorld) -> None:
+def test_record_that_keeps_failing_becomes_a_dead_letter(world: QueueWorld) -> None:
     world.put(b"good", b"bad")
 
     async def work(record: Record) -> bytes:
@@ -123,7 +123,7 @@ def test_what_keeps_failing_becomes_a_dead_letter(world: QueueWorld) -> None:
 
 
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
-def test_results_and_failures_reach_whoever_asks(world: QueueWorld, semantics: str) -> None:
+def test_results_and_failures_can_be_read_by_any_client(world: QueueWorld, semantics: str) -> None:
     ids = world.put(b"good", b"bad", b"quiet")
 
     async def work(record: Any) -> bytes:

@@ -9,7 +9,7 @@ from raftlog.state.metadata import FEATURE_LEVEL_MAX, MetadataState
 from tests.client.queue.queue_world import TOPIC, QueueWorld
 
 
-def test_queues_begin_with_their_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queues_work_only_after_the_feature_level_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MetadataState, "level_max", 5)
     with QueueWorld(3) as world:
         assert world.image.feature_level == 5

@@ -45,7 +45,7 @@ def what_is_left(world: QueueWorld) -> list[bytes]:
 
 @pytest.mark.parametrize("after_s", [0.0, pytest.param(1.0, marks=pytest.mark.slow), 15.0])
 @pytest.mark.parametrize("end", ["done", "result", "dead letter", "transaction"])
-def test_the_late_end_of_a_task_ends_none_of_the_new_topic(
+def test_late_settlement_does_not_finish_a_task_of_the_recreated_topic(
     world: QueueWorld, end: str, after_s: float
 ) -> None:
     world.put(b"old")
@@ -70,7 +70,7 @@ def test_the_late_end_of_a_task_ends_none_of_the_new_topic(
     assert what_is_left(world) == [b"new"]
 
 
-def test_a_worker_goes_on_with_the_new_topic(world: QueueWorld) -> None:
+def test_worker_continues_with_the_recreated_topic(world: QueueWorld) -> None:
     """It hears of the deletion when the next topic is there."""
     done: list[bytes] = []
     serving = world.start("ann", work(world.log("ann"), done, stop=2))
@@ -84,7 +84,7 @@ def test_a_worker_goes_on_with_the_new_topic(world: QueueWorld) -> None:
     assert done == [b"old", b"new"]
 
 
-def test_a_worker_is_told_when_there_is_no_new_topic(world: QueueWorld) -> None:
+def test_worker_gets_an_error_if_the_topic_is_not_recreated(world: QueueWorld) -> None:
     async def use() -> None:
         async with world.log("main") as log, log.queue(TOPIC) as queue:
             taking = asyncio.ensure_future(queue.take())
@@ -97,7 +97,7 @@ def test_a_worker_is_told_when_there_is_no_new_topic(world: QueueWorld) -> None:
 
 
 @pytest.mark.parametrize("asker", ["who has put it", "a new process"])
-def test_the_id_of_a_task_names_none_of_the_new_topic(world: QueueWorld, asker: str) -> None:
+def test_old_task_id_matches_no_task_of_the_recreated_topic(world: QueueWorld, asker: str) -> None:
     async def use() -> None:
         async with world.log("main") as log, log.queue(TOPIC) as first:
             old = [await first.put(b"old") for _ in range(3)]
@@ -119,7 +119,7 @@ def test_the_id_of_a_task_names_none_of_the_new_topic(world: QueueWorld, asker: 
     world.run(use())
 
 
-def test_a_queue_that_is_deleted_begins_anew_and_its_former_worker_changes_nothing(world: QueueWorld) -> None:
+def test_deleted_queue_starts_over_and_its_former_worker_has_no_effect(world: QueueWorld) -> None:
     """It was cut off for so long that the queue could be deleted, and ends a task that another one has."""
     world.put(b"a", b"b")
     network = world.cluster.network

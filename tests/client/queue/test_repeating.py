@@ -74,7 +74,7 @@ def test_workers_get_tasks_on_time_without_a_process_that_puts_them():
 
 @pytest.mark.slow_cases("1")
 @pytest.mark.parametrize("seed", [1, 2])
-def test_one_task_each_while_leaders_are_killed_cut_off_and_restarted(seed):
+def test_one_task_per_occurrence_while_leaders_are_killed_partitioned_and_restarted(seed):
     with QueueWorld(3, seed=seed) as world:
         first_ms = repeat(world, every=1, missed="skip").next_ms
         for steps in range(4):  # amid the entries of an occurrence
@@ -96,7 +96,7 @@ def test_one_task_each_while_leaders_are_killed_cut_off_and_restarted(seed):
         assert_one_each(world, first_ms, 1000, (world.loop.wall_ms() - first_ms) // 1000)
 
 
-def test_a_leader_that_has_only_announced_a_task_is_followed_by_one_that_puts_it():
+def test_new_leader_enqueues_an_occurrence_that_its_predecessor_only_announced():
     with QueueWorld(3) as world:
         first_ms = repeat(world, every=10).next_ms
         leader = world.leader()
@@ -111,7 +111,7 @@ def test_a_leader_that_has_only_announced_a_task_is_followed_by_one_that_puts_it
         assert_one_each(world, first_ms, 10_000, 1)
 
 
-def test_missed_tasks_are_made_up_for_as_each_schedule_says():
+def test_missed_occurrences_are_caught_up_as_each_schedule_specifies():
     with QueueWorld(1) as world:
         repeat(world, "skip", cron="0 * * * *", missed="skip")
         repeat(world, "once", cron="0 * * * *")
@@ -128,7 +128,7 @@ def test_missed_tasks_are_made_up_for_as_each_schedule_says():
             world.cluster.kill_broker(0)
 
 
-def test_clocks_that_differ_or_are_set_back_put_nothing_twice():
+def test_skewed_or_rewound_clocks_enqueue_nothing_twice():
     with QueueWorld(3) as world:
         first_ms = repeat(world, every=1).next_ms
         world.loop.run_for(3)
@@ -164,7 +164,7 @@ def test_a_clock_that_is_a_year_behind_for_a_moment_repeats_nothing():
         assert times(world.read(TOPIC)) == [first_ms]
 
 
-def test_setting_it_again_changes_nothing_and_another_value_keeps_its_times():
+def test_setting_a_schedule_is_idempotent_and_a_new_value_keeps_its_times():
     with QueueWorld(1) as world:
         first = repeat(world, cron="0  3 * * *", timezone="Asia/Tokyo")
         index = world.replica(0).machine.applied_index
@@ -184,7 +184,7 @@ def test_setting_it_again_changes_nothing_and_another_value_keeps_its_times():
         assert_one_each(world, first_ms, 1000, 4)
 
 
-def test_schedules_go_on_with_more_partitions_and_end_with_their_topic():
+def test_schedules_survive_added_partitions_and_end_with_their_topic():
     config = {"cleanup_policy": "compact", "message_timestamp_type": "LogAppendTime"}
     with QueueWorld(1, topic_config=config) as world:
         first_ms = repeat(world, every=1).next_ms
@@ -205,7 +205,7 @@ def test_schedules_go_on_with_more_partitions_and_end_with_their_topic():
         assert world.read(TOPIC) == []
 
 
-def test_a_task_that_the_topic_does_not_take_any_more_waits_and_says_why():
+def test_scheduled_task_that_the_topic_rejects_waits_and_reports_why():
     with QueueWorld(1) as world:
         first_ms = repeat(world, value=bytes(5000), every=2).next_ms
         world.use(lambda log: log.alter_topic(TOPIC, {"max_message_bytes": 2000}))
@@ -223,7 +223,7 @@ def test_a_task_that_the_topic_does_not_take_any_more_waits_and_says_why():
 
 
 @pytest.mark.usefixtures("close_clusters")
-def test_schedules_go_on_from_the_archive():
+def test_schedules_resume_after_a_restore_from_the_archive():
     site = Site(1)
     site.create(TOPIC)
     first_ms = site.ask(lambda log: log.set_schedule(TOPIC, "tick", every=1)).next_ms
@@ -270,7 +270,7 @@ def test_wrong_schedules_are_refused():
         world.use(try_all)
 
 
-def test_only_readers_see_what_a_schedule_puts():
+def test_schedule_values_are_visible_only_with_read_permission():
     with QueueWorld(1) as world:
         repeat(world, value=b"secret", every=3600, headers={"a": b"b"})
         connection, request = dial_as(world), DescribeSchedulesRequest(world.topic_id, 0)

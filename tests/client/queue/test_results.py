@@ -55,7 +55,9 @@ def count_calls(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> list[
     return calls
 
 
-def test_one_after_another_without_a_result(world: QueueWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sequential_lookups_of_tasks_without_results_need_few_seeks(
+    world: QueueWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Some tasks have one, so nobody knows without reading them."""
     ids = done(world, lambda number: b"r" if number % 50 == 0 else None)
     sought = count_calls(monkeypatch, Consumer, "seek_to_time")
@@ -73,7 +75,7 @@ def test_one_after_another_without_a_result(world: QueueWorld, monkeypatch: pyte
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_more_than_a_process_remembers(
+def test_results_larger_than_the_cache_need_few_seeks(
     world: QueueWorld, monkeypatch: pytest.MonkeyPatch, order: int
 ) -> None:
     monkeypatch.setattr(results, "_CACHED_BYTES_MAX", 2_000)
@@ -104,7 +106,9 @@ def test_a_clock_that_was_ahead_hides_no_result(world: QueueWorld, minutes: int)
 
 
 @pytest.mark.slow
-def test_thousands_at_once(world: QueueWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_thousands_of_concurrent_lookups_share_requests(
+    world: QueueWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     asked = count_calls(monkeypatch, TaskStateQueries, "_describe_tasks")
     count = 2_000
 

@@ -57,7 +57,7 @@ def test_tasks_are_listed_and_described_in_each_state():
         world.use(use)
 
 
-def test_delayed_tasks_are_so_before_any_worker_has_come_also_in_new_partitions():
+def test_tasks_show_as_delayed_before_any_worker_connects_even_in_new_partitions():
     async def use(log):
         async with log.queue(TOPIC) as queue:
             first = await queue.put(b"later", delay=60)
@@ -103,7 +103,7 @@ def test_a_failed_task_is_retried_once_or_removed(results):
         world.use(use)
 
 
-def test_a_task_that_has_not_ended_is_cancelled_before_it_is_put_again():
+def test_unfinished_task_is_cancelled_before_it_is_retried():
     async def use(log):
         async with log.queue(TOPIC) as queue:
             task_id = await queue.put(b"a", key=b"k", delay=3600)
@@ -121,7 +121,7 @@ def test_a_task_that_has_not_ended_is_cancelled_before_it_is_put_again():
         world.use(use)
 
 
-def test_what_is_not_there_is_refused_and_not_created():
+def test_missing_task_or_queue_is_rejected_and_not_created():
     async def use(log):
         async with log.queue(TOPIC) as queue:
             task_id = await queue.put(b"a")

@@ -20,7 +20,7 @@ async def everything(queue) -> list:
     return [task async for task in queue]
 
 
-def test_what_is_not_begun_goes_to_others_and_what_is_begun_can_end(world: QueueWorld) -> None:
+def test_stop_releases_unstarted_tasks_and_lets_started_ones_finish(world: QueueWorld) -> None:
     async def use() -> None:
         async with world.log("ann") as log, log.queue(TOPIC) as queue, log.queue(TOPIC) as other:
             await queue.put_many([b"%d" % each for each in range(200)])
@@ -50,7 +50,7 @@ def test_what_is_not_begun_goes_to_others_and_what_is_begun_can_end(world: Queue
 
 
 @pytest.mark.parametrize("away", [[], [0, 1], [0, 1, 2]])
-def test_those_who_wait_for_tasks_or_brokers_end(world: QueueWorld, away: list[int]) -> None:
+def test_stop_ends_waits_for_tasks_and_for_brokers(world: QueueWorld, away: list[int]) -> None:
     async def use() -> None:
         async with world.log("ann") as log:
             queue = log.queue(TOPIC)

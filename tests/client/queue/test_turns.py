@@ -55,7 +55,7 @@ def values(begun):
     return [value for _, value in begun]
 
 
-def test_delayed_tasks_stay_with_their_leader(world, monkeypatch):
+def test_delayed_tasks_are_not_sent_to_workers_until_due(world, monkeypatch):
     decoded, decode = [], Worker._decode
     monkeypatch.setattr(
         Worker, "_decode", lambda self, row, *rest: decoded.append(row) or decode(self, row, *rest)
@@ -73,7 +73,7 @@ def test_delayed_tasks_stay_with_their_leader(world, monkeypatch):
     assert world.replica(world.leader()).queues["workers"].counts[2] == 3_000
 
 
-def test_a_delay_follows_a_clock_that_is_set_right(world):
+def test_delay_follows_a_corrected_clock(world):
     for name in ("broker-0", "broker-1", "broker-2"):
         world.loop.set_clock(name, ahead_ms=-86_400_000)
     world.put(b"soon", delay=1)
@@ -85,7 +85,7 @@ def test_a_delay_follows_a_clock_that_is_set_right(world):
     world.until(lambda: bool(begun), 61)
 
 
-def test_one_key_holds_up_no_other_with_any_backlog(world, monkeypatch):
+def test_backlog_of_one_key_does_not_block_other_keys(world, monkeypatch):
     monkeypatch.setattr(deliveries, "_READS_PER_SCAN_MAX", 1)
     put_many(world, [b"%0100d" % each for each in range(12_000)], keys=[b"big"] * 12_000)
     world.put(b"small", key=b"small")
@@ -95,7 +95,7 @@ def test_one_key_holds_up_no_other_with_any_backlog(world, monkeypatch):
     assert [int(each) for each in values(begun) if each != b"small"] == [0, 1, 2, 3]
 
 
-def test_a_cancelled_task_leaves_the_line_of_its_key(world):
+def test_cancelled_task_is_removed_from_its_per_key_queue(world):
     ids = put_many(world, [b"0", b"1", b"2"], keys=[b"k"] * 3)
     begun = start_workers(world, 2, seconds=3.0, order="key")
     world.until(lambda: bool(begun))
@@ -123,7 +123,7 @@ def test_higher_priorities_begin_first_and_equal_ones_in_their_order(world):
     assert b" ".join(values(begun)) == b"high-0 high-1 plain-0 urgent delayed plain-1 plain-2 low-0 low-1"
 
 
-def test_a_priority_counts_behind_a_backlog_under_a_new_leader(world, monkeypatch):
+def test_priority_applies_behind_a_backlog_after_a_leader_change(world, monkeypatch):
     monkeypatch.setattr(deliveries, "_READS_PER_SCAN_MAX", 1)
     put_many(world, [bytes(1_000)] * 1_000)
     put_many(world, [b"high"], {"order": "priority"}, priority=1)
@@ -133,7 +133,7 @@ def test_a_priority_counts_behind_a_backlog_under_a_new_leader(world, monkeypatc
     assert values(begun) == [b"high"]
 
 
-def test_priorities_that_would_not_count_are_no_secret(world, caplog):
+def test_ineffective_priorities_raise_or_warn(world, caplog):
     with pytest.raises(ConfigError, match='order="priority"'):
         world.put(b"x", priority=1)
     for wrong in (101, 1.5, "high"):
@@ -152,7 +152,7 @@ def most_within(begun, seconds):
 
 
 @pytest.mark.parametrize("keys", [1, 50], ids=["in one partition", "in all"])
-def test_a_rate_is_that_of_all_partitions_and_workers(wide, keys):
+def test_rate_limit_is_shared_by_all_partitions_and_workers(wide, keys):
     put_many(wide, [b"x"] * 100, keys=[b"%d" % (each % keys) for each in range(100)])
     begun = start_workers(wide, 4, rate_limit=20)
     wide.until(lambda: len(begun) == 100)
@@ -160,7 +160,7 @@ def test_a_rate_is_that_of_all_partitions_and_workers(wide, keys):
     assert 4.8 < begun[-1][0] - begun[0][0] < 5.6
 
 
-def test_a_rate_saves_nothing_up_and_outlives_the_leader_that_keeps_it(wide):
+def test_rate_limit_allows_no_burst_after_idling_or_a_leader_change(wide):
     begun = start_workers(wide, 3, rate_limit=5)
     wide.loop.run_for(20)
     put_many(wide, [b"x"] * 30, keys=[b"%d" % each for each in range(30)])
@@ -170,7 +170,7 @@ def test_a_rate_saves_nothing_up_and_outlives_the_leader_that_keeps_it(wide):
     assert most_within(begun, 1.0) <= 7, "turns that the old leader has given are not known to the new one"
 
 
-def test_a_higher_rate_does_not_wait_for_the_turn_of_a_lower_one(world):
+def test_higher_rate_limit_does_not_wait_for_the_permit_of_a_lower_one(world):
     world.put(b"0", b"1", b"2")
     slow = start_workers(world, 1, rate_limit=0.001)
     world.loop.run_for(5)
@@ -181,7 +181,7 @@ def test_a_higher_rate_does_not_wait_for_the_turn_of_a_lower_one(world):
 
 
 @pytest.mark.parametrize("order", ["none", "key", "priority"])
-def test_each_key_has_its_rate(world, order):
+def test_each_key_has_its_own_rate_limit(world, order):
     put_many(world, [b"a"] * 6 + [b"b"] * 2 + [b"none"] * 5, keys=[b"a"] * 6 + [b"b"] * 2 + [None] * 5)
     begun = start_workers(world, 3, key_rate_limit=2, order=order)
     world.until(lambda: len(begun) == 13)
@@ -198,7 +198,7 @@ def test_long_tasks_of_a_key_with_a_rate_run_side_by_side(world):
     world.until(lambda: len(begun) == 3, 4.0)
 
 
-def test_with_a_rate_alone_a_task_waits_for_no_delayed_or_running_one_of_its_key(world):
+def test_per_key_rate_limit_alone_does_not_wait_for_delayed_or_running_tasks(world):
     world.put(b"tomorrow", key=b"k", delay=86_400)
     world.put(b"long", key=b"k")
     begun = start_workers(world, 2, seconds=600, key_rate_limit=100)
@@ -226,7 +226,7 @@ def test_a_priority_counts_within_a_key_that_has_a_rate(world):
     assert values(begun) == [b"urgent", b"plain", b"low"]
 
 
-def test_keys_that_have_to_wait_are_not_looked_at_one_by_one(world, monkeypatch):
+def test_rate_limited_keys_are_not_scanned_one_by_one(world, monkeypatch):
     put_many(world, [b"x"] * 600, keys=[b"%d" % (each % 300) for each in range(600)])
     looks, begin = [], KeyOrder.begin
     monkeypatch.setattr(KeyOrder, "begin", lambda *given: looks.append(1) or begin(*given))
@@ -240,7 +240,7 @@ def test_keys_that_have_to_wait_are_not_looked_at_one_by_one(world, monkeypatch)
     assert len(looks) < 10
 
 
-def test_who_asks_now_and_then_gets_a_low_rate(world):
+def test_worker_that_polls_occasionally_still_reaches_a_low_rate_limit(world):
     put_many(world, [b"x"] * 20)
 
     async def poll():

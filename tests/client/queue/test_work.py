@@ -29,7 +29,7 @@ async def attempts_of(queue, count: int) -> dict[bytes, int]:
     return found
 
 
-def test_results_failures_and_how_many_run(world: QueueWorld) -> None:
+def test_work_handles_results_failures_and_concurrency(world: QueueWorld) -> None:
     running, most = set(), 0
 
     async def render(task):
@@ -100,7 +100,7 @@ def test_stopping_finishes_what_it_can_and_costs_no_attempt(world: QueueWorld, h
     assert [(task.value, task.is_lost) for task in cancelled] == [(b"long", True)]
 
 
-def test_the_handlers_come_back_with_the_last_of_several(world: QueueWorld) -> None:
+def test_signal_handlers_are_restored_when_the_last_work_call_ends(world: QueueWorld) -> None:
     own = signal.getsignal(signal.SIGTERM)
 
     async def use() -> None:
@@ -118,7 +118,7 @@ def test_the_handlers_come_back_with_the_last_of_several(world: QueueWorld) -> N
     world.run(use(), "ann")
 
 
-def test_a_cancelled_task_and_cancelled_work(world: QueueWorld) -> None:
+def test_cancelling_a_task_or_the_work_call_interrupts_the_function(world: QueueWorld) -> None:
     begun = []
 
     async def render(task):
@@ -173,7 +173,7 @@ def test_a_task_that_kills_its_workers_takes_no_others_with_it(world: QueueWorld
     world.until(last.done)
 
 
-def test_what_is_refused(world: QueueWorld) -> None:
+def test_invalid_work_arguments_are_rejected(world: QueueWorld) -> None:
     def generator(task):
         yield task
 

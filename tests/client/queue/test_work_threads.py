@@ -36,7 +36,9 @@ def topic(log: Log, request: pytest.FixtureRequest) -> str:
 
 @pytest.mark.parametrize("face", ["blocking", "aio"])
 @pytest.mark.parametrize("kind", ["plain", "async"])
-def test_all_threads_work_and_what_is_cut_off_goes_back(log: Log, topic: str, face: str, kind: str) -> None:
+def test_all_threads_process_tasks_and_interrupted_tasks_are_released(
+    log: Log, topic: str, face: str, kind: str
+) -> None:
     """Outside the main thread, where it leaves signals alone."""
     three, go_on, begun, queues = threading.Barrier(3), threading.Event(), [], []
 
@@ -117,7 +119,7 @@ def test_a_task_that_has_lost_two_workers_runs_alone(log: Log, topic: str, monke
     assert beside == {"running": {b"deadly"}, "taken": (True, 1)}
 
 
-def test_an_error_of_the_queue_ends_the_work_unless_it_is_outlasted(log: Log, caplog) -> None:
+def test_queue_error_ends_the_work_unless_retrying_is_enabled(log: Log, caplog) -> None:
     log.create_topic("later")
     with log.queue("later") as ending, log.queue("later") as queue:
         log.delete_topic("later")

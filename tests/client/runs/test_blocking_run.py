@@ -45,7 +45,7 @@ def log() -> Iterator[Log]:
 
 
 @pytest.mark.slow
-def test_a_program_that_is_killed_and_interrupted_goes_on_where_it_was(log: Log, tmp_path: Path) -> None:
+def test_killed_or_interrupted_program_resumes_where_it_stopped(log: Log, tmp_path: Path) -> None:
     import pickle
 
     notes = tmp_path / "notes"
@@ -77,7 +77,7 @@ def test_steps_on_threads(log: Log) -> None:
         assert run.step("step 0", lambda: "anew") == "anew"
 
 
-def test_what_a_run_refuses(log: Log) -> None:
+def test_invalid_uses_of_a_run_are_rejected(log: Log) -> None:
     async def later() -> int:
         return 1
 

@@ -45,7 +45,7 @@ def run_topics(world):
     return world.run(names())
 
 
-def test_the_results_of_one_user_are_not_another_s() -> None:
+def test_results_of_different_users_are_separate() -> None:
     with LocalCluster(brokers=1, users={"ann": "a", "bob": "b"}) as cluster:
         for user in ("ann", "bob"):
             operations = ["create", "read", "write", "delete"]
@@ -73,7 +73,7 @@ def test_the_results_of_one_user_are_not_another_s() -> None:
             assert ann.topics() == []
 
 
-def test_an_old_run_goes_with_its_topic(world) -> None:
+def test_expired_run_is_deleted_with_its_topic(world) -> None:
     program(world, "old", "load", result="old", retention_ms=MINUTE_MS)
     program(world, "stays", "load", result="old", retention_ms=None)
     program(world, "young", "load", result="old")
@@ -84,7 +84,7 @@ def test_an_old_run_goes_with_its_topic(world) -> None:
     assert [program(world, name, "load") for name in ("old", "stays", "young")] == [["new"], ["old"], ["old"]]
 
 
-def test_results_stay_while_the_run_is_used_and_then_go_together(world) -> None:
+def test_results_are_kept_while_the_run_is_used_and_then_expire_together(world) -> None:
     async def long():
         async with world.log("killed") as log, log.run("long", retention_ms=MINUTE_MS) as run:
             await run.step("first", lambda: "old")
@@ -125,7 +125,7 @@ def test_a_late_deletion_spares_the_next_topic_of_the_run(world) -> None:
     assert program(world, "again", "load") == ["second"]
 
 
-def test_a_program_that_has_lost_the_run_does_not_delete_it(world) -> None:
+def test_fenced_program_does_not_delete_the_run(world) -> None:
     async def driver():
         async with world.log() as log, log.run("shared"), log.run("shared") as newer:
             await newer.step("load", lambda: "newer")
@@ -134,7 +134,7 @@ def test_a_program_that_has_lost_the_run_does_not_delete_it(world) -> None:
     assert program(world, "shared", "load") == ["newer"]
 
 
-def test_a_program_that_was_forgotten_does_not_write_over_a_later_one() -> None:
+def test_program_with_an_expired_transactional_id_does_not_overwrite_a_later_one() -> None:
     with RunWorld(brokers=1, config=BrokerConfig(transactional_id_expiry_ms=10_000)) as world:
 
         async def driver():
@@ -173,12 +173,12 @@ def test_a_run_has_only_its_own_results_and_each_once(world) -> None:
 
 
 @pytest.mark.parametrize("retention_ms", [0, 59_999, 1e9, True, 2**63])
-def test_what_is_no_retention(world, retention_ms) -> None:
+def test_invalid_retention_is_rejected(world, retention_ms) -> None:
     with pytest.raises(ConfigError, match=r"retention_ms must be|retention_ms="):
         program(world, "any", retention_ms=retention_ms)
 
 
-def test_runs_of_the_shared_topic_go_on(world) -> None:
+def test_runs_stored_in_the_legacy_shared_topic_are_resumed(world) -> None:
     """The records are those that `log.run` has written when all runs shared a topic."""
     records = [
         (b'["nightly","load"]', b'{"rows":2}', ()),

@@ -84,7 +84,7 @@ def test_a_restarted_program_does_what_is_left(world: RunWorld) -> None:
     assert program.done == ["load", "report"]
 
 
-def test_runs_do_not_see_each_other_s_steps(world: RunWorld) -> None:
+def test_runs_do_not_see_each_others_steps(world: RunWorld) -> None:
     names = ["a_b", "a b", "a/b", "..", "ä" * 200]
 
     async def driver() -> list[Any]:
@@ -103,7 +103,7 @@ def test_runs_do_not_see_each_other_s_steps(world: RunWorld) -> None:
     assert world.run(driver()) == 2 * names
 
 
-def test_a_second_program_shuts_out_the_first(world: RunWorld) -> None:
+def test_second_program_fences_the_first(world: RunWorld) -> None:
     program = Program()
     newer_has_begun = asyncio.Event()
 
@@ -133,7 +133,7 @@ def test_a_second_program_shuts_out_the_first(world: RunWorld) -> None:
 
 
 @pytest.mark.slow
-def test_whoever_opens_a_run_sees_what_a_killed_program_has_committed(world: RunWorld) -> None:
+def test_opening_a_run_shows_what_a_killed_program_committed(world: RunWorld) -> None:
     """Killed at any moment around the commit, the result is there, or the step is done again."""
     for after_ms in range(0, 60, 4):
         kept = f"run {after_ms}"
@@ -208,7 +208,7 @@ def test_steps_of_the_same_name(world: RunWorld) -> None:
     assert drive(world, lambda run: run.step("load", lambda: "from the beginning")) == "from the beginning"
 
 
-def test_what_cannot_be_kept(world: RunWorld) -> None:
+def test_results_that_cannot_be_stored_or_read_raise(world: RunWorld) -> None:
     async def work(run: Run) -> None:
         with pytest.raises(SerializationError, match="the result of step 'object', of type object"):
             await run.step("object", object)
@@ -229,7 +229,7 @@ def test_what_cannot_be_kept(world: RunWorld) -> None:
         drive(world, lambda run: run.step("large", lambda: 1), serde=numbers)
 
 
-def test_records_of_others_in_the_topic(world: RunWorld) -> None:
+def test_foreign_records_in_the_topic_are_ignored(world: RunWorld) -> None:
     drive(world, lambda run: run.step("load", lambda: 1))
 
     async def write() -> None:
@@ -242,7 +242,7 @@ def test_records_of_others_in_the_topic(world: RunWorld) -> None:
 
 
 @pytest.mark.slow
-def test_a_step_may_take_longer_than_producers_are_remembered() -> None:
+def test_step_may_outlast_the_producer_expiry() -> None:
     from raftlog.config import BrokerConfig
 
     with RunWorld(config=BrokerConfig(transactional_id_expiry_ms=10_000)) as world:
@@ -259,7 +259,7 @@ def test_a_step_may_take_longer_than_producers_are_remembered() -> None:
         assert drive(world, lambda run: run.step("load", lambda: "again")) == "longer"
 
 
-def test_a_transaction_that_never_ends_is_named(world: RunWorld) -> None:
+def test_transaction_that_never_ends_is_named_in_the_error(world: RunWorld) -> None:
     drive(world, lambda run: run.step("load", lambda: 1))
 
     async def hold() -> None:

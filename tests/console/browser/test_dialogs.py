@@ -188,7 +188,7 @@ def test_a_user_gets_a_permission_and_a_quota(cluster: LocalCluster, pages: Page
     assert [describe_acl(each).split()[-4] for each in sorted(found.acls)] == ["read", "write"]
 
 
-def test_what_opens_a_dialog_does_not_also_confirm_it(
+def test_input_that_opens_a_dialog_does_not_also_confirm_it(
     cluster: LocalCluster, pages: Pages, console: Console
 ) -> None:
     """The confirm button may appear under the second click of a double click, and Enter may be held down."""
@@ -209,7 +209,7 @@ def test_what_opens_a_dialog_does_not_also_confirm_it(
     pages.wait_for("at offset 0", "#told")
 
 
-def test_a_console_that_only_reads_shows_the_command(cluster: LocalCluster, pages: Pages) -> None:
+def test_read_only_console_shows_the_command(cluster: LocalCluster, pages: Pages) -> None:
     cluster.log.create_topic("safe")
     with raftlog.console(cluster.log) as console:
         pages.open(console, "/topics/safe", "Settings")
@@ -220,9 +220,7 @@ def test_a_console_that_only_reads_shows_the_command(cluster: LocalCluster, page
         pages.driver.get("about:blank")
 
 
-def test_a_phone_has_room_for_each_page_and_dialog(
-    cluster: LocalCluster, pages: Pages, console: Console
-) -> None:
+def test_pages_and_dialogs_fit_on_a_phone(cluster: LocalCluster, pages: Pages, console: Console) -> None:
     name = "a-topic-with-a-name-that-is-longer-than-a-phone-is-wide"
     cluster.log.create_topic(name)
     make_dead_letters(cluster.log, name, [b"x" * 300], "y" * 300)
@@ -250,7 +248,7 @@ def test_a_phone_has_room_for_each_page_and_dialog(
                 assert pages.driver.execute_script(HORIZONTAL_OVERFLOW) <= 0, opens
 
 
-def test_the_pages_have_the_words_of_the_library(pages: Pages, console: Console) -> None:
+def test_pages_format_sizes_and_durations_like_the_library(pages: Pages, console: Console) -> None:
     pages.open(console, "/", "Brokers")
     sizes, spans = [10, 999, 1000, 1_234_567, 9_960_000, 999_600, 2**40], [0, 1, 59, 60, 100, 9_000, 604_800]
     script = """const [sizes, spans, done] = arguments;

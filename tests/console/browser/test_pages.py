@@ -130,7 +130,7 @@ def test_each_page_opens(pages: Pages, console: Console, path: str, shows: str) 
 
 
 @pytest.mark.slow
-def test_what_people_read_is_right(cluster: LocalCluster, pages: Pages, console: Console) -> None:
+def test_pages_show_the_correct_values(cluster: LocalCluster, pages: Pages, console: Console) -> None:
     pages.open(console, "/", "brokers alive")
     pages.find(".charts .middle")
     labels = [pages.texts(f".charts {each}") for each in (".top", ".middle")]
@@ -162,12 +162,12 @@ def test_columns_of_records_have_names(pages: Pages, console: Console) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["/nowhere", "/topics/50%"])
-def test_an_address_without_a_page_says_so(pages: Pages, console: Console, path: str) -> None:
+def test_unknown_url_shows_page_not_found(pages: Pages, console: Console, path: str) -> None:
     pages.open(console, path, "Page not found")
 
 
 @pytest.mark.slow
-def test_the_trail_ends_without_a_slash(pages: Pages, console: Console) -> None:
+def test_breadcrumbs_have_no_trailing_slash(pages: Pages, console: Console) -> None:
     separator = "return getComputedStyle(document.querySelector(arguments[0]), arguments[1]).content"
     pages.open(console, "/records?topic=orders", "50 records")
     assert pages.driver.execute_script(separator, ".trail a:last-child", "::after") == "none"
@@ -187,7 +187,7 @@ def test_a_phone_does_not_scroll_sideways(pages: Pages, console: Console) -> Non
 
 
 @pytest.mark.slow
-def test_pages_follow_what_is_written(cluster: LocalCluster, pages: Pages, console: Console) -> None:
+def test_pages_update_as_records_are_written(cluster: LocalCluster, pages: Pages, console: Console) -> None:
     cluster.log.create_topic("fresh")
     with cluster.log.producer() as producer:
         pages.open(console, "/records?topic=fresh&from=live", "Waiting for new records")
@@ -218,7 +218,7 @@ def test_markup_in_a_record_is_text(cluster: LocalCluster, pages: Pages, console
 
 
 @pytest.mark.slow
-def test_a_name_is_text_and_one_word_of_a_command(
+def test_names_are_escaped_in_pages_and_quoted_in_commands(
     cluster: LocalCluster, pages: Pages, console: Console
 ) -> None:
     """Kafka clients can put any characters in a group's name."""
@@ -237,7 +237,9 @@ def test_a_name_is_text_and_one_word_of_a_command(
 
 
 @pytest.mark.slow
-def test_a_link_puts_no_words_into_a_command(cluster: LocalCluster, pages: Pages, console: Console) -> None:
+def test_url_parameters_cannot_inject_words_into_the_shown_command(
+    cluster: LocalCluster, pages: Pages, console: Console
+) -> None:
     cluster.log.create_topic("-linked")
     pages.open(
         console, "/records?topic=-linked&from=live&partitions=0;echo%20x&key=--yes", "must be an integer"
@@ -250,7 +252,7 @@ def test_a_link_puts_no_words_into_a_command(cluster: LocalCluster, pages: Pages
 
 
 @pytest.mark.slow
-def test_a_time_beyond_all_calendars_is_a_number(pages: Pages) -> None:
+def test_out_of_range_timestamp_is_shown_as_a_number(pages: Pages) -> None:
     """Some Kafka clients send timestamps in nanoseconds."""
     nanoseconds = 1_700_000_000_000_000_000
     with LocalCluster(kafka=True) as cluster, raftlog.console(cluster.log) as console:
@@ -382,7 +384,7 @@ def test_a_million_records_are_searched_while_other_pages_answer(
 
 
 @pytest.mark.slow
-def test_the_keyboard_is_enough(pages: Pages, console: Console) -> None:
+def test_console_is_usable_with_the_keyboard_alone(pages: Pages, console: Console) -> None:
     pages.open(console, "/", "All is well")
     ActionChains(pages.driver).send_keys("gd").perform()
     pages.wait_for("orders", ".choices")
@@ -398,7 +400,7 @@ def test_the_keyboard_is_enough(pages: Pages, console: Console) -> None:
 
 
 @pytest.mark.slow
-def test_a_late_answer_does_not_replace_a_newer_one(pages: Pages, console: Console) -> None:
+def test_late_response_does_not_replace_a_newer_one(pages: Pages, console: Console) -> None:
     pages.open(console, "/records", "orders")
     pages.driver.execute_script(HOLD, "search=no")
     field = pages.find("input[type=search]")
@@ -410,7 +412,7 @@ def test_a_late_answer_does_not_replace_a_newer_one(pages: Pages, console: Conso
 
 
 @pytest.mark.slow
-def test_enter_opens_what_belongs_to_the_whole_text(
+def test_enter_waits_for_the_results_of_the_complete_search_text(
     cluster: LocalCluster, pages: Pages, console: Console
 ) -> None:
     cluster.log.create_topic("another", exist_ok=True)
@@ -423,7 +425,7 @@ def test_enter_opens_what_belongs_to_the_whole_text(
 
 
 @pytest.mark.slow
-def test_another_choice_goes_on_with_it_while_a_search_or_live_runs(pages: Pages, console: Console) -> None:
+def test_changing_a_filter_restarts_a_running_search_or_live_view(pages: Pages, console: Console) -> None:
     pages.open(console, "/records?topic=orders&from=live", "Waiting for new records")
     pages.find("[name=partitions] option[value='1']").click()
     pages.until(lambda: "partitions=1" in pages.driver.current_url)
@@ -498,7 +500,7 @@ def test_a_large_value_can_be_saved(
 
 
 @pytest.mark.slow
-def test_json_is_told_from_other_text(pages: Pages, console: Console) -> None:
+def test_json_is_distinguished_from_other_text(pages: Pages, console: Console) -> None:
     valid = [
         "{}",
         " [1, -0.5e+3, true, null] ",
