@@ -1,6 +1,6 @@
 """docs/contributing/LAYOUTS.md has the fields of everything that is stored or sent as a msgpack array.
 
-``python -m tests.test_layouts_doc`` writes the page anew.
+``python -m tests.test_layouts_doc`` regenerates the page.
 """
 
 from __future__ import annotations
@@ -36,20 +36,21 @@ PAGE: Final = Path(__file__).parents[1] / "docs" / "contributing" / "LAYOUTS.md"
 HEAD: Final = """\
 # Layouts
 
-The fields of everything that raftlog stores or sends as a [msgpack](https://msgpack.org) array, in their
-order. [FORMAT.md](FORMAT.md) describes the bytes around these arrays. What a field means is said in the
-modules above each table. This page is made from the code: `python -m tests.test_layouts_doc` writes it anew.
+This page lists, in order, the fields of everything that raftlog stores or sends as a
+[msgpack](https://msgpack.org) array. [FORMAT.md](FORMAT.md) describes the bytes around these arrays. The
+modules named above each table explain what the fields mean. The page is generated from the code:
+`python -m tests.test_layouts_doc` regenerates it.
 
-| written | means |
+| notation | meaning |
 | --- | --- |
 | `epoch` | an integer |
-| `name: str` | a text; `bytes`, `bool` and `float` likewise, and `any` is any value |
-| `user: str?` | a text or nil |
-| `[str…]` | an array of any number of texts |
-| `[str, int]` | an array of a text and an integer |
-| `{str: int}` | a map from texts to integers |
+| `name: str` | a string; `bytes`, `bool` and `float` likewise, and `any` is any value |
+| `user: str?` | a string or nil |
+| `[str…]` | an array of any number of strings |
+| `[str, int]` | an array of a string and an integer |
+| `{str: int}` | a map from strings to integers |
 | `users: [User…]` | an array of Users, whose fields are in the section's second table |
-| `number=0` | 0 if the array ends before this field, as one of an older release may |
+| `number=0` | 0 if the array ends before this field, as it may if an older release wrote it |
 """
 
 MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any], tuple[str, ...]]]] = {
@@ -75,7 +76,7 @@ FILES: Final[dict[str, tuple[Any, type]]] = {
     "`.snap`": (snapshot_file, snapshot_file.LogSnapshot),
     "`.idx`, first part": (index, index.SegmentSummary),
     "a cut": (cuts, cuts.Cut),
-    "the spare": (log_salvage, log_salvage.SpareMetadata),
+    "the spare copy of the metadata": (log_salvage, log_salvage.SpareMetadata),
 }
 
 INSIDE: Final = {
@@ -155,7 +156,7 @@ def table(*rows: Sequence[object]) -> str:
 
 
 def parts_of(parts: dict[type, None], known: Iterable[type]) -> list[tuple[str, str]]:
-    """Rows for all types that occur in others, and for those that occur in them."""
+    """Rows for all types that occur in others, and for those that occur nested type."""
     rows: dict[type, tuple[str, str]] = {}
     while missing := [each for each in parts if each not in rows and each not in known]:
         for each in missing:
@@ -187,7 +188,7 @@ def machine_section(title: str) -> str:
         below = cls
     others = parts_of(parts, commands)
     where = source(*dict.fromkeys((states, module)))
-    return f"## {title}\n\n{where}\n\n{table(*rows)}\n\n{table(('in them', 'fields'), *others)}"
+    return f"## {title}\n\n{where}\n\n{table(*rows)}\n\n{table(('nested type', 'fields'), *others)}"
 
 
 def files_section() -> str:
@@ -195,24 +196,24 @@ def files_section() -> str:
     parts: dict[type, None] = {}
     rows = [(name, source(module), layout(cls, parts)) for name, (module, cls) in FILES.items()]
     rows.append(("VOLUMES", source(volume_list), f"`{notation(tuple[Volume, ...], parts)}`"))
-    rows.append(("the end of a tail", source(cuts), f"`{notation(tuple[cuts.Piece, ...], parts)}`"))
-    others = parts_of(parts, ())
-    return (
-        f"## Files\n\n{table(('file', 'module', 'fields'), *rows)}\n\n{table(('in them', 'fields'), *others)}"
+    rows.append(
+        ("the index at the end of a tail", source(cuts), f"`{notation(tuple[cuts.Piece, ...], parts)}`")
     )
+    others = table(("nested type", "fields"), *parts_of(parts, ()))
+    return f"## Files\n\n{table(('file', 'module', 'fields'), *rows)}\n\n{others}"
 
 
 def requests_section() -> str:
-    """Headers of requests, their answers, and one-way messages."""
+    """Headers of requests, their responses, and one-way messages."""
     parts: dict[type, None] = {}
-    rows: list[tuple[object, ...]] = [("api", "request", "fields", "fields of the answer")]
+    rows: list[tuple[object, ...]] = [("api", "request", "fields", "response fields")]
     for api, cls in sorted((ONE_WAY | REQUESTS).items()):
-        answer = layout(cls.response, parts) if api in REQUESTS else "no answer"
-        rows.append((api, cls.__name__.removesuffix("Request"), layout(cls, parts), answer))
+        response = layout(cls.response, parts) if api in REQUESTS else "no response"
+        rows.append((api, cls.__name__.removesuffix("Request"), layout(cls, parts), response))
     others = parts_of(parts, ())
     modules = {import_module(each.__module__) for each in REQUESTS.values()}
     where = source(*sorted(modules, key=lambda module: str(module.__name__)))
-    return f"## Requests\n\n{where}\n\n{table(*rows)}\n\n{table(('in them', 'fields'), *others)}"
+    return f"## Requests\n\n{where}\n\n{table(*rows)}\n\n{table(('nested type', 'fields'), *others)}"
 
 
 def messages_section() -> str:
@@ -226,10 +227,11 @@ def messages_section() -> str:
     for each in sorted(typing.get_args(kinds), key=lambda kind: int(kind.__struct_config__.tag)):
         name = "AppendRequest" if each is message_codec._AppendRow else each.__name__
         raft.append((each.__struct_config__.tag, name, layout(each, parts)))
-    others = table(("in them", "fields"), *parts_of(parts, ()))
+    others = table(("nested type", "fields"), *parts_of(parts, ()))
     return (
         f"## Handshake and errors\n\n{source(handshake, rpc)}\n\n{table(('header', 'fields'), *rows)}\n\n"
-        "## Messages of Raft\n\n`raftlog/raft/types.py`. Each begins with its tag.\n\n"
+        '<a id="messages-of-raft"></a>\n\n'
+        "## Raft messages\n\n`raftlog/raft/types.py`. Each message begins with its tag.\n\n"
         f"{table(*raft)}\n\n{others}"
     )
 
@@ -247,7 +249,7 @@ def page() -> str:
 
 
 def test_the_page_shows_what_is_written_today() -> None:
-    assert PAGE.read_text(encoding="utf-8") == page(), "write it anew: python -m tests.test_layouts_doc"
+    assert PAGE.read_text(encoding="utf-8") == page(), "regenerate it: python -m tests.test_layouts_doc"
 
 
 def array_structs(cls: type[msgspec.Struct]) -> Iterator[type[msgspec.Struct]]:
@@ -268,7 +270,7 @@ def test_nothing_that_is_stored_or_sent_is_missing() -> None:
     text = page()
     for each in {*array_structs(msgspec.Struct)} - INSIDE - {*array_structs(SnapshotStruct)}:
         if each.__module__.startswith("raftlog.") and not each.__subclasses__():
-            assert layout(each, {}) in text, f"{each} stands nowhere: add it here, or to INSIDE"
+            assert layout(each, {}) in text, f"{each} is not on the page: add it here, or to INSIDE"
 
 
 if __name__ == "__main__":
