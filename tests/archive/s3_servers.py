@@ -1,5 +1,6 @@
-"""Stand-ins for S3, on loopback. Who uses them names keys and this endpoint: without keys the library would
-ask the cloud's metadata address."""
+"""Local stand-ins for S3 that listen on loopback. Callers must configure both credentials and this endpoint,
+because without credentials the library would query the cloud's metadata address.
+"""
 
 from __future__ import annotations
 

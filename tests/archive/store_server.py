@@ -1,5 +1,5 @@
-"""A small object store on loopback that answers as the documents of S3, Google Cloud Storage and Azure say.
-A test can plan other answers.
+"""A small object store on loopback that responds as the documentation of S3, Google Cloud Storage and Azure
+describes. A test can script other responses.
 
 - S3: https://docs.aws.amazon.com/AmazonS3/latest/API/API_Operations_Amazon_Simple_Storage_Service.html
 - Google (XML): https://cloud.google.com/storage/docs/xml-api/overview

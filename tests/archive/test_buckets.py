@@ -1,4 +1,4 @@
-"""What every Bucket has to do, on a folder and on a stand-in for S3."""
+"""The behaviour that every Bucket must have, tested on a local folder and on a stand-in for S3."""
 
 from __future__ import annotations
 

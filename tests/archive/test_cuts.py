@@ -1,4 +1,6 @@
-"""What a cut has of each group, when many tails have a piece of its log."""
+"""A cut (cluster snapshot in the archive) assembles each group's log from pieces in several tails (archived
+log segments).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What is removed from an archive, and when."""
+"""Old cuts (cluster snapshots) and tails (archived log segments) are removed from an archive once they are no
+longer needed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Which cluster may go on from an archive."""
+"""An archive belongs to one cluster at a time. These tests cover when another cluster may restore from it and
+take it over.
+"""
 
 from __future__ import annotations
 

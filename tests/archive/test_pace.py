@@ -1,4 +1,4 @@
-"""How much time uploads get on lines of any width."""
+"""Upload timeouts adapt to any network bandwidth."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Real brokers whose disks keep little, and clients of both protocols that read everything."""
+"""Real brokers keep few records on their disks, and clients of both protocols still read all records from the
+archive.
+"""
 
 from __future__ import annotations
 

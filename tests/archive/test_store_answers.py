@@ -1,4 +1,6 @@
-"""What becomes of the answers that the documents of S3, Google and Azure name."""
+"""The archive handles the responses that the documentation of S3, Google Cloud Storage and Azure
+describes.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""A broker that must not use a data directory refuses to start and says which file is wrong and what to
-do. After that was done, it starts with the data that was there."""
+"""A broker refuses to start on a data directory that it must not use, and its error names the file and the
+remedy. Once the remedy is applied, the broker starts with its data intact.
+"""
 
 from __future__ import annotations
 

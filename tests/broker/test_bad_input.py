@@ -1,7 +1,8 @@
-"""Bad input, as a user of a real broker meets it. Each test ends with a valid request that succeeds.
+"""Bad input to a real broker, as a user would encounter it. Each test ends with a valid request that
+succeeds.
 
-Sequences of producers are in ``requests/test_produce``, data directories in ``test_bad_data_dir``, and full
-disks in ``test_disk_full``.
+Producer sequence numbers are tested in ``requests/test_produce``, data directories in ``test_bad_data_dir``,
+and full disks in ``test_disk_full``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Bugs that other systems had, with a test for each that is named after its report.
+"""Regression tests for bugs that other systems have had. Each test is named after the bug and cites its
+report.
 
-Number 4, replay that resurrects truncated entries (etcd-io/etcd#22442), is tested with the journal:
+Bug 4, in which replay resurrects truncated entries (etcd-io/etcd#22442), is tested with the journal (WAL):
 ``tests/storage/test_crash.py::test_truncated_entries_stay_truncated``.
 """
 

@@ -1,4 +1,4 @@
-"""What is acknowledged after a topic was deleted, or created anew, is not in the deleted one."""
+"""Records that are acknowledged after a topic was deleted or recreated never end up in the deleted topic."""
 
 from __future__ import annotations
 

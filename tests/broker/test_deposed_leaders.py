@@ -1,5 +1,6 @@
-"""A deposed leader that does not know it yet lacks what its successor has committed, so its answers must
-not be final."""
+"""A leader that has not yet noticed that it was deposed lacks entries that its successor has committed.
+Clients must therefore not receive final responses from it.
+"""
 
 from __future__ import annotations
 

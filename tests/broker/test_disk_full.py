@@ -1,4 +1,6 @@
-"""A full disk: writes fail with a typed error, reads go on, and writes work again when there is space."""
+"""When a disk is full, writes fail with a typed error and reads still work. Writes resume when space is
+freed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""After the loss of all disks a partition goes on behind a gap. Nobody trips over it."""
+"""After all disks are lost, a restored partition continues after a gap in its offsets. Consumers, queues and
+record counts must handle that gap.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clusters in which not all brokers know each other, in virtual time."""
+"""Large clusters, in which not every pair of brokers is connected. The tests run in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A broker that was restarted decides nothing by the users and ACLs of former times."""
+"""A restarted broker never authorizes a request based on outdated users or ACLs."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""A cluster is upgraded broker by broker under a producer: what the new release brings is refused until the
-level is raised, and an old broker that meets it halts only what it cannot read.
+"""A cluster is upgraded one broker at a time while a producer writes to it. Features of the new release are
+rejected until the feature level is raised. An old broker that encounters such a feature halts only the
+replica that it cannot read.
 
-The new release is this one with one more metadata command, one more field at the end of a heartbeat, and
-another rpc version.
+The simulated new release is the current one with an additional metadata command, an additional field at the
+end of a heartbeat, and a different RPC version.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a broker has to know at its next start comes to its disk, also if that is full for a while."""
+"""A broker saves the information that it needs for its next start, even if its disk is temporarily full."""
 
 from __future__ import annotations
 

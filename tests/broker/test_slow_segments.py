@@ -1,4 +1,6 @@
-"""What a broker holds in memory has a limit, also while its disk takes little more than the journal."""
+"""A broker's memory use stays bounded even when its disk is too slow to write much besides the journal
+(WAL).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A running cluster goes from open to closed: all connections change to TLS, and nobody notices."""
+"""Requiring TLS on a running cluster switches all connections to TLS without disturbing clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Two processes run as the same broker: the newer one fences the older, whatever that is doing."""
+"""When two processes run as the same broker, the newer one fences the older one, whatever the older one is
+doing.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Clients of a simulated cluster that do not know its secret, and what they may do."""
+"""Helpers for clients of a simulated cluster that do not have the cluster secret, and for their
+permissions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Back-pressure: a peer can make a process hold only so many bytes, and no request waits for ever."""
+"""Back-pressure limits the number of bytes that a peer can make a process hold, and no request waits
+forever.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""RPCs under random faults: answers are right, every call ends, and everything works after the last fault."""
+"""Under random faults, RPC responses are correct, every call completes, and everything works again after the
+last fault.
+"""
 
 from __future__ import annotations
 

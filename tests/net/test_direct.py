@@ -1,4 +1,4 @@
-"""Connections to which any thread writes."""
+"""Connections that any thread may write to."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""Frames: any chunking gives the same frames back; garbage is refused; nothing is quadratic."""
+"""Frame parsing gives the same frames for any chunking, rejects garbage, and never takes quadratic time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The kernel at the other end of a connection answers for a process that does not."""
+"""A peer counts as reachable if its kernel still responds on the connection, even when its process does
+not.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Connections tunnelled through calls to Ray actors: the code that uses them cannot tell them from
-streams."""
+"""Connections that are tunnelled through calls to Ray actors behave like ordinary streams."""
 
 from __future__ import annotations
 

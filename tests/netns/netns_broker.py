@@ -1,5 +1,6 @@
-"""One broker in a process of its own: ``python netns_broker.py DIRECTORY HOST PORT [ARCHIVE]``. Ends with its
-stdin."""
+"""Runs one broker in its own process until its stdin is closed: ``python netns_broker.py DIRECTORY HOST PORT
+[ARCHIVE]``.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Sends numbered records until its stdin ends, and prints what became of each: ``acknowledged NAME-N`` or
-``failed NAME-N``.
+"""Sends numbered records until its stdin is closed, and prints the outcome of each: ``acknowledged NAME-N``
+or ``failed NAME-N``.
 
     python netns_writer.py NAME CLUSTER_ID SECRET HOST:PORT…
 """

@@ -1,5 +1,6 @@
-"""Brokers in network namespaces whose links fail: a leader without a majority acknowledges nothing, the
-majority goes on, and one history remains."""
+"""Brokers run in network namespaces whose links fail. A leader without a majority acknowledges nothing, the
+majority continues, and all replicas end with the same log.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Claims of the Raft thesis that are tested outside of ``test_thesis``.
 
-Together with the tests there, this is the list of the guarantees of the thesis that this core keeps.
-docs/contributing/DIVERGENCE.md says where it departs from the thesis.
+This list and the tests in ``test_thesis`` together cover the guarantees of the thesis that raftlog's Raft
+core provides. docs/contributing/DIVERGENCE.md describes where the core departs from the thesis.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The Raft group under test."""
+"""Provides the Raft group under test as a fixture."""
 
 from __future__ import annotations
 

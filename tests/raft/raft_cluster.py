@@ -1,8 +1,8 @@
-"""A group of RawNodes with disks and a network in memory, and a checker that observes every step.
+"""A group of RawNodes with in-memory disks and network, and a checker that observes every step.
 
-Nothing happens by itself: a test or a random walk (:class:`Chaos`) decides when Ready is taken, when a disk
-syncs, and which message arrives. The checker sees everything that a node sends, and compares it with what the
-disks *really* hold, which the node cannot see.
+Nothing happens automatically: a test or a random walk (:class:`Chaos`) decides when a Ready is taken, when a
+disk syncs, and which message arrives. The checker compares everything that a node sends with what the disks
+actually hold, which the node itself cannot see.
 """
 
 from __future__ import annotations

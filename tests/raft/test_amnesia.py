@@ -1,4 +1,6 @@
-"""Replicas whose disk lost what they had acknowledged (``flush=interval`` and a power cut)."""
+"""Amnesiac replicas, whose disks may have lost entries that they had acknowledged (``flush=interval`` and a
+power failure). Such a replica is *cured* once it has caught up with a leader.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Configuration changes: learners first, joint consensus, rollback, one at a time."""
+"""Configuration changes: adding learners, joint consensus, rollback, and the limit of one change at a
+time.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""A Hypothesis state machine: a small group changes its configuration at random while messages get lost.
+"""A Hypothesis state machine in which a small group changes its configuration at random while messages are
+lost.
 
-``raft_cluster.Checker`` checks Raft's safety after every step. This adds the guarantees of joint consensus
-(thesis section 4.3), with definitions of its own instead of the core's code.
+``raft_cluster.Checker`` checks Raft's safety properties after every step. This module adds the guarantees of
+joint consensus (thesis section 4.3), which it defines independently of the core's code.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Settings of the core."""
+"""Validation of the Raft core's settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Replicas in doubt: the end of their journal was dropped, because it was torn or because it has rotted."""
+"""In-doubt replicas, which dropped a torn or corrupted end of their journal (WAL) and cannot prove that their
+newest writes are complete. The vote of such a replica counts only as a *consent*.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What a replica may say only after a sync, and what a late sync does not prove."""
+"""Some messages may be sent only after a sync, and a late sync must not confirm entries that it did not
+write.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Elections: PreVote, votes, leases, CheckQuorum, early campaigns. One test per claim."""
+"""Elections: PreVote, votes, leases, CheckQuorum and early campaigns. Each test checks one claim."""
 
 from __future__ import annotations
 

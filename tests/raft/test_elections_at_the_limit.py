@@ -1,4 +1,4 @@
-"""Elections in which all voters that are left have to agree, and what each rule for them is good for."""
+"""Elections in which all remaining voters must agree, and the rules that keep such elections fast."""
 
 from __future__ import annotations
 

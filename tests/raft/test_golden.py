@@ -1,7 +1,7 @@
-"""Interaction scripts (``golden/*.txt``): each must still print what it printed when it was last reviewed.
+"""Each interaction script (``golden/*.txt``) must still print the output that was last reviewed.
 
-``GOLDEN_REWRITE=1 pytest tests/raft/test_golden.py`` writes the current output into the files: read the
-difference before you commit it.
+``GOLDEN_REWRITE=1 pytest tests/raft/test_golden.py`` writes the current output into the files. Read the diff
+before you commit it.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""Entries that are no longer in memory: the leader asks its host to read them, within the follower's
-window."""
+"""When entries are no longer in memory, the leader asks its host to load them, within the limits of the
+follower's window.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What is in a log never looks older than it is, whatever leaders have known (see ``log_time``)."""
+"""Log time never makes an entry appear older than it is, whatever the leaders' clocks show (see
+``log_time``).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The leader's view of a follower: its window of messages in flight, and the effect of refusals."""
+"""The leader's view of a follower: the window of messages in flight, and the effect of rejected appends."""
 
 from __future__ import annotations
 

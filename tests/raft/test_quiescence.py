@@ -1,5 +1,6 @@
-"""Quiescent groups: when they stop sending heartbeats, what wakes them, and that failures are still
-noticed."""
+"""Quiesced groups: when they stop sending heartbeats, what wakes them, and that failures are still
+detected.
+"""
 
 from __future__ import annotations
 

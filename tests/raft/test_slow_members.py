@@ -1,4 +1,6 @@
-"""Members that do not answer in time although their brokers are alive: busy hosts keep their groups."""
+"""Members may respond late although their brokers are alive. A busy host must not lose the leadership of its
+groups.
+"""
 
 from __future__ import annotations
 

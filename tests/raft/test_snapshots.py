@@ -1,4 +1,4 @@
-"""Logs that start after a snapshot: what is dropped, followers that need a snapshot, and its installation."""
+"""Logs that start after a snapshot: dropping a prefix, followers that need a snapshot, and installing it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""One Raft group in virtual time, each replica on a broker of its own: how long is it without a leader?
+"""Simulates one Raft group in virtual time, with each replica on its own broker, to measure how long the
+group is without a leader.
 
-Messages, syncs and new connections take time, and brokers tell each other that they live, as in
-``raftlog.broker.replication.liveness``. So thousands of elections take seconds.
+Messages, syncs and new connections take time, and brokers exchange heartbeats as in
+``raftlog.broker.replication.liveness``. Thousands of elections run in a few seconds.
 """
 
 from __future__ import annotations

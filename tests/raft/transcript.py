@@ -1,9 +1,9 @@
-"""Interaction scripts: commands to a group in memory, and the transcript of what came of them.
+"""Runs interaction scripts, which send commands to an in-memory Raft group and record its output.
 
-A script is a text file of blocks with an empty line between them. A block is comments (``#``), commands (a
-line each), a line ``----`` and what the commands print. Nothing happens in a group but what a command asks
-for, so a script can hold a message or a sync back until the moment that matters. The form is that of etcd's
-``raft/testdata``.
+A script is a text file of blocks that are separated by empty lines. A block consists of comments (``#``),
+commands (one per line), a line ``----`` and the output of the commands. The group does only what a command
+asks for, so a script can delay a message or a sync until the moment that matters. The format is that of
+etcd's ``raft/testdata``.
 """
 
 from __future__ import annotations

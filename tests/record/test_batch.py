@@ -1,4 +1,4 @@
-"""The batch header: what a broker accepts and refuses, and what the broker may change in it."""
+"""The batch header: which headers a broker accepts or rejects, and which fields it may change."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Batches decoded to columns: the same as records one by one, and damaged batches are refused."""
+"""Decoding a batch to columns gives the same result as decoding its records one by one, and rejects damaged
+batches.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""All that reads a batch, with one that a producer has made wrong and given a checksum that fits."""
+"""Every batch reader is tested with malformed batches that have a valid checksum, as a producer could send
+them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Searches by time lead to the very record, also where compaction has removed others."""
+"""A search by timestamp finds the exact record, even where compaction has removed other records."""
 
 from __future__ import annotations
 

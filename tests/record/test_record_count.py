@@ -1,4 +1,4 @@
-"""A leader refuses a batch whose number of records differs from its header."""
+"""A leader rejects a batch whose number of records differs from the count in its header."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sets of offsets do what Python's sets do, in fewer numbers."""
+"""Run-length encoded sets of offsets behave like Python's sets."""
 
 from __future__ import annotations
 

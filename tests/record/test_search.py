@@ -1,4 +1,6 @@
-"""Patterns match as in the tools that people know, and a batch without a match is recognised as a whole."""
+"""Search patterns match as in familiar command-line tools, and a batch without a match is skipped as a
+whole.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A batch that has lost records: what remains is as it was, for raftlog and for other clients."""
+"""When records are removed from a batch, the remaining ones are unchanged, both for raftlog and for other
+clients.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Records of the same layout are checked at once, and no others are taken for good."""
+"""Records that share one layout are validated in a single step. All other records are left to the codec."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The partition under test."""
+"""Provides the partition under test as a fixture."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A partition in miniature: the leader decides on its staged state, and entries are appended and applied."""
+"""A minimal partition for tests. The leader decides on its staged state (including uncommitted entries), and
+entries are then appended and applied.
+"""
 
 from __future__ import annotations
 

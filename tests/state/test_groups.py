@@ -1,4 +1,6 @@
-"""The groups state machine: what each command does, when it is refused, and equal states after replay."""
+"""The groups state machine: the effect of each command, when it is rejected, and that replay produces an
+equal state.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Several transactions of one epoch: those of Kafka's classic producers."""
+"""Kafka's classic producers run several numbered transactions within one epoch."""
 
 from __future__ import annotations
 

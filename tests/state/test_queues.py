@@ -1,4 +1,6 @@
-"""The queues of a partition: what is finished, what has failed, and what transactions finish."""
+"""The queue state of a partition: finished tasks, failed tasks, and tasks that are finished by
+transactions.
+"""
 
 from __future__ import annotations
 

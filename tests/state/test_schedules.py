@@ -1,4 +1,4 @@
-"""The schedules of a partition advance with the batches of their tasks, and with nothing else."""
+"""A partition's schedules advance only when the batches that contain their tasks are appended."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Entries with real batch headers, and a store that is used as by a broker."""
+"""Helpers that build entries with real batch headers and use a store as a broker does."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Work in a process of its own: its answer, its errors, and its end."""
+"""Work that runs in a child process: its result, its errors, and when the process exits."""
 
 from __future__ import annotations
 

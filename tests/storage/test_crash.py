@@ -1,9 +1,9 @@
-"""Crashes at every point of a workload: everything acknowledged is there, and nothing that was never
-appended.
+"""A crash at any point of a workload preserves everything that was acknowledged and adds nothing that was
+never appended.
 
-A workload runs on a disk that records all changes. For each prefix of these, a disk is built as a crash at
-that moment would leave it, and a store is opened on it. Each log must be in *some* state between "all that
-was acknowledged" and "all that was submitted".
+A workload runs on a disk that records all changes. For each prefix of these changes, the test builds the disk
+that a crash at that moment would leave, and opens a store on it. Each log must be in *some* state between
+"all that was acknowledged" and "all that was submitted".
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""A disk that is full, fails, or flips bits: nothing is acknowledged that is not durable, and no wrong
-data is read."""
+"""When a disk is full, fails or flips bits, the store acknowledges only durable data and never returns wrong
+data.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""``flush=interval``: entries are confirmed when written and synced within the interval; what remains
-after a kill and a power cut."""
+"""With ``flush=interval``, entries are confirmed when they are written, and synced within the interval. These
+tests also check what survives a kill and a power failure.
+"""
 
 from __future__ import annotations
 

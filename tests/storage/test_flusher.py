@@ -1,4 +1,4 @@
-"""The background flush leaves the device to the journal."""
+"""The background flush writes in small parts, so that it does not delay the syncs of the journal (WAL)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A snapshot from the leader replaces a log, with a crash at every step."""
+"""A snapshot from the leader replaces a replica's log safely, even if the broker crashes at any step."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What entries take in memory, and what a log leaves there."""
+"""The memory that entries use is counted, bounded, and released when a log is removed."""
 
 from __future__ import annotations
 

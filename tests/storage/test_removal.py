@@ -1,4 +1,4 @@
-"""Large files are removed without holding up syncs, and without touching what somebody still reads."""
+"""Large files are removed without delaying syncs and without affecting open readers or links."""
 
 import asyncio
 import os

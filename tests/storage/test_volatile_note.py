@@ -1,4 +1,4 @@
-"""What a broker has confirmed, in memory that survives its process."""
+"""The volatile note records what a broker has confirmed, in shared memory that survives its process."""
 
 from __future__ import annotations
 

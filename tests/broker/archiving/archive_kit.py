@@ -1,4 +1,4 @@
-"""Simulated clusters that use one store, one after another."""
+"""Helpers for simulated clusters that use the same object store one after another."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An archive can be left, moved and copied."""
+"""A cluster can detach from its archive, move it, or switch to a copy of it."""
 
 from __future__ import annotations
 

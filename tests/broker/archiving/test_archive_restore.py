@@ -1,4 +1,4 @@
-"""A cluster stops, all of its disks are gone, and another one goes on from the archive."""
+"""A cluster stops and loses all of its disks, and a new cluster is restored from the archive."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Topics whose older records are in the archive: they are read from their beginning, whoever fails."""
+"""Topics whose older records are in the archive can be read from the beginning, whichever broker fails."""
 
 from __future__ import annotations
 

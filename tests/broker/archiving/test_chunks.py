@@ -1,4 +1,4 @@
-"""Reading objects of the archive in chunks."""
+"""Objects in the archive are read in chunks, which are cached and prefetched."""
 
 from __future__ import annotations
 

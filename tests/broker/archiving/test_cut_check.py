@@ -1,4 +1,8 @@
-"""A damaged object of an archive costs what it holds, and the start says what that is."""
+"""A damaged object in the archive loses only the data that it holds, and the restore reports what is missing.
+
+A *cut* is a snapshot of the cluster in the archive. It refers to *tails* (archived log segments) and
+*volumes* (files of older records).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Cuts of a cluster that runs: when there are some, what they have, and what becomes of them."""
+"""A running cluster periodically writes a *cut*, a snapshot of the cluster, to the archive. These tests cover
+when cuts are made, what they contain, and when they are removed.
+"""
 
 from __future__ import annotations
 

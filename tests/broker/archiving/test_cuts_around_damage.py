@@ -1,4 +1,6 @@
-"""Records are damaged or gone that nobody else has: cuts go on, and another cluster has all the others."""
+"""When the only copy of some records is damaged or missing, the cluster still makes cuts (snapshots in the
+archive), and a cluster restored from them has all other records.
+"""
 
 from __future__ import annotations
 

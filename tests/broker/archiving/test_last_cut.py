@@ -1,4 +1,4 @@
-"""What a broker saves before the whole cluster stops."""
+"""Each broker saves its partitions to the archive before the whole cluster stops."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""When one group of a restore fails, the writes of the others are given up. That is no further error."""
+"""When the restore of one Raft group fails, the writes of the other groups are abandoned without further
+errors.
+"""
 
 from __future__ import annotations
 

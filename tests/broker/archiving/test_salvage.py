@@ -1,4 +1,4 @@
-"""Ordinary things in a row, of which one is damage to the archive."""
+"""Restores after sequences of ordinary events that include damage to the archive."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The archive of a running cluster stays whole: what a store has lost is written again from the brokers'
-disks, and nothing leaves these before somebody has looked. What nobody needs goes, for however long clusters
-run at a time."""
+"""A running cluster keeps its archive complete. Volumes (files of older records) that the object store has
+lost are uploaded again from the brokers' disks, and brokers check the archive before they drop local data.
+Unneeded objects are removed even if the cluster only ever runs for a short time.
+"""
 
 from __future__ import annotations
 

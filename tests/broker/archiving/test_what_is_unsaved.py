@@ -1,4 +1,4 @@
-"""What a cluster says that the loss of all disks would cost is never less than it would."""
+"""A cluster never underestimates how much data would be lost if all of its disks failed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Cuts amid transactions have each of them whole, also when brokers mark their groups at different times."""
+"""A cut (cluster snapshot in the archive) contains each transaction either completely or not at all, even
+when brokers mark the positions of their Raft groups at different times.
+"""
 
 from __future__ import annotations
 

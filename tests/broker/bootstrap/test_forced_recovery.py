@@ -1,5 +1,6 @@
-"""``raftlog recover`` when most brokers still run: only a replica that has the first entry of the new
-history may lead."""
+"""When ``raftlog recover`` is used while most brokers still run, only a replica that has the first entry of
+the new timeline may become leader.
+"""
 
 from __future__ import annotations
 

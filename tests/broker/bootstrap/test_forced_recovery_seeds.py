@@ -1,5 +1,6 @@
-"""``raftlog recover`` in random scenarios: disks or power are lost, the remaining brokers are recovered,
-and it happens again."""
+"""Random scenarios for ``raftlog recover``: brokers repeatedly lose their disks or power, and the remaining
+brokers are recovered each time.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Founding a cluster: it happens once. A directory that holds data is refused with a message that says
-whose data it is and what to do."""
+"""A cluster is bootstrapped only once. A directory that holds other data is rejected with a message that says
+whose data it is and what to do.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Brokers join a cluster; a broker whose disk was wiped joins as a new one."""
+"""New brokers join a running cluster. A broker whose disk was wiped joins as a new broker."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""One ``__groups`` partition with its coordinator, and consumers that follow the protocol over a network
-that delays, loses and duplicates messages. Entries are committed only when the test says so. Answers wait
-for that, and a change of leader loses the uncommitted ones."""
+"""Simulates one ``__groups`` partition with its coordinator, and consumers that follow the protocol over a
+network that delays, loses and duplicates messages. Entries are committed only when the test says so.
+Responses wait for the commit, and a leader change loses uncommitted entries.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Assignors: every partition is assigned once, members are balanced, and as few partitions move as an
-exhaustive search finds."""
+"""Assignors assign every partition exactly once, balance the members, and move no more partitions than an
+exhaustive search would.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""A commit that also begins the next transaction: what the coordinator decides, and what happens when its
-answer is lost, the next transaction is not used, or another producer interferes."""
+"""A chained commit also begins the next transaction. These tests cover the coordinator's decisions, and what
+happens when its response is lost, the next transaction is not used, or another producer interferes.
+"""
 
 from __future__ import annotations
 

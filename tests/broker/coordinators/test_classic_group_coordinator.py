@@ -1,5 +1,6 @@
-"""Classic groups in virtual time: joining, the leader's assignment, timeouts, static members, and a
-coordinator that fails over."""
+"""The coordinator of classic consumer groups, in virtual time: joining, the group leader's assignment,
+timeouts, static members and coordinator failover.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Classic groups on whole brokers: waiting requests, and coordinators that fail."""
+"""Classic consumer groups on complete brokers, including long-running requests and coordinator failures."""
 
 from __future__ import annotations
 

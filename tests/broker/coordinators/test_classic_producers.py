@@ -1,4 +1,6 @@
-"""Kafka's classic producers, which keep their epoch over many transactions, on whole brokers."""
+"""Kafka's classic transactional producers, which keep one epoch across many transactions, tested on complete
+brokers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Decisions about producers that keep their epoch over many transactions."""
+"""The transaction coordinator's decisions for classic producers, which keep one epoch across many
+transactions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What members of classic groups send each other is read as Kafka writes it, and anything else is refused."""
+"""The subscriptions and assignments that members of classic groups exchange are parsed in Kafka's format, and
+malformed ones are rejected.
+"""
 
 from __future__ import annotations
 

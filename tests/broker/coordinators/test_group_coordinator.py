@@ -1,4 +1,4 @@
-"""The group coordinator: every state transition of a member, who may join, and the timers."""
+"""The group coordinator: every state transition of a member, the validation of joins, and the timers."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Groups on whole brokers: members and their sessions, committed offsets, and the size of ``__groups`` on
-disk."""
+"""Consumer groups on complete brokers: members and their sessions, committed offsets, and the size of
+``__groups`` on disk.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Kafka clients of KIP-848 beside native members in one group. They send only what is new, and miss answers.
-Yet no partition ever has two readers."""
+"""Kafka clients that use KIP-848 share a group with raftlog's own clients. The Kafka clients send only
+changed fields and may miss responses, but no partition may ever have two owners.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Groups that change their protocol while they have members, on whole brokers: classic members become guests
-when one of the other protocol joins, and are among themselves again when the last one leaves."""
+"""Groups that switch protocol while they have members, tested on complete brokers. When a member of the other
+protocol joins, the coordinator takes over assignment for the classic members. The group becomes classic again
+when the last such member leaves.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members of share groups, whom their coordinator has in memory only."""
+"""Membership of share groups, which the coordinator keeps only in memory."""
 
 from __future__ import annotations
 

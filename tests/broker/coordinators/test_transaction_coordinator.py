@@ -1,5 +1,6 @@
-"""The transaction coordinator's decisions in the course of a transaction. Its answers in every state are
-in ``test_transaction_coordinator_table``."""
+"""The transaction coordinator's decisions in the course of a transaction. Its responses in each state are
+tested in ``test_transaction_coordinator_table``.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""The transaction coordinator's answers in every state: to the current producer, to one whose transaction
-has ended, and to a fenced one."""
+"""The transaction coordinator's responses in every state to the current producer, to a producer whose
+transaction has ended, and to a fenced producer.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which markers share a request."""
+"""Transaction markers are batched into shared requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Transactions on whole brokers: every step, and failures between the steps."""
+"""Transactions on complete brokers, including failures between any two steps."""
 
 from __future__ import annotations
 

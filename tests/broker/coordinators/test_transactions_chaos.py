@@ -1,5 +1,6 @@
-"""Transactions while brokers are killed, lose power and are isolated: each one is in all of its partitions
-or in none, with its offsets, and only once."""
+"""Brokers are killed, lose power and are isolated during transactions. Each transaction must appear exactly
+once in all of its partitions, together with its offsets, or in none of them.
+"""
 
 from __future__ import annotations
 

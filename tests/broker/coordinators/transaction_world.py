@@ -1,9 +1,10 @@
-"""Transactions without a network: coordinator, partitions and producers as pure machines, and messages that
-may come late, twice, in any order or never.
+"""Simulates transactions without a network. The coordinator, partitions and producers are pure state
+machines, and messages may be delayed, duplicated, reordered or lost.
 
-A group is its committed log and its leaders: the present one, and those before it that do not know that they
-have been replaced. Only the present one commits; what it had not committed may or may not survive it. What a
-leader answers waits for what it has staged, as a broker's answers do.
+A Raft group consists of its committed log, its current leader, and earlier leaders that have not noticed that
+they were replaced. Only the current leader commits, and its uncommitted entries may or may not survive a
+leader change. As in a real broker, a leader's response waits until the entries that it has staged are
+committed.
 """
 
 from __future__ import annotations

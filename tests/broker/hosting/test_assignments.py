@@ -1,4 +1,4 @@
-"""Which replicas a broker should have, as the metadata change."""
+"""A broker's set of assigned replicas follows changes to the metadata."""
 
 from __future__ import annotations
 

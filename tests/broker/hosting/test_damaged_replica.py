@@ -1,4 +1,4 @@
-"""A broker with one damaged replica: all its other replicas go on."""
+"""When one replica on a broker is damaged, all its other replicas keep running."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A partition's only replica is damaged: it goes on with what it has, and says what it lacks."""
+"""When a partition's only replica is damaged, it keeps serving its intact records and reports the missing
+ones.
+"""
 
 from __future__ import annotations
 

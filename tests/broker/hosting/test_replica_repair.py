@@ -1,4 +1,4 @@
-"""Damaged replicas are repaired in place from their peers, while clients go on."""
+"""Damaged replicas are repaired in place from their peers while clients keep reading and writing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a broker reads from the metadata about who may do what."""
+"""A broker reads its access control settings from the metadata."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Metadata at the broker: topics, commands, producer ids, registration."""
+"""The broker's metadata service: topics, commands, producer ids and broker registration."""
 
 from __future__ import annotations
 

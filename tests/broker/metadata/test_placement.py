@@ -1,4 +1,4 @@
-"""Placement of replicas: on different nodes, spread over zones, balanced, and deterministic."""
+"""Replica placement is deterministic and balanced, uses different nodes, and spreads replicas over zones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where new partitions go when too few brokers are up and stay."""
+"""Placement of new partitions when too few brokers are both running and not draining."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a broker tells clients of its topics."""
+"""The topic descriptions that a broker returns to clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who votes on the metadata: the brokers that are least likely to be lost together."""
+"""The voters of the metadata group are the brokers that are least likely to fail together."""
 
 from __future__ import annotations
 

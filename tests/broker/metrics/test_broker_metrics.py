@@ -1,4 +1,4 @@
-"""The brokers' metrics, compared with what was done."""
+"""The brokers' metrics match the operations that were performed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compacted topics: the newest record of each key stays, on every replica, whoever fails."""
+"""Compacted topics keep the newest record of each key on every replica, whichever broker fails."""
 
 from __future__ import annotations
 

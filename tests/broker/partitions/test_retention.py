@@ -1,5 +1,6 @@
-"""Retention: the leader decides on a new log start, the log replicates it, every replica drops its
-segments, and consumers are told."""
+"""In retention, the leader chooses a new log start offset and replicates it through the log. Every replica
+then drops its older segments, and consumers are notified.
+"""
 
 from __future__ import annotations
 

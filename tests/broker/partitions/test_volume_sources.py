@@ -1,4 +1,4 @@
-"""A replica that lacks volumes gets them from whichever other replica answers."""
+"""A replica that lacks volumes (files of older records) fetches them from any other replica that responds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How far a broker says it has come with what it received."""
+"""A broker reports up to which point in time it has handled the messages that it received."""
 
 from __future__ import annotations
 

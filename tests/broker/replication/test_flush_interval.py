@@ -1,5 +1,6 @@
-"""``flush=interval``: what remains after a kill, a power cut and a power cut of all brokers, and who may
-lead after them."""
+"""Topics with ``flush=interval``: which records survive a kill, a power failure of one broker or of all
+brokers, and which replicas may become leader afterwards.
+"""
 
 from __future__ import annotations
 

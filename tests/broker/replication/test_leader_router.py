@@ -1,4 +1,4 @@
-"""How requests find the leader of a log, on this broker or another."""
+"""The leader router sends requests to the leader of a log, whether that is on this broker or another one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What brokers with Kafka listeners tell each other of their leaders."""
+"""Brokers with Kafka listeners notify each other of the partitions that they lead."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Quiescent partitions on whole brokers: idle ones cost nothing, and every broker failure is noticed."""
+"""Quiesced partitions on complete brokers: idle partitions cause no traffic, and every broker failure is
+still detected.
+"""
 
 from __future__ import annotations
 

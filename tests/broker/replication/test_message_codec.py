@@ -1,4 +1,4 @@
-"""Raft messages on the wire: they arrive as they were sent, and anything else is refused."""
+"""Raft messages survive encoding and decoding unchanged, and malformed ones are rejected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connections between brokers: they are opened, break at any moment, and are opened again."""
+"""Connections between brokers are opened, may break at any moment, and are reopened."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Raft's log keeps no entries that storage has let go."""
+"""Raft's in-memory log releases entries when storage evicts them from its cache."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Followers that lack entries which the leader has dropped: they get a snapshot in chunks, then entries."""
+"""A follower that needs entries which the leader has dropped receives a snapshot in chunks, and then the
+later entries.
+"""
 
 from __future__ import annotations
 

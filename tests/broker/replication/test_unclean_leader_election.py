@@ -1,5 +1,6 @@
-"""A power cut took more entries from some replicas than from others; the group goes on with what a
-majority has."""
+"""When a power failure loses more entries on some replicas than on others, the group continues with the
+entries that a majority has.
+"""
 
 from __future__ import annotations
 

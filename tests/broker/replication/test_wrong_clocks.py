@@ -1,4 +1,6 @@
-"""Clocks are wrong, or the whole cluster rests: nothing expires for it (see ``raftlog.raft.log_time``)."""
+"""Nothing expires early because clocks are wrong or the whole cluster was stopped (see
+``raftlog.raft.log_time``).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Fetch sessions: what a broker remembers for a consumer, and what it says about it."""
+"""In a fetch session, the broker remembers a consumer's partitions and responds only with those that have
+changed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Metadata are refreshed every few seconds, and cost nothing if nothing has changed."""
+"""Clients refresh their metadata every few seconds. A refresh is cheap if nothing has changed."""
 
 from __future__ import annotations
 

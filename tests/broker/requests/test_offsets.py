@@ -1,4 +1,4 @@
-"""Offsets by time name the very record."""
+"""An offset lookup by timestamp returns the exact record."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Users get what they may have of requests about many things, and nothing of the rest."""
+"""When a request covers several resources, a user gets results for the permitted ones and learns nothing
+about the others.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""One produce request for many partitions: each batch is answered by itself and waits for no other."""
+"""A produce request may cover many partitions. Each batch gets its own result and does not wait for the
+others.
+"""
 
 from __future__ import annotations
 

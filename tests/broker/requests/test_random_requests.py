@@ -1,4 +1,4 @@
-"""Requests that can be decoded but make no sense: each gets an answer, and none of them reveals a bug."""
+"""Requests that can be decoded but make no sense each get a response and never cause an internal error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a broker says of its replicas."""
+"""The status that a broker reports for its replicas."""
 
 from __future__ import annotations
 

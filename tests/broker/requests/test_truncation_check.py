@@ -1,4 +1,4 @@
-"""Consumers that have read records which a power cut then took from the log (KIP-320)."""
+"""Consumers detect that records which they have read were lost from the log in a power failure (KIP-320)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Memory that a broker's process has freed is there for the next records."""
+"""Memory that a broker's process has freed is kept and reused for later records."""
 
 from __future__ import annotations
 

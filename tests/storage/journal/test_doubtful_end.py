@@ -1,4 +1,6 @@
-"""The last write of a journal: torn, or synced and damaged since."""
+"""The last write of a journal (WAL) may be torn, or it may have been synced and damaged later. Recovery must
+handle both cases.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The journal's files: they are reused, and none is dropped before its contents are elsewhere."""
+"""Journal (WAL) files are reused, and none is dropped before its contents are stored elsewhere."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stores with several segments, ways to damage them, and repair by hand."""
+"""Helpers that build stores with several segments, damage them, and repair them step by step."""
 
 from __future__ import annotations
 

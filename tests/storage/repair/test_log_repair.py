@@ -1,4 +1,6 @@
-"""Repair of a damaged log with bytes from peers: what is accepted and refused, and crashes in between."""
+"""A damaged log is repaired with bytes from peers. These tests cover which bytes are accepted or rejected,
+and crashes during a repair.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever is written and whenever it is compacted: the newest value of each key stays, as it was written."""
+"""Compaction keeps the newest value of each key unchanged, whatever is written and whenever it runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The memory for keys is bounded, however many there are, and each run makes good use of it."""
+"""Compaction uses a bounded amount of memory for keys, however many there are, and each run uses that memory
+efficiently.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Volumes that are removed do not stay open, which would keep their space on the device."""
+"""Removed volume files are closed, because an open file would keep its disk space."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Damaged volumes are put together from what is valid in any replica."""
+"""A damaged volume file is rebuilt from the valid parts of all its replicas."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A volume that a peer sends gets its name only when it is complete and right."""
+"""A volume file received from a peer gets its final name only when it is complete and verified."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever is damaged in a volume is found when it is read, and nothing wrong is ever returned."""
+"""Any damage in a volume file is detected when it is read, and wrong data is never returned."""
 
 from __future__ import annotations
 
