@@ -77,7 +77,7 @@ def test_an_object_is_created_once(bucket: Bucket) -> None:
 
 
 @pytest.mark.parametrize("bucket", ["folder", "minio"], indirect=True)
-def test_of_many_who_create_an_object_one_succeeds(bucket: Bucket) -> None:
+def test_one_of_many_concurrent_creations_of_an_object_succeeds(bucket: Bucket) -> None:
     async def main() -> None:
         creates = [bucket.create("cuts/7", b"%d" % number) for number in range(16)]
         outcomes = await asyncio.gather(*creates, return_exceptions=True)
@@ -120,7 +120,7 @@ def test_an_object_is_written_in_pieces_of_any_size(bucket: Bucket) -> None:
     asyncio.run(main())
 
 
-def test_a_listing_is_sorted_and_can_begin_behind_a_name(bucket: Bucket) -> None:
+def test_a_listing_is_sorted_and_can_start_after_a_name(bucket: Bucket) -> None:
     written = ["a/1", "a/2", "a/b/1", "a/e", "a/c/d/1", "ab/1", "b"]
 
     async def main() -> None:
@@ -141,7 +141,7 @@ def test_a_listing_is_sorted_and_can_begin_behind_a_name(bucket: Bucket) -> None
     asyncio.run(main())
 
 
-def test_what_is_removed_is_gone_and_may_be_removed_again(bucket: Bucket) -> None:
+def test_removal_deletes_an_object_and_is_idempotent(bucket: Bucket) -> None:
     async def main() -> None:
         for name in ("a/1", "a/2", "a/3"):
             await bucket.create(name, b"")
@@ -154,7 +154,7 @@ def test_what_is_removed_is_gone_and_may_be_removed_again(bucket: Bucket) -> Non
     asyncio.run(main())
 
 
-def test_a_trial_passes_and_leaves_nothing(bucket: Bucket) -> None:
+def test_a_store_check_passes_and_leaves_no_objects(bucket: Bucket) -> None:
     async def main() -> None:
         steps = [step async for step in check_bucket(bucket)]
         assert [step.problem for step in steps] == [""] * 7
@@ -175,7 +175,7 @@ class ReadOnly(FolderBucket):
         raise ArchiveRefused(f"{name}: access denied")
 
 
-def test_a_trial_finds_what_a_store_lacks(tmp_path: Path) -> None:
+def test_a_store_check_finds_missing_capabilities(tmp_path: Path) -> None:
     async def problems(bucket: Bucket) -> list[str]:
         return [step.problem async for step in check_bucket(bucket)]
 
@@ -185,7 +185,7 @@ def test_a_trial_finds_what_a_store_lacks(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_missing_bucket_is_told_from_a_missing_object(
+def test_a_missing_bucket_is_distinguished_from_a_missing_object(
     moto_endpoint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bucket_at(moto_endpoint, "folder", monkeypatch)
@@ -199,7 +199,7 @@ def test_a_missing_bucket_is_told_from_a_missing_object(
     asyncio.run(main())
 
 
-def test_a_store_that_is_away_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreachable_store_is_reported_as_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))  # bound, but nobody listens
         bucket = bucket_at(f"http://127.0.0.1:{closed.getsockname()[1]}", "folder", monkeypatch)
@@ -208,7 +208,7 @@ def test_a_store_that_is_away_is_unavailable(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize(("http", "is_signed"), [("false", False), ("true", True)])
-def test_what_is_uploaded_is_signed_only_without_tls(
+def test_upload_payloads_are_signed_only_without_tls(
     http: str, is_signed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_ALLOW_HTTP", http)
@@ -228,7 +228,7 @@ def test_an_interrupted_write_is_in_no_listing(tmp_path: Path) -> None:
     assert asyncio.run(names(bucket, "a")) == ["a/b"]
 
 
-def test_what_a_file_system_adds_is_no_object(tmp_path: Path) -> None:
+def test_files_added_by_the_file_system_are_not_listed_as_objects(tmp_path: Path) -> None:
     """A listing of cuts would end with it."""
     bucket = FolderBucket(tmp_path)
     asyncio.run(bucket.put("cuts/1", b"1"))
@@ -238,7 +238,7 @@ def test_what_a_file_system_adds_is_no_object(tmp_path: Path) -> None:
     assert asyncio.run(names(bucket, "")) == ["cuts/1"]
 
 
-def test_what_a_killed_writer_has_left_goes_a_day_later(
+def test_leftovers_of_a_killed_writer_are_removed_after_a_day(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By the clock of the file system: that of this machine may be days ahead."""
@@ -285,7 +285,7 @@ def test_credentials_in_a_url_are_refused_and_not_repeated(url: str) -> None:
     assert "secret" not in str(refused.value)
 
 
-def test_a_refusal_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_rejection_includes_the_stores_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the store's own words, a wrong key and a missing right look the same."""
     answer = (
         b'<?xml version="1.0" encoding="UTF-8"?>\n<Error><Code>SignatureDoesNotMatch</Code>'
@@ -310,7 +310,7 @@ def test_missing_credentials_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
             asyncio.run(bucket.create("a", b""))
 
 
-def test_a_write_that_finds_no_place_is_no_missing_object(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_not_found_on_a_write_is_not_reported_as_a_missing_object(monkeypatch: pytest.MonkeyPatch) -> None:
     """As when an upload was ended by the store, or a proxy knows no such path."""
     with answering(404, b"") as endpoint:
         bucket = bucket_at(endpoint, "folder", monkeypatch)
@@ -373,7 +373,7 @@ def test_a_program_may_end_right_after_its_last_request() -> None:
     assert (result.returncode, result.stdout) == (0, "back\n"), result.stderr
 
 
-def test_a_share_that_is_gone_is_not_written_to_the_disk_below(tmp_path: Path) -> None:
+def test_nothing_is_written_below_the_mount_point_of_an_unmounted_share(tmp_path: Path) -> None:
     bucket = open_bucket((tmp_path / "share" / "default").as_uri(), exists=True)
     for work in (bucket.put("a", b""), bucket.create("a", b""), bucket.read("a"), names(bucket, "")):
         with pytest.raises(ArchiveUnavailable, match="is its file system mounted on this node"):
@@ -383,7 +383,7 @@ def test_a_share_that_is_gone_is_not_written_to_the_disk_below(tmp_path: Path) -
     asyncio.run(bucket.put("a/b", b""))
 
 
-def test_a_folder_that_is_full_or_cannot_be_written_is_no_missing_object(
+def test_a_full_or_unwritable_folder_is_not_reported_as_a_missing_object(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(number: int) -> None:
@@ -403,7 +403,9 @@ def test_a_folder_that_is_full_or_cannot_be_written_is_no_missing_object(
                 asyncio.run(work)
 
 
-def test_a_share_that_hangs_keeps_no_others_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hanging_share_does_not_block_the_event_loops_threads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Logins and look-ups of names need the event loop's own threads."""
     goes_on = threading.Event()
     monkeypatch.setattr(os, "fsync", lambda _: goes_on.wait())

@@ -61,7 +61,7 @@ def cut_of(tails: Sequence[Tail]) -> Cut:
     return Cut(1, bytes(16), "cluster", 5, RUNNING, 0, tuple(tails))
 
 
-def test_a_log_is_in_as_many_tails_as_it_took(bucket: Bucket) -> None:
+def test_a_log_can_span_several_tails(bucket: Bucket) -> None:
     pieces = CutIndex(bucket)
     tails = [write(bucket, pieces, part(*each)) for each in ((1, 10), (11, 12), (13, 40))]
     assert pieces.tails == tuple(tails)
@@ -69,7 +69,7 @@ def test_a_log_is_in_as_many_tails_as_it_took(bucket: Bucket) -> None:
     assert pieces.end(TOPIC, 0) == (40, LOG[39].crc)
 
 
-def test_a_tail_may_join_what_earlier_ones_have(bucket: Bucket) -> None:
+def test_a_tail_can_merge_earlier_tails(bucket: Bucket) -> None:
     pieces = CutIndex(bucket)
     first = write(bucket, pieces, part(1, 10))
     recent = [write(bucket, pieces, part(*each)) for each in ((11, 12), (13, 20))]
@@ -81,7 +81,7 @@ def test_a_tail_may_join_what_earlier_ones_have(bucket: Bucket) -> None:
     assert contents(again) == (0, list(range(1, 23)))
 
 
-def test_what_lacks_its_beginning_without_the_newest_tails_is_written_anew(bucket: Bucket) -> None:
+def test_a_log_whose_start_is_lost_without_the_newest_tails_is_rewritten(bucket: Bucket) -> None:
     pieces = CutIndex(bucket)
     write(bucket, pieces, part(1, 15))
     write(bucket, pieces, part(16, 30))
@@ -113,7 +113,7 @@ def test_a_tail_stays_while_one_group_needs_it(bucket: Bucket) -> None:
     assert pieces.topics == {TOPIC}
 
 
-def test_a_log_that_is_written_anew_replaces_all_before(bucket: Bucket) -> None:
+def test_a_rewritten_log_replaces_all_earlier_pieces(bucket: Bucket) -> None:
     pieces = CutIndex(bucket)
     write(bucket, pieces, part(1, 10))
     write(bucket, pieces, part(11, 20))
@@ -124,7 +124,7 @@ def test_a_log_that_is_written_anew_replaces_all_before(bucket: Bucket) -> None:
     assert contents(pieces) == (0, list(range(1, 21)))
 
 
-def test_who_reads_the_cut_finds_the_same(bucket: Bucket) -> None:
+def test_reading_a_cut_returns_the_same_logs(bucket: Bucket) -> None:
     pieces = CutIndex(bucket)
     write(bucket, pieces, part(1, 10))
     write(bucket, pieces, part(11, 30))
@@ -143,7 +143,7 @@ def test_a_snapshot_alone_is_enough(bucket: Bucket) -> None:
     assert contents(pieces) == (30, [31, 32, 33])
 
 
-def test_a_missing_or_damaged_tail_is_found_out(bucket: Bucket, tmp_path: Path) -> None:
+def test_a_missing_or_damaged_tail_is_detected(bucket: Bucket, tmp_path: Path) -> None:
     pieces = CutIndex(bucket)
     first = write(bucket, pieces, part(1, 10))
     second = write(bucket, pieces, part(11, 20))
@@ -158,7 +158,7 @@ def test_a_missing_or_damaged_tail_is_found_out(bucket: Bucket, tmp_path: Path) 
         asyncio.run(CutIndex.read(bucket, cut_of(pieces.tails)))
 
 
-def test_entries_that_do_not_follow_are_found_out(bucket: Bucket) -> None:
+def test_non_consecutive_entries_are_detected(bucket: Bucket) -> None:
     pieces = CutIndex(bucket)
     write(bucket, pieces, part(1, 10))
     write(bucket, pieces, part(12, 20))

@@ -72,7 +72,7 @@ def world() -> Iterator[World]:
     made.cluster.close()
 
 
-def test_cuts_and_tails_go_an_hour_after_they_were_needed(world: World) -> None:
+def test_cuts_and_tails_are_removed_an_hour_after_they_were_last_needed(world: World) -> None:
     async def scenario() -> None:
         await world.make(1, ["tails/0"], TAKEOVER)
         await world.make(2, ["tails/0", "tails/1"])
@@ -94,7 +94,7 @@ def test_cuts_and_tails_go_an_hour_after_they_were_needed(world: World) -> None:
     world.cluster.run(scenario(), seconds=10_000.0)
 
 
-def test_a_store_whose_clock_is_set_right_loses_nothing_that_a_cut_names(world: World) -> None:
+def test_correcting_the_stores_clock_removes_nothing_that_a_cut_refers_to(world: World) -> None:
     """It was two hours ahead, and each cut has a tail that only the next one still names."""
 
     def shift(by_ms: int) -> None:
@@ -134,7 +134,7 @@ def test_a_store_whose_clock_jumps_ahead_removes_no_young_cut(world: World) -> N
     world.cluster.run(scenario())
 
 
-def test_what_a_failed_try_has_left_goes_and_what_the_next_cut_will_name_stays(world: World) -> None:
+def test_leftovers_of_a_failed_cut_are_removed_unless_the_next_cut_needs_them(world: World) -> None:
     async def scenario() -> None:
         await world.make(1, ["tails/1"])
         await world.bucket.put("tails/of-a-broker-that-died", b"pieces")
@@ -155,7 +155,7 @@ def test_what_a_failed_try_has_left_goes_and_what_the_next_cut_will_name_stays(w
     world.cluster.run(scenario(), seconds=20_000.0)
 
 
-def test_the_next_leader_reads_what_is_kept(world: World) -> None:
+def test_a_new_leader_reads_the_retained_cuts(world: World) -> None:
     async def scenario() -> None:
         await world.make(1, ["tails/1"])
         await world.make(2, ["tails/2"])
@@ -170,7 +170,7 @@ def test_the_next_leader_reads_what_is_kept(world: World) -> None:
     world.cluster.run(scenario())
 
 
-def test_a_damaged_cut_does_not_keep_the_others(world: World) -> None:
+def test_a_damaged_cut_does_not_prevent_removal_of_the_others(world: World) -> None:
     async def scenario() -> None:
         for number in (1, 2, 3):
             await world.make(number, [f"tails/{number}"], own=False)
@@ -185,7 +185,7 @@ def test_a_damaged_cut_does_not_keep_the_others(world: World) -> None:
     world.cluster.run(scenario(), seconds=10_000.0)
 
 
-def test_it_is_known_since_when_the_archive_is_a_clusters(world: World) -> None:
+def test_the_start_of_a_clusters_ownership_of_the_archive_is_known(world: World) -> None:
     """Starts after a clean stop look the same, and change nothing."""
 
     async def scenario() -> None:
@@ -205,7 +205,7 @@ def test_it_is_known_since_when_the_archive_is_a_clusters(world: World) -> None:
     world.cluster.run(scenario())
 
 
-def test_what_somebody_else_has_put_there_is_left_alone(world: World) -> None:
+def test_foreign_objects_are_not_removed(world: World) -> None:
     async def scenario() -> None:
         await world.make(1, ["tails/1"])
         await world.bucket.put("cuts/README", b"whose is this?")
@@ -220,7 +220,7 @@ def test_what_somebody_else_has_put_there_is_left_alone(world: World) -> None:
     world.cluster.run(scenario())
 
 
-def test_a_cut_that_goes_after_it_was_listed_is_no_error(
+def test_a_cut_removed_after_it_was_listed_causes_no_error(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:

@@ -65,13 +65,13 @@ def world() -> Iterator[World]:
     made.cluster.close()
 
 
-def test_a_new_archive_has_nothing_to_go_on_from(world: World) -> None:
+def test_a_new_archive_has_nothing_to_restore(world: World) -> None:
     assert world.find("a") is None
     world.take("a", None)
     assert world.find("a", has_data=True) is None
 
 
-def test_after_a_clean_stop_one_new_cluster_goes_on(world: World) -> None:
+def test_after_a_clean_stop_only_one_new_cluster_can_restore(world: World) -> None:
     world.take("a", None)
     world.save("a")
     cut = world.find("b")
@@ -86,19 +86,19 @@ def test_after_a_clean_stop_one_new_cluster_goes_on(world: World) -> None:
         world.save("a")
 
 
-def test_a_cluster_that_was_not_shut_down_is_gone_when_its_next_cut_is_late(world: World) -> None:
+def test_a_cluster_that_was_not_shut_down_counts_as_gone_when_its_next_cut_is_overdue(world: World) -> None:
     cut, began = world.cut("a"), world.cluster.loop.time()
     assert world.find("b") == cut
     assert 60 < world.cluster.loop.time() - began < 120
 
 
-def test_nobody_waits_who_is_told_to_take_over(world: World) -> None:
+def test_take_over_does_not_wait(world: World) -> None:
     cut, began = world.cut("a"), world.cluster.loop.time()
     assert world.find("b", take_over=True) == cut
     assert world.cluster.loop.time() - began < 1
 
 
-def test_one_cut_may_have_been_under_way(world: World) -> None:
+def test_one_cut_may_still_have_been_in_flight(world: World) -> None:
     world.cut("a")
 
     async def late() -> None:
@@ -111,7 +111,7 @@ def test_one_cut_may_have_been_under_way(world: World) -> None:
     assert found.number == 2
 
 
-def test_a_cluster_that_lives_keeps_its_archive(world: World) -> None:
+def test_a_live_cluster_keeps_its_archive(world: World) -> None:
     world.cut("a")
 
     async def live() -> None:
@@ -124,7 +124,7 @@ def test_a_cluster_that_lives_keeps_its_archive(world: World) -> None:
         world.find("b")
 
 
-def test_of_an_earlier_release_nobody_knows_whether_it_runs(world: World) -> None:
+def test_liveness_of_a_cluster_of_an_earlier_release_is_unknown(world: World) -> None:
     world.cut("a", next_s=0)
     with pytest.raises(ArchiveInUse, match="was not shut down"):
         world.find("b")
@@ -150,7 +150,7 @@ def test_old_disks_do_not_take_the_archive_back_by_themselves(world: World) -> N
         world.run(check_owner(world.bucket, "b"))
 
 
-def test_a_broker_neither_writes_nor_removes_what_another_cluster_has(world: World) -> None:
+def test_a_broker_neither_writes_to_nor_deletes_from_another_clusters_archive(world: World) -> None:
     async def scenario() -> None:
         archive = Archive(world.bucket, "a", 16 << 20)
         await world.bucket.put("volumes/1", b"needed by b")
@@ -166,7 +166,7 @@ def test_a_broker_neither_writes_nor_removes_what_another_cluster_has(world: Wor
     world.run(scenario())
 
 
-def test_without_any_cut_there_is_nothing_to_go_on_from(world: World) -> None:
+def test_without_any_cut_there_is_nothing_to_restore(world: World) -> None:
     world.take("a", None)
     for take_over in (False, True):
         with pytest.raises(ArchiveInUse, match="never saved anything"):
@@ -174,7 +174,7 @@ def test_without_any_cut_there_is_nothing_to_go_on_from(world: World) -> None:
     assert world.find("b", has_data=True, take_over=True) is None
 
 
-def test_a_clean_stop_comes_after_a_cut_that_was_under_way(world: World) -> None:
+def test_a_clean_stop_is_recorded_after_a_cut_in_flight(world: World) -> None:
     world.cut("a")
     read, cuts = world.bucket.list, 0
 

@@ -10,7 +10,7 @@ MIB = 1 << 20
 
 
 @pytest.mark.parametrize("bytes_per_s", [1e8, 900_000, 60_000, 1_000, 10])
-def test_every_upload_arrives_at_last(bytes_per_s: float) -> None:
+def test_every_upload_eventually_completes(bytes_per_s: float) -> None:
     pace, size, tries = BandwidthEstimator(), 40 * MIB, 1
     while pace.timeout_s(size) < size / bytes_per_s:
         pace.record_timeout()
@@ -28,7 +28,7 @@ def test_a_store_that_never_answers_is_noticed_soon() -> None:
     assert pace.timeout_s(MIB) < 2 * RESPONSE_TIMEOUT_S
 
 
-def test_no_more_is_under_way_than_arrives_soon() -> None:
+def test_data_in_flight_is_limited_by_the_bandwidth() -> None:
     pace, part = BandwidthEstimator(), 8 * MIB
     assert pace.parts(part, 12) == 12
     pace.record_upload(40 * MIB, 45.0)

@@ -53,7 +53,7 @@ def s3_bucket(s3: S3, monkeypatch: pytest.MonkeyPatch) -> Iterator[ObjectStoreBu
         yield bucket
 
 
-def test_all_of_them_do_what_an_archive_needs(bucket: ObjectStoreBucket, store: Store) -> None:
+def test_all_providers_support_what_an_archive_needs(bucket: ObjectStoreBucket, store: Store) -> None:
     async def main() -> None:
         await bucket.create("a/1", b"first")
         with pytest.raises(FileExistsError, match="a/1"):
@@ -68,7 +68,7 @@ def test_all_of_them_do_what_an_archive_needs(bucket: ObjectStoreBucket, store: 
     assert store.objects == {}
 
 
-def test_an_object_that_is_shorter_than_it_should_be_is_read_as_far_as_it_goes(
+def test_a_truncated_object_is_read_up_to_its_end(
     bucket: ObjectStoreBucket,
 ) -> None:
     async def main() -> None:
@@ -84,13 +84,13 @@ def test_an_object_that_is_shorter_than_it_should_be_is_read_as_far_as_it_goes(
 # -- writes under a condition --------------------------------------------------------------------------------
 
 
-def test_an_upload_that_met_another_operation_is_repeated(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
+def test_an_upload_is_retried_after_a_conflict(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
     s3.once("PUT", CONFLICT, CONFLICT)
     asyncio.run(s3_bucket.create("cuts/7", b"first"))
     assert s3.objects == {"f/cuts/7": b"first"}
 
 
-def test_an_upload_that_met_a_faster_one_finds_its_object(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
+def test_an_upload_that_loses_a_race_finds_the_existing_object(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
     def rule(request: Request) -> Answer | None:
         if request.method != "PUT" or s3.objects:
             return None
@@ -102,7 +102,7 @@ def test_an_upload_that_met_a_faster_one_finds_its_object(s3: S3, s3_bucket: Obj
         asyncio.run(s3_bucket.create("cuts/7", b"first"))
 
 
-def test_an_upload_that_always_meets_others_may_succeed_later(
+def test_an_upload_that_always_conflicts_fails_with_a_retriable_error(
     s3: S3, s3_bucket: ObjectStoreBucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody is told that there is an object, and then reads none."""
@@ -136,14 +136,14 @@ def test_a_removal_whose_answer_was_lost_is_repeated(bucket: ObjectStoreBucket, 
     assert store.objects == {"f/b": b"1"}
 
 
-def test_what_is_gone_already_keeps_nothing_else(bucket: ObjectStoreBucket, store: Store) -> None:
+def test_already_removed_objects_do_not_stop_a_bulk_removal(bucket: ObjectStoreBucket, store: Store) -> None:
     names = [f"{number:04}" for number in range(40)]
     store.objects = {f"f/{name}": b"1" for name in names[1::2]}
     asyncio.run(bucket.remove(names))
     assert store.objects == {}
 
 
-def test_a_missing_right_to_remove_is_a_refusal(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
+def test_a_missing_delete_permission_is_reported_as_a_rejection(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
     """The answer to a removal of many is 200, and says for each what came of it."""
     error = "<Error><Key>f/a</Key><Code>AccessDenied</Code><Message>no</Message></Error>"
     s3.once("POST", Answer(200, f"<DeleteResult>{error}</DeleteResult>".encode()))
@@ -201,7 +201,7 @@ def test_a_bucket_with_object_lock_gets_checksums(s3: S3, s3_bucket: ObjectStore
         (Azure, refusal(409, "BlobArchived", "This operation is not permitted on an archived blob.")),
     ],
 )
-def test_an_object_in_an_archive_tier_is_told_from_others(
+def test_an_object_in_an_archive_tier_is_reported_as_such(
     kind: type[Store], answer: Answer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = kind()
@@ -221,7 +221,7 @@ def test_a_versioned_bucket_is_noticed(s3: S3, s3_bucket: ObjectStoreBucket) -> 
 # -- a store or a line in trouble ----------------------------------------------------------------------------
 
 
-def test_a_store_that_asks_to_slow_down_is_left_alone(bucket: ObjectStoreBucket, store: Store) -> None:
+def test_a_slow_down_response_causes_a_backoff(bucket: ObjectStoreBucket, store: Store) -> None:
     store.rule = lambda request: BUSY
 
     async def main() -> None:
@@ -233,9 +233,7 @@ def test_a_store_that_asks_to_slow_down_is_left_alone(bucket: ObjectStoreBucket,
     assert len(store.requests) <= 2
 
 
-def test_a_read_that_breaks_off_again_and_again_goes_on(
-    store: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_repeatedly_interrupted_read_resumes(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(object_store, "_READING", {"max_retries": 0})
     data = bytes(range(256)) * 1000
     store.objects["f/a"] = data
@@ -289,7 +287,9 @@ STATUSES = (200, 204, 301, 304, 307, 400, 401, 403, 404, 405, 409, 410, 411, 412
 
 
 @pytest.mark.slow_cases("Azure", "S3")
-def test_no_answer_raises_what_nobody_expects(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_response_raises_an_unexpected_exception_type(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Tasks of brokers repeat what has failed with a RaftlogError. Anything else ends them."""
     for retries in ("_READING", "_WRITING"):
         monkeypatch.setattr(object_store, retries, {"max_retries": 0})
@@ -324,7 +324,7 @@ def check(bucket: ObjectStoreBucket) -> dict[str, Step]:
     return asyncio.run(main())
 
 
-def test_a_trial_asks_for_a_rule_that_removes_noncurrent_versions(
+def test_a_store_check_recommends_a_rule_that_removes_noncurrent_versions(
     s3: S3, s3_bucket: ObjectStoreBucket
 ) -> None:
     assert {step.advice for step in check(s3_bucket).values()} == {""}
@@ -334,7 +334,9 @@ def test_a_trial_asks_for_a_rule_that_removes_noncurrent_versions(
     assert {step.problem for step in steps.values()} == {""}
 
 
-def test_a_trial_finds_objects_that_a_rule_has_moved(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
+def test_a_store_check_finds_objects_that_a_lifecycle_rule_has_moved(
+    s3: S3, s3_bucket: ObjectStoreBucket
+) -> None:
     s3.objects["f/default/volumes/1"] = b"old"
     frozen = refusal(403, "InvalidObjectState", "not valid for the object's storage class")
     s3.rule = lambda request: (
@@ -345,7 +347,7 @@ def test_a_trial_finds_objects_that_a_rule_has_moved(s3: S3, s3_bucket: ObjectSt
     assert "disable the rule" in problems.popitem()[1]
 
 
-def test_a_trial_says_what_a_missing_right_to_remove_means(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
+def test_a_store_check_explains_a_missing_delete_permission(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
     s3.rule = lambda request: refusal(403, "AccessDenied") if "delete" in request.query else None
     problems = {step.name: step.problem for step in check(s3_bucket).values() if step.problem}
     assert problems.keys() == {"remove it"}

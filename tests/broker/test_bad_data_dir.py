@@ -190,7 +190,7 @@ def test_data_directory_damaged(folder: Path, case: str) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 10])
-def test_data_directory_with_a_cut_identity(folder: Path, size: int) -> None:
+def test_data_directory_with_a_truncated_identity_file(folder: Path, size: int) -> None:
     path = folder / "broker-0" / "IDENTITY"
     kept = path.read_bytes()
     path.write_bytes(kept[:size])

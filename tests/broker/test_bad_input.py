@@ -162,7 +162,9 @@ RAW_CREATIONS: dict[str, tuple[type[RaftlogError], Any]] = {
 
 
 @pytest.mark.parametrize("case", RAW_CREATIONS)
-def test_a_client_that_checks_nothing_is_checked_by_the_broker(cluster: LocalCluster, case: str) -> None:
+def test_the_broker_validates_requests_from_a_client_that_skips_validation(
+    cluster: LocalCluster, case: str
+) -> None:
     expected, request = RAW_CREATIONS[case]
 
     async def main() -> None:
@@ -460,7 +462,9 @@ def test_unknown_rpc_version(cluster: LocalCluster, caplog: pytest.LogCaptureFix
     works(cluster.log)
 
 
-def test_old_incarnation(cluster: LocalCluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_old_broker_incarnation_is_disconnected_and_rejected(
+    cluster: LocalCluster, caplog: pytest.LogCaptureFixture
+) -> None:
     """The newer one closes what the older one has open, and the older one does not come in again."""
 
     def local(incarnation: int) -> LocalIdentity:

@@ -10,7 +10,7 @@ from waiting import PATIENCE_S
 from raftlog.testing.local_cluster import LocalCluster
 
 
-def test_a_killed_broker_says_nothing_and_comes_back(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_killed_broker_sends_nothing_and_can_be_restarted(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     with LocalCluster(brokers=3) as cluster:
         cluster.log.create_topic("t", partitions=3)

@@ -195,7 +195,7 @@ def written_at_last(world: World, encoded: bytes) -> int:
 
 @pytest.mark.slow_cases("1")
 @pytest.mark.parametrize("seed", range(6))
-def test_5_membership_changes_while_the_network_is_cut(seed: int) -> None:
+def test_5_membership_changes_during_a_network_partition(seed: int) -> None:
     """nats-io/nats-server#7545: with members changing while the network was partitioned, acknowledged
     messages were lost. Replicas move between brokers here while cuts come and go."""
     with World(5, replication=3, seed=seed, config=BrokerConfig(election_timeout_ms=500)) as world:
@@ -348,7 +348,7 @@ def test_19_duplicates_when_a_partition_moves() -> None:
         assert world.fetched(connection, 15) == [b"7", b"8"]
 
 
-def test_20_heartbeats_that_do_not_put_off_elections() -> None:
+def test_20_heartbeats_that_do_not_reset_election_timers() -> None:
     """redpanda-data/redpanda#30817: heartbeats were made cheaper and no longer restarted the timers of
     followers, which campaigned for no reason.
 

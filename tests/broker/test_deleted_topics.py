@@ -52,7 +52,7 @@ def acknowledged(world: World, connection: RpcConnection, topic_id: bytes, parti
 
 
 @pytest.mark.parametrize("brokers", [1, 3])
-def test_no_partition_of_a_deleted_topic_takes_records(brokers: int) -> None:
+def test_no_partition_of_a_deleted_topic_accepts_records(brokers: int) -> None:
     """To remove the replicas from the disk takes a while, and one after another."""
     with World(brokers, partitions=PARTITIONS, sync_seconds=(0.05, 0.1)) as world:
         topic_id = world.topic_id
@@ -74,7 +74,7 @@ def with_lone_replica() -> tuple[World, int]:
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["deleted", "created anew"])
-def test_a_deletion_waits_for_a_broker_that_has_not_heard_of_it(again: bool) -> None:
+def test_a_deletion_waits_until_all_brokers_have_been_notified(again: bool) -> None:
     world, holder = with_lone_replica()
     with world:
         topic_id, connection = world.topic_id, world.dial(holder)
@@ -91,7 +91,7 @@ def test_a_deletion_waits_for_a_broker_that_has_not_heard_of_it(again: bool) -> 
         assert acknowledged(world, connection, topic_id) == []
 
 
-def test_a_deletion_that_cannot_be_told_to_all_says_so() -> None:
+def test_a_deletion_reports_when_a_broker_cannot_be_notified() -> None:
     world, holder = with_lone_replica()
     with world:
         world.isolate(holder)
@@ -101,7 +101,7 @@ def test_a_deletion_that_cannot_be_told_to_all_says_so() -> None:
         finish(world, start(world, "create_topic", TOPIC, seconds=5.0))
 
 
-def test_a_broker_that_does_not_run_holds_up_no_deletion() -> None:
+def test_a_stopped_broker_does_not_block_a_deletion() -> None:
     world, holder = with_lone_replica()
     with world:
         topic_id = world.topic_id
@@ -125,7 +125,7 @@ def test_a_broker_that_does_not_run_holds_up_no_deletion() -> None:
         assert acknowledged(world, connection, topic_id) == []
 
 
-def test_a_minority_that_is_cut_off_holds_up_no_deletion() -> None:
+def test_an_isolated_minority_does_not_block_a_deletion() -> None:
     with World(3) as world:
         topic_id, leader = world.topic_id, world.leader()
         connection = world.dial(leader)

@@ -46,7 +46,7 @@ def open_transaction(world: CoordinatedWorld) -> ProducerIdentity:
     return me
 
 
-def test_no_committed_transaction_is_lost_by_what_it_says_of_the_marker() -> None:
+def test_a_deposed_leaders_marker_response_loses_no_committed_transaction() -> None:
     """It still had the producer's first transaction open, and refused the end of the second, which its
     successor had. The coordinator took that for the end; the abort of the third ended the second there."""
     with CoordinatedWorld(brokers=5, partitions=1, replication=3) as world:
@@ -82,7 +82,7 @@ def test_no_committed_transaction_is_lost_by_what_it_says_of_the_marker() -> Non
         assert world.read() == [b"a", b"b"]
 
 
-def test_a_coordinator_of_groups_refuses_no_marker_that_it_cannot_know() -> None:
+def test_a_deposed_group_coordinator_does_not_reject_a_marker_based_on_stale_state() -> None:
     with CoordinatedWorld() as world:
         me = world.init()
         world.enlist(me, (), (GROUP,))
@@ -98,7 +98,7 @@ def test_a_coordinator_of_groups_refuses_no_marker_that_it_cannot_know() -> None
 
 
 @pytest.mark.parametrize("flush", ["commit", "interval"])
-def test_a_position_beyond_its_end_is_neither_out_of_range_nor_lost(flush: str) -> None:
+def test_an_offset_beyond_a_deposed_leaders_end_is_not_reported_as_out_of_range_or_lost(flush: str) -> None:
     """The consumer would begin anew, or pass over what is not processed."""
     with CoordinatedWorld(topic_config={"flush": flush}) as world:
         old = world.leader()
@@ -132,7 +132,7 @@ def test_a_batch_is_not_refused_for_a_transaction_that_has_ended() -> None:
 
 
 @pytest.mark.parametrize("request_", [DeleteTopicRequest("new"), AlterTopicRequest("new", 5, -1, True)])
-def test_a_topic_that_is_new_to_its_successor_is_not_unknown(request_: Request[Any]) -> None:
+def test_a_topic_created_by_the_new_leader_is_not_reported_as_unknown(request_: Request[Any]) -> None:
     with CoordinatedWorld() as world:
         old = world.metadata_leader()
         connection = world.connection(old)
@@ -148,7 +148,7 @@ def test_a_topic_that_is_new_to_its_successor_is_not_unknown(request_: Request[A
 
 
 @pytest.mark.parametrize("request_", [DrainRequest([0], True), AlterTopicRequest(TOPIC, 5, -1, True)])
-def test_a_change_that_is_only_staged_is_not_said_to_be_done(request_: Request[Any]) -> None:
+def test_an_uncommitted_change_is_not_reported_as_done(request_: Request[Any]) -> None:
     with CoordinatedWorld(partitions=1) as world:
         old = world.metadata_leader()
         world.isolate(old)
@@ -157,7 +157,7 @@ def test_a_change_that_is_only_staged_is_not_said_to_be_done(request_: Request[A
         assert [type(outcome(task)) for task in tasks] == [LeadershipLost] * 2
 
 
-def test_a_group_that_is_only_about_to_go_is_not_unknown() -> None:
+def test_a_group_whose_deletion_is_uncommitted_is_not_reported_as_unknown() -> None:
     """Whoever asks again because an answer was lost takes "unknown" for the success of the first attempt, and
     the next leader still had the group."""
     with CoordinatedWorld() as world:

@@ -92,7 +92,7 @@ def test_disk_full(world: World) -> None:
     assert world.call(world.dial(world.metadata_leader()), create_request("new"))[0].created
 
 
-def test_disk_full_for_longer_than_a_delivery_may_take(world: World) -> None:
+def test_disk_full_for_longer_than_the_delivery_timeout(world: World) -> None:
     """A producer hears of it within its delivery timeout; the same producer goes on when there is room."""
     leader = world.leader()
     told: list[RaftlogError] = []
@@ -134,7 +134,7 @@ def test_disk_full_for_longer_than_a_delivery_may_take(world: World) -> None:
 
 
 @pytest.mark.parametrize("which", ["leader", "follower"])
-def test_one_full_disk_of_three_is_no_obstacle_to_the_others(world: World, which: str) -> None:
+def test_one_full_disk_of_three_does_not_block_the_other_brokers(world: World, which: str) -> None:
     leader = world.leader()
     victim = leader if which == "leader" else (leader + 1) % 3
     fill(world, victim)
@@ -166,7 +166,7 @@ def leaders(world: World, topic: str) -> set[int]:
     }
 
 
-def test_a_leader_whose_disk_is_full_gives_way_to_one_that_has_room() -> None:
+def test_a_leader_with_a_full_disk_transfers_leadership_to_a_broker_with_free_space() -> None:
     """Also of partitions on which nothing happened; the preferred leader gets them back with its room."""
     with World(partitions=6) as world:
         world.create("quiet", 6)
@@ -187,7 +187,7 @@ def test_a_leader_whose_disk_is_full_gives_way_to_one_that_has_room() -> None:
         world.until(lambda: leaders(world, TOPIC) == leaders(world, "quiet") == {0, 1, 2})
 
 
-def test_where_no_majority_has_room_leaders_stay(world: World) -> None:
+def test_leaders_stay_if_no_majority_has_free_space(world: World) -> None:
     """A vote must be written, too: who gives up leading there may leave nobody to read from."""
     leader = world.leader()
     other = (leader + 1) % 3
@@ -203,7 +203,7 @@ def test_where_no_majority_has_room_leaders_stay(world: World) -> None:
 
 @SIZES
 @pytest.mark.parametrize("room", [0, 1 << 20])
-def test_a_broker_that_starts_on_a_full_disk_lets_room_be_made(room: int, size: int) -> None:
+def test_a_broker_that_starts_on_a_full_disk_can_delete_a_topic_to_free_space(room: int, size: int) -> None:
     """It leads, is read from, and refuses records until a topic is gone. Others may have filled the disk to
     the last byte."""
     with World(brokers=1) as world:
@@ -262,7 +262,7 @@ def test_a_topic_can_be_deleted_to_make_room_on_a_full_disk(size: int) -> None:
 # -- a disk that fails --------------------------------------------------------------------------------------
 
 
-def test_a_failed_sync_retires_the_broker_and_the_others_go_on(world: World) -> None:
+def test_a_failed_sync_stops_the_broker_and_the_others_continue(world: World) -> None:
     """Its files are not trusted again: it says so to whoever hosts it, and restarts on what it synced."""
     leader = world.leader()
     connection = world.dial(leader)
@@ -283,7 +283,7 @@ def test_a_failed_sync_retires_the_broker_and_the_others_go_on(world: World) -> 
     world.until(lambda: world.committed(leader) == world.committed(following) > 1)
 
 
-def test_an_election_does_not_wait_for_the_vote_of_a_full_device(
+def test_an_election_does_not_wait_for_the_vote_of_a_broker_with_a_full_disk(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two candidates have voted for themselves, and the third vote cannot be written."""

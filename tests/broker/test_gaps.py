@@ -81,7 +81,7 @@ def after_loss() -> Archived:
     return Archived(2, 2, first.cluster.store)
 
 
-def test_a_stored_offset_of_a_lost_record_misses_none_of_the_new_ones(after_loss: Archived) -> None:
+def test_resuming_from_the_offset_of_a_lost_record_skips_no_new_records(after_loss: Archived) -> None:
     async def check() -> None:
         log = after_loss.log()
         assert await read(log, "orders", SAVED + LOST) == []
@@ -95,7 +95,7 @@ def test_a_stored_offset_of_a_lost_record_misses_none_of_the_new_ones(after_loss
     after_loss.cluster.close()
 
 
-def test_a_gap_is_in_no_count(after_loss: Archived) -> None:
+def test_a_gap_is_excluded_from_record_counts(after_loss: Archived) -> None:
     async def check() -> None:
         log = after_loss.log()
         (partition,) = (await log.describe_topic("orders")).partitions
@@ -112,7 +112,7 @@ def test_a_gap_is_in_no_count(after_loss: Archived) -> None:
     after_loss.cluster.close()
 
 
-def test_a_queue_passes_over_it(after_loss: Archived) -> None:
+def test_a_queue_skips_a_gap(after_loss: Archived) -> None:
     async def check() -> None:
         log = after_loss.log()
         async with log.queue("orders") as queue:
@@ -203,7 +203,7 @@ def test_offsets_outside_of_gaps_are_counted() -> None:
     assert offsets_between(7, 9 + 3 * GAP_OFFSETS) == 2
 
 
-def test_a_partition_that_is_added_again_gives_out_no_offset_of_its_lost_predecessor(
+def test_a_recreated_partition_does_not_reuse_offsets_of_the_lost_one(
     after_loss: Archived,
 ) -> None:
     async def check() -> None:

@@ -109,7 +109,7 @@ def test_a_new_partner_is_alive_while_it_is_being_connected():
         assert fewest == [12]
 
 
-def test_many_partners_of_quiet_partitions_beat_calmly_and_notice_a_silent_leader(monkeypatch):
+def test_many_peers_of_quiesced_partitions_heartbeat_slowly_and_detect_a_silent_leader(monkeypatch):
     with World(8, partitions=16) as world:
         world.loop.run_for(5.0)
         sent = heartbeats(world, monkeypatch, 2.0)
@@ -121,7 +121,7 @@ def test_many_partners_of_quiet_partitions_beat_calmly_and_notice_a_silent_leade
         assert world.loop.time() - began < 2.6
 
 
-def test_strangers_hear_from_the_hub_who_is_away_where_it_is_now_and_what_it_leads(monkeypatch):
+def test_unconnected_brokers_learn_liveness_addresses_and_leaders_from_the_hub(monkeypatch):
     with World(12, partitions=4, config=KAFKA) as world:
         cluster, topic_id = world.cluster, world.topic_id
         moved = world.leader(2)
@@ -156,7 +156,7 @@ def test_strangers_hear_from_the_hub_who_is_away_where_it_is_now_and_what_it_lea
         assert len(answer.brokers) == 12
 
 
-def test_other_voters_pass_on_the_news_of_brokers_that_the_hub_cannot_reach():
+def test_other_voters_relay_updates_from_brokers_that_the_hub_cannot_reach():
     with World(12, partitions=4, config=KAFKA) as world:
         cluster, hub, old = world.cluster, broker_name(world.metadata_leader()), world.leader(2)
         for each in set(world.replica(old, 2).hosts.values()) - {old}:
@@ -183,14 +183,14 @@ def test_the_name_of_a_deleted_topic_is_free_when_its_lost_broker_is_removed(mon
         mover.kill_controllers()
 
 
-def test_calm_heartbeats_keep_their_pace_with_an_odd_number_of_rounds(monkeypatch):
+def test_slow_heartbeats_keep_their_interval_with_an_odd_number_of_rounds(monkeypatch):
     with World(8, partitions=16, config=BrokerConfig(heartbeat_ms=200)) as world:
         world.loop.run_for(5.0)
         sent = heartbeats(world, monkeypatch, 2.0)
         assert {sent[pair] for pair in sent if frozenset(pair) in sharing(world) and max(pair) > 4} == {4}
 
 
-def test_all_keep_up_with_all_while_a_broker_of_an_earlier_release_is_there(monkeypatch):
+def test_brokers_stay_fully_connected_while_one_runs_an_earlier_release(monkeypatch):
     with closing(SimCluster(1, 8)) as cluster:
         cluster.level = 6
         cluster.start()
@@ -205,7 +205,7 @@ def test_all_keep_up_with_all_while_a_broker_of_an_earlier_release_is_there(monk
         assert cluster.brokers[7].contacts.heartbeat_rates.keys() == voters(cluster)
 
 
-def test_votes_move_to_nodes_that_last_in_all_zones_and_away_from_brokers_that_stay_away():
+def test_metadata_votes_move_to_stable_nodes_in_all_zones_and_off_absent_brokers():
     with closing(SimCluster(1, 12)) as cluster:
         cluster.transient = {0, 1, 2, 7}
         cluster.zones = {each: "aaaaaaaabbbc"[each] for each in range(12)}
@@ -222,7 +222,7 @@ def test_votes_move_to_nodes_that_last_in_all_zones_and_away_from_brokers_that_s
             cluster.loop.run_for(1.0)
 
 
-def test_a_broker_that_knows_none_of_the_voters_and_is_elsewhere_now_is_found(monkeypatch):
+def test_a_broker_that_moved_and_knows_no_current_voter_is_found(monkeypatch):
     with closing(SimCluster(1, 12)) as cluster:
         cluster.start()
         cluster.loop.run_for(1.0)
@@ -239,7 +239,7 @@ def test_a_broker_that_knows_none_of_the_voters_and_is_elsewhere_now_is_found(mo
         cluster.run(cluster.brokers[11].ready(), node=broker_name(11), seconds=10.0)
 
 
-def test_a_new_leader_of_the_metadata_does_not_take_a_former_stranger_for_long_gone():
+def test_a_new_metadata_leader_does_not_assume_an_unconnected_broker_is_long_gone():
     """Or it would answer the deletion of a topic while that broker, cut off a moment ago, acknowledges."""
     with closing(SimCluster(1, 7)) as cluster:
         cluster.start()
@@ -249,7 +249,7 @@ def test_a_new_leader_of_the_metadata_does_not_take_a_former_stranger_for_long_g
         assert learner.last_heard_ms(6) == learner.now_ms()
 
 
-def test_brokers_do_not_keep_asking_while_the_metadata_have_no_leader(caplog):
+def test_brokers_do_not_keep_polling_while_the_metadata_group_has_no_leader(caplog):
     """A hundred of them took all the time that the voters needed for an election."""
     with closing(SimCluster(1, 7)) as cluster, caplog.at_level(logging.DEBUG, "raftlog.broker"):
         cluster.start()
@@ -266,7 +266,7 @@ def test_brokers_do_not_keep_asking_while_the_metadata_have_no_leader(caplog):
         assert cluster.loop.time() - began < 2.5
 
 
-def test_without_a_majority_of_the_voters_the_rest_says_what_to_do():
+def test_without_a_majority_of_voters_the_remaining_brokers_report_the_remedy():
     with World(9, partitions=9) as world:
         cluster = world.cluster
         for broker_id in (0, 2, 4):
@@ -286,7 +286,7 @@ def test_without_a_majority_of_the_voters_the_rest_says_what_to_do():
 
 
 @pytest.mark.slow
-def test_a_look_asks_for_what_has_changed(monkeypatch):
+def test_a_reconcile_pass_requests_only_what_has_changed(monkeypatch):
     monkeypatch.setattr("raftlog.controller.observer._ROUND_ROBIN_POLLS", 2)
     with World(12, partitions=12) as world:
         cluster, asked, restored = world.cluster, [], []
@@ -316,7 +316,7 @@ def test_a_look_asks_for_what_has_changed(monkeypatch):
 
 @pytest.mark.slow_cases("20")
 @pytest.mark.parametrize("brokers", [20, pytest.param(100, marks=pytest.mark.slow)])
-def test_three_of_ten_go_at_once(brokers):
+def test_three_of_ten_brokers_are_lost_at_once(brokers):
     with World(brokers, partitions=brokers) as world:
         cluster = world.cluster
         mover = Reassignments(cluster, Policy(replace_after_ms=5000, brokers=0), set())

@@ -27,7 +27,7 @@ from simulator.environment.sim_cluster import PORT, SimCluster, broker_name
 from tests.broker.broker_kit import RAW, World, batch
 
 
-def test_who_comes_while_a_broker_starts_is_told_to_come_again() -> None:
+def test_requests_during_broker_startup_get_a_retriable_error() -> None:
     """Clients redial a broker's old port from the moment it was killed: nothing they ask for in between may
     fail for good, and all of it works in the end."""
     with World(brokers=1) as world:
@@ -116,7 +116,7 @@ def test_a_start_does_not_apply_the_whole_log_again(
         assert world.replica(0).machine.next_offset == 50
 
 
-def test_a_start_keeps_the_states_that_a_crash_prevented(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_start_writes_the_snapshots_that_a_crash_prevented(monkeypatch: pytest.MonkeyPatch) -> None:
     """A log can begin only where a state is kept: one that lacks it holds on to segments that all others have
     dropped, and if those are damaged, nobody can help."""
     topic = {"segment_bytes": 1 << 20, "retention_bytes": 1 << 20}

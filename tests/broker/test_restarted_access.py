@@ -43,7 +43,7 @@ def kinds(world: World, connection: RpcConnection) -> set[type[RaftlogError]]:
     return found
 
 
-def test_acls_are_in_force_before_anybody_is_served() -> None:
+def test_acls_are_enforced_before_any_client_is_served() -> None:
     """The last command in the log of a broker may be committed or not. Until the broker knows, the newest
     ACLs are not applied, and without any everybody may do everything."""
     with World(3) as world:
@@ -62,7 +62,7 @@ def test_acls_are_in_force_before_anybody_is_served() -> None:
         connection.close()
 
 
-def test_a_broker_that_is_current_stays_so_without_the_others() -> None:
+def test_an_up_to_date_broker_stays_up_to_date_when_the_others_are_down() -> None:
     with World(3) as world:
         set_acls(world.cluster, acl(Operation.ALL, Resource.TOPIC, TOPIC))
         for broker_id in (1, 2):
@@ -81,7 +81,7 @@ class Visitor(asyncio.Protocol):
         self.is_gone = True
 
 
-def test_kafka_clients_are_let_in_when_the_acls_are_known() -> None:
+def test_kafka_clients_are_accepted_once_the_acls_are_loaded() -> None:
     """Whoever is disconnected connects again, whatever it was about to ask."""
     with World(3, config=BrokerConfig(kafka_port=KAFKA_PORT)) as world:
 

@@ -152,7 +152,7 @@ def host() -> Iterator[Rolling]:
     made.close()
 
 
-def test_a_cluster_is_rolled_broker_by_broker_under_a_producer(host: Rolling) -> None:
+def test_a_rolling_upgrade_succeeds_while_a_producer_writes(host: Rolling) -> None:
     writer = Writer(host)
     host.wait(lambda: writer.sent > 20)
     for broker_id in range(3):
@@ -283,13 +283,13 @@ def test_leaders_propose_no_partition_command_above_the_level(
     host.wait(lambda: not any(host.replica(each).machine.producers for each in range(3)))
 
 
-def test_a_cluster_founded_by_the_new_release_runs_at_its_level() -> None:
+def test_a_cluster_bootstrapped_by_the_new_release_runs_at_its_feature_level() -> None:
     made = Rolling(2)
     assert made.metadata(0).machine.feature_level == FEATURE_LEVEL_MAX
     made.close()
 
 
-def test_a_topic_with_settings_of_a_newer_release_holds_up_no_other(host: Rolling) -> None:
+def test_a_topic_with_settings_of_a_newer_release_does_not_block_other_topics(host: Rolling) -> None:
     create = CreateTopic("odd", b"o" * 16, {"colour": "red"}, False, [[0, 1, 2]])
     leader = next(each for each in host.cluster.brokers.values() if each.metadata.replica.staged is not None)
 

@@ -77,7 +77,7 @@ def test_a_slow_follower_catches_up_later(monkeypatch: pytest.MonkeyPatch) -> No
         world.until(lambda: world.committed(follower) == 120)
 
 
-def test_a_disk_that_keeps_up_makes_nobody_wait_for_a_timer() -> None:
+def test_producers_do_not_wait_for_the_flush_timer_if_the_disk_keeps_up() -> None:
     """Large batches are synced before much of them is in memory, however long the topic's interval is."""
     storage = replace(STORAGE, direct_bytes=5000)
     lazily = {"flush": "interval", "flush_interval_ms": 60_000}

@@ -42,7 +42,7 @@ def refuses_plaintext(world: World, broker_id: int) -> bool:
 
 @pytest.mark.slow_cases("0", "1")
 @pytest.mark.parametrize("seed", range(2))
-def test_closing_a_cluster_fails_no_send_and_replaces_no_leader(seed: int) -> None:
+def test_requiring_tls_fails_no_send_and_changes_no_leader(seed: int) -> None:
     with World(3, partitions=6, seed=seed) as world:
         is_over = False
 
@@ -91,7 +91,7 @@ def leader_terms(world: World) -> dict[tuple[int, int], int]:
     }
 
 
-def test_a_closed_cluster_stays_closed_while_it_starts_again() -> None:
+def test_a_cluster_still_requires_tls_while_it_restarts() -> None:
     with World(3) as world:
         set_tls(world, "required")
         wait_until_closed(world)
@@ -108,7 +108,7 @@ def test_a_closed_cluster_stays_closed_while_it_starts_again() -> None:
         assert not refuses_plaintext(world, 0)
 
 
-def test_a_broker_joins_a_closed_cluster() -> None:
+def test_a_broker_joins_a_cluster_that_requires_tls() -> None:
     with World(3) as world:
         set_tls(world, "required")
         wait_until_closed(world)

@@ -30,7 +30,7 @@ def start_second(host: Host, broker_id: int) -> Broker:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_leader_with_writes_in_flight_gives_way_to_its_successor(seed: int) -> None:
+def test_a_leader_with_writes_in_flight_is_fenced_by_its_new_incarnation(seed: int) -> None:
     host = Host(30 + seed)
     writer = Writer(host)
     host.wait(lambda: writer.sent > 30)
@@ -58,7 +58,7 @@ def test_a_leader_with_writes_in_flight_gives_way_to_its_successor(seed: int) ->
     host.close()
 
 
-def test_the_older_one_loses_even_where_nobody_was_cut_off() -> None:
+def test_the_older_incarnation_is_fenced_even_without_a_network_partition() -> None:
     host = Host(40)
     writer = Writer(host)
     host.wait(lambda: writer.sent > 30)

@@ -62,7 +62,7 @@ def test_a_connection_over_its_budget_is_not_read_until_half_is_answered(world: 
     assert server.in_flight_bytes == 0
 
 
-def test_small_requests_count_with_all_that_they_take(world: RpcWorld) -> None:
+def test_small_requests_are_charged_their_full_memory_cost(world: RpcWorld) -> None:
     server = world.serve(limits=Limits(connection_bytes=1000 * KIB))
     world.handler.hold = True
     connection = world.dial()
@@ -74,7 +74,7 @@ def test_small_requests_count_with_all_that_they_take(world: RpcWorld) -> None:
     assert len(world.handler.held) < 2500, "those of one received chunk may come on top"
 
 
-def test_the_budget_of_the_broker_pauses_those_who_use_it_and_spares_the_others(world: RpcWorld) -> None:
+def test_the_broker_budget_pauses_only_the_connections_that_use_it(world: RpcWorld) -> None:
     server = world.serve(limits=Limits(connection_bytes=800 * KIB, broker_bytes=1000 * KIB))
     world.handler.hold = True
     heavy = [world.dial(node=f"heavy{i}") for i in range(2)]
@@ -92,7 +92,7 @@ def test_the_budget_of_the_broker_pauses_those_who_use_it_and_spares_the_others(
     assert not server.budget._waiting
 
 
-def test_a_client_that_closes_gives_the_budget_back_only_with_the_answers(world: RpcWorld) -> None:
+def test_a_closed_client_releases_its_budget_only_when_its_requests_are_answered(world: RpcWorld) -> None:
     server = world.serve()
     world.handler.hold = True
     connection = world.dial()

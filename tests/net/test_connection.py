@@ -72,7 +72,7 @@ def test_payload_of_many_buffers_arrives_joined(world: RpcWorld) -> None:
     assert payload == b"".join(buffers)
 
 
-def test_hundreds_in_flight_come_back_each_to_its_own(world: RpcWorld) -> None:
+def test_hundreds_of_concurrent_requests_each_get_their_own_response(world: RpcWorld) -> None:
     world.serve()
     connection = world.dial()
 
@@ -132,7 +132,7 @@ def test_an_answer_may_come_in_parts_each_of_which_frees_its_share(world: RpcWor
         reply.part(produced(3), 0)
 
 
-def test_what_is_left_of_an_answer_fails_with_the_connection(world: RpcWorld) -> None:
+def test_the_remaining_parts_of_a_response_fail_with_the_connection(world: RpcWorld) -> None:
     server = world.serve()
     connection = world.dial()
     told, reply = ask_and_hold(world, connection)
@@ -232,7 +232,7 @@ def test_a_typed_error_is_raised_as_itself_with_its_details(world: RpcWorld) -> 
     assert call(world, connection, 1, b"x") == b"x"
 
 
-def test_a_bug_in_the_handler_is_logged_and_answered_and_harms_nobody(world: RpcWorld) -> None:
+def test_a_bug_in_a_handler_is_logged_and_returned_as_an_error(world: RpcWorld) -> None:
     reported: list[dict[str, Any]] = []
     world.loop.set_exception_handler(lambda _, context: reported.append(context))
     world.serve()
@@ -247,7 +247,7 @@ def test_a_bug_in_the_handler_is_logged_and_answered_and_harms_nobody(world: Rpc
     assert call(world, connection, 1, b"x") == b"x"
 
 
-def test_nothing_is_logged_of_a_connection_that_ends_before_anybody_waits_for_it() -> None:
+def test_a_connection_that_closes_before_it_is_awaited_logs_nothing() -> None:
     """asyncio makes the protocol some turns of the loop before it returns it, and closes it if the caller is
     cancelled in between."""
     reported: list[dict[str, Any]] = []
@@ -268,7 +268,7 @@ def test_nothing_is_logged_of_a_connection_that_ends_before_anybody_waits_for_it
     assert reported == []
 
 
-def test_a_late_refusal_through_the_reply(world: RpcWorld) -> None:
+def test_a_handler_can_reject_a_request_later_through_its_reply(world: RpcWorld) -> None:
     world.serve()
     world.handler.hold = True
     connection = world.dial()
@@ -300,7 +300,7 @@ def test_an_answer_that_does_not_encode_leaves_the_reply_open(world: RpcWorld) -
     assert server.in_flight_bytes == 0
 
 
-def test_an_rpc_that_the_server_does_not_know_is_refused_alone(world: RpcWorld) -> None:
+def test_an_unknown_rpc_fails_only_that_request(world: RpcWorld) -> None:
     server = world.serve()
     connection = world.dial()
     connection._write(encode_head(Kind.REQUEST, 99, 1, 77, produce()), (), 0)
@@ -312,7 +312,7 @@ def test_an_rpc_that_the_server_does_not_know_is_refused_alone(world: RpcWorld) 
     assert call(world, connection, 1, b"x") == b"x"
 
 
-def test_timeout_and_the_late_answer(world: RpcWorld) -> None:
+def test_a_request_times_out_and_its_late_response_is_ignored(world: RpcWorld) -> None:
     world.serve()
     world.handler.hold = True
     connection = world.dial()
@@ -415,7 +415,7 @@ def test_close_does_not_linger_for_ever_on_a_peer_that_does_not_read(world: RpcW
     assert lost == [None]
 
 
-def test_a_peer_that_has_closed_is_not_waited_for_with_what_is_still_to_be_written(world: RpcWorld) -> None:
+def test_pending_writes_are_dropped_when_the_peer_has_closed(world: RpcWorld) -> None:
     server = world.serve()
     world.handler.hold = True
     connection = world.dial()
@@ -489,7 +489,9 @@ BAD_ANSWERS = {
 
 
 @pytest.mark.parametrize("data", BAD_ANSWERS.values(), ids=BAD_ANSWERS.keys())
-def test_a_server_that_talks_nonsense_is_left_and_no_request_hangs(world: RpcWorld, data: bytes) -> None:
+def test_garbage_from_a_server_closes_the_connection_and_no_request_hangs(
+    world: RpcWorld, data: bytes
+) -> None:
     server = world.serve()
     world.handler.hold = True
     connection = world.dial()

@@ -30,7 +30,7 @@ def run(test):
     asyncio.run(main())
 
 
-def test_a_peer_that_does_not_read_ends_it_instead_of_blocking_the_writer():
+def test_a_peer_that_does_not_read_closes_the_connection_instead_of_blocking_the_writer():
     async def test(transport, protocol, far):
         while not transport.is_closing():
             transport.write(b"x" * 10_000)

@@ -90,7 +90,9 @@ def test_any_chunking_gives_the_same_frames(
     cuts=st.lists(st.integers(1, 900_000), max_size=12),
     feeds=st.booleans(),
 )
-def test_long_frames_are_received_where_they_stay(sizes: list[int], cuts: list[int], feeds: bool) -> None:
+def test_long_frames_are_received_directly_into_their_final_buffer(
+    sizes: list[int], cuts: list[int], feeds: bool
+) -> None:
     payloads = [bytes([index + 1]) * size for index, size in enumerate(sizes)]
     left = b"".join(encode(Kind.REQUEST, [], payload) for payload in payloads)
     parser, frames = FrameParser(), []
@@ -103,7 +105,7 @@ def test_long_frames_are_received_where_they_stay(sizes: list[int], cuts: list[i
     assert all(frame[5].readonly for frame in frames)
 
 
-def test_what_is_missing_of_a_long_frame_is_received_into_it() -> None:
+def test_the_rest_of_a_long_frame_is_received_into_its_buffer() -> None:
     parser = FrameParser()
     frame = encode(Kind.REQUEST, [], bytes(GROWTH_BYTES))
     assert receive(parser, [frame[:100]]) == []
@@ -113,7 +115,7 @@ def test_what_is_missing_of_a_long_frame_is_received_into_it() -> None:
 @pytest.mark.parser
 @settings(deadline=None, max_examples=inputs(300))
 @given(chunks=st.lists(st.binary(min_size=1, max_size=60), max_size=20))
-def test_garbage_is_refused_or_waited_for_but_never_anything_else(chunks: list[bytes]) -> None:
+def test_garbage_is_either_rejected_or_treated_as_incomplete(chunks: list[bytes]) -> None:
     parser = FrameParser(1000)
     try:
         parse(parser, chunks)

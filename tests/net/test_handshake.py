@@ -57,7 +57,7 @@ anything = st.sampled_from(
     cut=st.integers(0, 9),
     mac=st.binary(max_size=40),
 )
-def test_whatever_comes_before_the_proof_is_refused_or_well_formed(
+def test_input_before_authentication_is_rejected_or_parses_to_a_valid_message(
     fields: list[tuple[int, object]], changes: list[tuple[int, int]], cut: int, mac: bytes
 ) -> None:
     """Everybody who reaches a broker's port may send it."""
@@ -119,7 +119,7 @@ def test_a_server_that_does_not_know_the_secret_is_found_out(world: RpcWorld) ->
         world.dial()
 
 
-def test_the_secret_never_travels(world: RpcWorld) -> None:
+def test_the_secret_is_never_sent(world: RpcWorld) -> None:
     sent: list[bytes] = []
     world.loop.note = lambda data: sent.append(bytes(data))  # type: ignore[method-assign]
     world.serve()
@@ -209,7 +209,7 @@ def test_an_incarnation_learned_elsewhere_counts_too(world: RpcWorld) -> None:
         world.dial(broker(2, incarnation=6), node="old")
 
 
-def test_an_unproved_hello_closes_nothing(world: RpcWorld) -> None:
+def test_an_unauthenticated_hello_closes_no_connection(world: RpcWorld) -> None:
     """A stranger must not be able to fence a broker by claiming a newer incarnation."""
     server = world.serve()
     world.dial(broker(2, incarnation=1), node="real")
@@ -287,7 +287,7 @@ def test_too_many_half_open_handshakes(world: RpcWorld) -> None:
     world.until(lambda: all(raw.lost for raw in raws))
 
 
-def test_silent_connections_keep_nobody_out(world: RpcWorld) -> None:
+def test_silent_connections_do_not_lock_out_other_clients(world: RpcWorld) -> None:
     """Also if somebody opens a new one for each that the server closes."""
     server = world.serve(limits=Limits(handshakes_max=3))
     raws = [world.dial_raw(f"n{i}") for i in range(3)]
@@ -323,7 +323,7 @@ def test_garbage_before_the_handshake_closes_the_connection(
     next_valid_request_succeeds(world)
 
 
-def test_all_that_is_read_before_the_handshake_ends_is_4_kib(world: RpcWorld) -> None:
+def test_at_most_4_kib_are_read_before_the_handshake_ends(world: RpcWorld) -> None:
     """Frames that are each within the limit do not get around it together."""
     world.serve()
     raw = world.dial_raw()
@@ -340,7 +340,7 @@ def test_a_client_id_too_long_for_a_hello_is_a_config_error(world: RpcWorld) -> 
         world.dial(client("x" * 4000))
 
 
-def test_a_replayed_handshake_is_worth_nothing(world: RpcWorld) -> None:
+def test_a_replayed_handshake_is_rejected(world: RpcWorld) -> None:
     """What a client said to the server, word for word on another connection, does not get in."""
     world.serve()
     world.dial()
@@ -356,7 +356,7 @@ def test_a_replayed_handshake_is_worth_nothing(world: RpcWorld) -> None:
     assert len(world.handler.opened) == 1
 
 
-def test_a_proof_of_one_direction_is_worth_nothing_in_the_other() -> None:
+def test_a_proof_for_one_direction_is_rejected_in_the_other() -> None:
     rng = random.Random(0)
     dialer = Handshake(client(), SECRET, "client", rng)
     acceptor = Handshake(broker(1), SECRET, "client", rng)
@@ -371,7 +371,7 @@ def test_a_proof_of_one_direction_is_worth_nothing_in_the_other() -> None:
         acceptor.verify(encode(acceptor.proof(dialer=False)), dialer=True)
 
 
-def test_details_that_cannot_travel_do_not_stop_the_error(world: RpcWorld) -> None:
+def test_an_error_is_sent_even_if_its_details_cannot_be_encoded(world: RpcWorld) -> None:
     world.serve()
     world.handler.refuse = Busy("x", unspeakable=object(), limit=3)
     with pytest.raises(Busy, match="x") as caught:

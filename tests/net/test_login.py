@@ -59,7 +59,7 @@ def test_a_user_logs_in(world: RpcWorld, mechanism: str, cluster: str) -> None:
     assert (accepted.client.principal, accepted.client.is_trusted) == ("User:ann", False)
 
 
-def test_who_cannot_log_in(world: RpcWorld) -> None:
+def test_invalid_logins_are_rejected(world: RpcWorld) -> None:
     server, _ = serve(world)
     for user, password in (("ann", "Secret"), ("bob", "secret")):
         with pytest.raises(AuthenticationFailed, match="wrong user or password"):
@@ -75,14 +75,18 @@ def test_who_cannot_log_in(world: RpcWorld) -> None:
     assert not world.handler.opened
 
 
-def test_a_broker_of_a_release_without_users(world: RpcWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_login_fails_on_a_broker_of_a_release_without_users(
+    world: RpcWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     serve(world)
     monkeypatch.setattr(ServerConnection, "_begin_login", lambda *_: None)
     with pytest.raises(IncompatibleVersion, match="does not support user logins"):
         log_in(world)
 
 
-def test_a_broker_that_does_not_know_the_user(world: RpcWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_client_rejects_a_broker_that_does_not_know_the_user(
+    world: RpcWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It lets everybody in, to learn what they send."""
     serve(world)
     monkeypatch.setattr("raftlog.security.scram.ScramServer.verify", lambda *_: b"v=eA==")
@@ -101,7 +105,7 @@ def test_the_connection_of_a_dropped_user_closes(world: RpcWorld) -> None:
     assert "was dropped" in str(error)
 
 
-def test_what_does_not_belong_into_a_login(world: RpcWorld) -> None:
+def test_out_of_protocol_messages_during_login_are_rejected(world: RpcWorld) -> None:
     """A proof by a user, and messages before the last one was answered."""
     serve(world)
     hello = LocalIdentity("c1", "client")

@@ -44,7 +44,7 @@ def test_a_process_that_reads_nothing_is_reachable(
     uvloop.run(look())
 
 
-def test_nobody_knows_without_a_socket() -> None:
+def test_reachability_is_unknown_without_a_socket() -> None:
     transport = cast(asyncio.BaseTransport, asyncio.Transport())
     enable_keepalive(transport)
     assert not is_reachable(transport)

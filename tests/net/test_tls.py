@@ -148,7 +148,7 @@ def test_a_wrong_certificate_is_refused_with_the_reason(
     run(main)
 
 
-def test_who_takes_tls_off_one_end_is_found_out(run) -> None:
+def test_a_proxy_that_strips_tls_from_one_side_is_detected(run) -> None:
     async def main() -> None:
         async with served(server_tls()) as server:
             assert server.local.address is not None
@@ -220,7 +220,7 @@ def test_a_brokers_own_certificate_is_renewed_long_before_it_expires(monkeypatch
     asyncio.run(main())
 
 
-def test_a_certificate_of_a_clock_that_was_ahead_is_made_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_certificate_issued_while_the_clock_was_ahead_is_recreated(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise clients would refuse it as not valid yet, until the clock gets there."""
 
     async def main() -> None:
@@ -238,7 +238,7 @@ def test_a_certificate_of_a_clock_that_was_ahead_is_made_anew(monkeypatch: pytes
 
 
 @pytest.mark.parametrize("days", [-500, 500])
-def test_wrong_clocks_do_not_keep_apart_who_knows_the_secret(
+def test_clock_skew_does_not_block_peers_that_know_the_secret(
     run, days: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(authority, "CLOCK_SKEW", timedelta(days=-days))  # as if the server's clock were wrong
@@ -314,7 +314,7 @@ def test_a_server_can_be_closed_at_any_moment(run, tls: ClientTls | None) -> Non
 
 
 @pytest.mark.slow
-def test_closed_connections_leave_nothing_for_the_search_for_cycles(run) -> None:
+def test_closed_connections_leave_no_reference_cycles(run) -> None:
     def protocols() -> int:
         return sum(type(each).__name__ == "SSLProtocol" for each in gc.get_objects())
 
@@ -342,7 +342,7 @@ def test_closed_connections_leave_nothing_for_the_search_for_cycles(run) -> None
         gc.enable()
 
 
-def test_a_server_without_tls_is_no_endless_wait(run) -> None:
+def test_connecting_to_a_server_without_tls_does_not_hang(run) -> None:
     async def main() -> None:
         async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.read(1)
@@ -372,7 +372,7 @@ def test_a_strict_client_accepts_the_certificates() -> None:
     asyncio.run(main())
 
 
-def test_it_says_when_the_certificate_in_its_files_expires(run, tmp_path: Path) -> None:
+def test_the_expiry_of_the_certificate_in_the_configured_files_is_reported(run, tmp_path: Path) -> None:
     """Also of one that replaces it, before anybody has connected."""
 
     async def main() -> None:

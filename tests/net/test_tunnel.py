@@ -117,7 +117,7 @@ def test_a_request_and_its_answer_cost_one_call(world: TunnelWorld) -> None:
     assert world.calls.made - before <= 51
 
 
-def test_idle_costs_one_call_per_hold(world: TunnelWorld) -> None:
+def test_an_idle_connection_costs_one_call_per_hold_period(world: TunnelWorld) -> None:
     connection = world.open()
     before = world.calls.made
     world.sleep(20 * HOLD_S)
@@ -171,7 +171,7 @@ async def _asked(connection: RpcConnection, number: int) -> asyncio.Future[Any]:
     return future
 
 
-def test_who_does_not_know_the_secret_is_refused(world: TunnelWorld) -> None:
+def test_a_client_without_the_secret_is_rejected(world: TunnelWorld) -> None:
     with pytest.raises(AuthenticationFailed):
         world.open(secret=b"guess")
     world.sleep(1.0)
@@ -248,7 +248,7 @@ def _one_way() -> Any:
     return RaftMessages([1], [])
 
 
-def test_beyond_the_limit_of_clients_is_busy(world: TunnelWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_beyond_the_limit_get_busy(world: TunnelWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tunnel_serve, "TUNNELS_MAX", 3)
     connections = [world.open() for _ in range(3)]
     with pytest.raises(Busy, match="maximum of 3 connections"):
@@ -259,7 +259,7 @@ def test_beyond_the_limit_of_clients_is_busy(world: TunnelWorld, monkeypatch: py
 
 
 @pytest.mark.parametrize("kind", ["short", "number", "read", "window"])
-def test_who_breaks_the_rules_is_cut_off(world: TunnelWorld, kind: str) -> None:
+def test_a_client_that_violates_the_protocol_is_disconnected(world: TunnelWorld, kind: str) -> None:
     connection = world.open()
     (name,) = world.tunnels._open
     if kind == "short":
@@ -362,7 +362,7 @@ def test_auto_takes_actors_where_no_port_answers(
     assert len(streams.dialed) == tried, "and tries no port any more"
 
 
-def test_auto_stays_open_while_nobody_answers(world: TunnelWorld) -> None:
+def test_auto_stays_undecided_while_neither_transport_responds(world: TunnelWorld) -> None:
     network, _ = chosen(world, "auto")
     world.calls.down = True
     with pytest.raises(ConnectionLost, match="neither the ports nor the actors"):
@@ -373,7 +373,7 @@ def test_auto_stays_open_while_nobody_answers(world: TunnelWorld) -> None:
     assert network.transport == "actor"
 
 
-def test_actor_tries_no_port(world: TunnelWorld) -> None:
+def test_the_actor_transport_tries_no_port(world: TunnelWorld) -> None:
     network, streams = chosen(world, "actor", 1)
     world.run("s", world.opening(network))
     assert not streams.dialed

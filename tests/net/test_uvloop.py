@@ -70,7 +70,7 @@ def test_echo_of_all_sizes_pipelined() -> None:
     run(main)
 
 
-def test_a_closed_connection_may_still_be_asked() -> None:
+def test_a_closed_connection_can_still_be_queried() -> None:
     async def main() -> None:
         handler = Recorder()
         async with served(handler) as server:

@@ -127,7 +127,7 @@ def test_two_hosts_that_do_not_reach_each_other_but_both_a_third(network: Networ
     check_one_history(network, outside)
 
 
-def test_a_slow_link_to_one_host_holds_up_nobody(network: Network) -> None:
+def test_a_slow_link_to_one_host_does_not_block_writes(network: Network) -> None:
     leader = network.leader()
     outside = network.writer("outside")
     outside.wait_for(20, "it runs")

@@ -55,7 +55,7 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
     (
         "3.5",
         "a message that agrees does not cut what follows",
-        "test_replication.test_a_shorter_message_that_agrees_cuts_nothing",
+        "test_replication.test_a_shorter_matching_append_truncates_nothing",
     ),
     (
         "3.6.1",
@@ -75,7 +75,7 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
     (
         "3.8",
         "the vote is on disk before it is told",
-        "test_election.test_a_vote_leaves_only_once_it_is_durable",
+        "test_election.test_a_vote_is_sent_only_once_it_is_durable",
     ),
     (
         "3.8",
@@ -96,7 +96,7 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
     (
         "3.10",
         "the leader stops taking proposals and brings the target level, then tells it to campaign",
-        "test_transfer.test_a_transfer_waits_until_the_follower_is_level_and_refuses_proposals_meanwhile",
+        "test_transfer.test_a_transfer_waits_for_the_follower_to_catch_up_and_rejects_proposals_meanwhile",
     ),
     (
         "3.10",
@@ -108,7 +108,7 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
         "a configuration is in force from its entry on, committed or not",
         "test_confchange.test_a_configuration_takes_effect_when_it_is_appended",
     ),
-    ("4.1", "and is undone with it", "test_confchange.test_a_cut_rolls_the_configuration_back"),
+    ("4.1", "and is undone with it", "test_confchange.test_truncation_rolls_the_configuration_back"),
     (
         "4.1",
         "one change at a time, and none before an entry of the term is committed",
@@ -133,7 +133,7 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
     (
         "4.2.3",
         "a removed server disturbs nobody",
-        "test_confchange.test_a_removed_follower_is_sent_nothing_and_disturbs_nobody",
+        "test_confchange.test_a_removed_follower_receives_nothing_and_does_not_disrupt_the_group",
     ),
     (
         "4.2.3",
@@ -150,17 +150,17 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
     (
         "5",
         "a snapshot stands for the log up to its index, configuration included",
-        "test_snapshots.test_taking_over_replaces_log_and_configuration",
+        "test_snapshots.test_installing_a_snapshot_replaces_the_log_and_configuration",
     ),
     (
         "5",
         "what follows a snapshot in the log is kept",
-        "test_snapshots.test_a_snapshot_of_what_the_log_has_only_commits",
+        "test_snapshots.test_a_snapshot_that_the_log_already_contains_only_advances_the_commit_index",
     ),
     (
         "5",
         "a leader sends one when it no longer has the entries",
-        "test_snapshots.test_a_follower_too_far_behind_is_asked_a_snapshot_for",
+        "test_snapshots.test_a_snapshot_is_requested_for_a_follower_that_is_too_far_behind",
     ),
     (
         "6.2",
@@ -195,7 +195,7 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
     (
         "9.6",
         "a server that was cut off comes back without disturbing",
-        "test_election.test_pre_vote_a_replica_that_was_cut_off_does_not_disturb",
+        "test_election.test_pre_vote_an_isolated_replica_does_not_disrupt_the_leader",
     ),
     (
         "10.2.1",
@@ -210,7 +210,7 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
     (
         "10.2.1",
         "a leader's copy counts once it is durable, like any other",
-        "test_durability.test_the_leaders_own_disk_is_one_of_the_majority",
+        "test_durability.test_the_leaders_own_disk_counts_towards_the_majority",
     ),
     (
         "10.2.2",

@@ -46,7 +46,7 @@ def run_without(cluster: Cluster, *replicas: int) -> None:
         cluster.advance(1000)
 
 
-def test_it_does_not_elect_one_that_lacks_what_it_forgot() -> None:
+def test_an_amnesiac_does_not_elect_a_candidate_that_lacks_the_entries_it_lost() -> None:
     """The classic: {1, 2} commit, 2 loses power, 1 is cut off. 3 must not win with the vote of 2."""
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
@@ -65,7 +65,7 @@ def test_it_does_not_elect_one_that_lacks_what_it_forgot() -> None:
     assert [n.commit >= 4 for n in cluster.nodes.values()] == [True] * 3
 
 
-def test_were_the_flag_ignored_the_checker_would_see_it() -> None:
+def test_the_checker_detects_a_violation_if_the_amnesiac_flag_is_ignored() -> None:
     cluster = Cluster(3)
     committed_by_two(cluster)
     power_cut(cluster, 2, keep=1, amnesiac=False)
@@ -73,7 +73,7 @@ def test_were_the_flag_ignored_the_checker_would_see_it() -> None:
         run_without(cluster, 1)
 
 
-def test_once_cured_it_votes_and_campaigns_again() -> None:
+def test_a_cured_amnesiac_votes_and_campaigns_again() -> None:
     cluster = Cluster(3)
     committed_by_two(cluster)
     two = power_cut(cluster, 2, keep=1)
@@ -86,7 +86,7 @@ def test_once_cured_it_votes_and_campaigns_again() -> None:
     assert {cluster.nodes[2].role, cluster.nodes[3].role} == {Role.LEADER, Role.FOLLOWER}
 
 
-def test_nothing_makes_it_campaign_or_vote() -> None:
+def test_an_amnesiac_never_campaigns_or_votes() -> None:
     cluster = Cluster(3)
     committed_by_two(cluster)
     two = power_cut(cluster, 2, keep=1)
@@ -105,7 +105,7 @@ def test_nothing_makes_it_campaign_or_vote() -> None:
     assert two.vote == 0
 
 
-def test_what_a_new_leader_has_not_committed_yet_does_not_cure() -> None:
+def test_the_lagging_commit_index_of_a_new_leader_does_not_cure_an_amnesiac() -> None:
     """1 comes back as leader of a later term and does not know yet that its entries are committed. A commit
     index that lags behind must not set 2 free, or it could elect 3."""
     cluster = Cluster(3)
@@ -141,7 +141,7 @@ def replace_entries(message: AppendRequest) -> AppendRequest:
     return AppendRequest(message.to, message.sender, message.term, 1, 1, -1, message.commit)
 
 
-def test_the_part_of_the_log_that_came_along_does_not_cure() -> None:
+def test_a_partial_catch_up_does_not_cure_an_amnesiac() -> None:
     """What its leader has committed with the help of the former incarnation may lie above it."""
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
@@ -154,7 +154,7 @@ def test_the_part_of_the_log_that_came_along_does_not_cure() -> None:
     assert two.amnesiac
 
 
-def test_a_heartbeat_does_not_cure() -> None:
+def test_a_heartbeat_does_not_cure_an_amnesiac() -> None:
     """It names what this follower acknowledged, not what is committed."""
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
@@ -166,7 +166,7 @@ def test_a_heartbeat_does_not_cure() -> None:
     assert answer.amnesiac
 
 
-def test_an_idle_leader_tells_its_commit_index_when_asked() -> None:
+def test_an_idle_leader_sends_its_commit_index_on_request() -> None:
     """Partitions hear of commits with the next entries: an idle one would never cure anybody."""
     cluster = Cluster(3, announce_commits=False, quiet_after_ms=300)
     leader = committed_by_two(cluster)
@@ -185,7 +185,7 @@ def test_an_idle_leader_tells_its_commit_index_when_asked() -> None:
     assert two.quiet
 
 
-def test_it_does_not_rest_before_it_is_cured() -> None:
+def test_an_amnesiac_does_not_quiesce_before_it_is_cured() -> None:
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
     two = power_cut(cluster, 2, keep=4)
@@ -193,7 +193,7 @@ def test_it_does_not_rest_before_it_is_cured() -> None:
     assert not two.quiet
 
 
-def test_a_busy_leader_is_caught_up_with() -> None:
+def test_an_amnesiac_catches_up_with_a_busy_leader() -> None:
     """The leader's commit index is always a little ahead of what this disk has written."""
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
@@ -208,7 +208,7 @@ def test_a_busy_leader_is_caught_up_with() -> None:
 
 
 @pytest.mark.parametrize("voters", [1, 2])
-def test_where_every_quorum_is_all_of_them_it_goes_on(voters: int) -> None:
+def test_an_amnesiac_votes_if_every_quorum_includes_all_voters(voters: int) -> None:
     cluster = Cluster(voters)
     cluster.elect(1)
     cluster.propose(1, b"a", b"b")
@@ -235,7 +235,7 @@ def test_joint_configurations_count_by_their_larger_half() -> None:
         assert RawNode(RaftConfig(id=1), recovered, random.Random(1), 0).amnesiac is matters
 
 
-def test_acknowledgements_of_the_former_incarnation_count_no_longer() -> None:
+def test_acknowledgements_of_the_former_incarnation_no_longer_count() -> None:
     """2 acknowledged 5 and 6 to leader 1, which has not counted that yet when 2 comes back without them."""
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
@@ -258,7 +258,7 @@ def test_acknowledgements_of_the_former_incarnation_count_no_longer() -> None:
     assert not two.amnesiac
 
 
-def test_what_was_meant_for_the_former_incarnation_does_not_reach_the_new_one() -> None:
+def test_messages_for_the_former_incarnation_do_not_reach_the_new_one() -> None:
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
     cluster.propose(1, b"d")

@@ -147,7 +147,7 @@ def test_one_change_at_a_time_and_none_before_the_no_op() -> None:
         fresh.nodes[1].propose_conf([1, 2], [], 0)
 
 
-def test_a_cut_rolls_the_configuration_back() -> None:
+def test_truncation_rolls_the_configuration_back() -> None:
     cluster, leader = with_spares(4)
     cluster.isolate(1)
     leader.propose_conf([1, 2, 3], [4], 0)
@@ -219,7 +219,7 @@ def test_a_leader_that_becomes_learner_steps_down() -> None:
     assert leader.applied == cluster.leader().last_index
 
 
-def test_a_removed_follower_is_sent_nothing_and_disturbs_nobody() -> None:
+def test_a_removed_follower_receives_nothing_and_does_not_disrupt_the_group() -> None:
     cluster, leader = with_spares()
     change(cluster, leader, [1, 2], [])
     assert 3 not in leader.progress
@@ -232,7 +232,7 @@ def test_a_removed_follower_is_sent_nothing_and_disturbs_nobody() -> None:
     assert leader.term == term
 
 
-def test_down_to_one_voter_and_up_again() -> None:
+def test_a_group_shrinks_to_one_voter_and_grows_again() -> None:
     cluster, leader = with_spares()
     change(cluster, leader, [1], [2, 3])
     cluster.isolate(1)

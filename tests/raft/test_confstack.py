@@ -15,7 +15,7 @@ def conf_entry(index: int, conf: ConfState) -> Entry:
     return Entry.create(0, FrameKind.CONF, 1, index, 0, encode_conf(conf))
 
 
-def test_the_stack_follows_appends_and_cuts() -> None:
+def test_the_stack_follows_appends_and_truncations() -> None:
     stack = ConfStack([(0, CONF)])
     four, five = ConfState((1, 2, 3, 4)), ConfState((1, 2, 3, 4, 5))
     stack.push(conf_entry(10, four))

@@ -33,7 +33,7 @@ def settle_without(cluster: Cluster, *away: int) -> RawNode | None:
     return leaders[0] if leaders else None
 
 
-def test_one_that_lost_its_last_write_elects_nobody_who_lacks_it() -> None:
+def test_a_replica_that_lost_its_last_write_does_not_elect_a_candidate_that_lacks_it() -> None:
     """{1, 2} commit, and 3 is behind. All restart, 2 with a damaged journal, and 1 comes late."""
     cluster = Cluster(3)
     committed_by_two(cluster)
@@ -49,14 +49,14 @@ def test_one_that_lost_its_last_write_elects_nobody_who_lacks_it() -> None:
     assert [node.last_index for node in cluster.nodes.values()] == [cluster.nodes[1].last_index] * 3
 
 
-def test_were_consents_votes_the_checker_would_see_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_checker_detects_a_violation_if_consents_count_as_votes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftlog.raft.amnesia.majority", lambda count: count + 1)
     with pytest.raises(AssertionError, match=r"lacks committed entry|has another entry"):
-        test_one_that_lost_its_last_write_elects_nobody_who_lacks_it()
+        test_a_replica_that_lost_its_last_write_does_not_elect_a_candidate_that_lacks_it()
 
 
 @pytest.mark.parametrize("damaged", [0, 1, 2])
-def test_after_a_blackout_all_of_them_elect_who_has_most(damaged: int) -> None:
+def test_after_a_blackout_all_replicas_elect_the_one_with_the_longest_log(damaged: int) -> None:
     """Every journal has a torn end, and at most one of {1, 2} has lost what it acknowledged."""
     cluster = Cluster(3)
     committed_by_two(cluster)
@@ -69,7 +69,7 @@ def test_after_a_blackout_all_of_them_elect_who_has_most(damaged: int) -> None:
     assert not any(node.amnesiac for node in cluster.nodes.values())
 
 
-def test_sound_ones_do_not_wait_for_one_in_doubt() -> None:
+def test_healthy_replicas_do_not_wait_for_an_in_doubt_replica() -> None:
     cluster = Cluster(3)
     committed_by_two(cluster)
     cluster.heal()
@@ -91,7 +91,7 @@ def test_sound_ones_do_not_wait_for_one_in_doubt() -> None:
         (5, {1}, {4, 5}, False),
     ],
 )
-def test_certain_votes_must_meet_every_majority(
+def test_certain_votes_must_intersect_every_majority(
     voters: int, doubtful: set[int], away: set[int], is_elected: bool
 ) -> None:
     cluster = Cluster(voters)

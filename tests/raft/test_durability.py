@@ -93,7 +93,7 @@ def test_a_late_sync_of_an_older_term_acknowledges_nothing_to_the_new_leader() -
     assert acknowledged(node) == [1], "only what this leader is known to have"
 
 
-def test_aba_an_entry_cut_and_appended_again_is_not_proved_by_its_first_sync() -> None:
+def test_aba_a_truncated_and_reappended_entry_is_not_confirmed_by_its_first_sync() -> None:
     _, node = follower_of_1([1], 1)
     one, two_two = chain([1, 2])
     two_three = chain([3], first=2, prev_crc=one.crc)[0]
@@ -113,7 +113,7 @@ def test_aba_an_entry_cut_and_appended_again_is_not_proved_by_its_first_sync() -
     assert acknowledged(node) == [2]
 
 
-def test_a_cut_takes_back_what_was_durable() -> None:
+def test_truncation_lowers_the_durable_index() -> None:
     _, node = follower_of_1([1, 2, 2], 2)
     assert node.durable_index == 3
     one = chain([1])[0]
@@ -123,7 +123,7 @@ def test_a_cut_takes_back_what_was_durable() -> None:
     assert node.last_index == 2
 
 
-def test_the_leaders_own_disk_is_one_of_the_majority() -> None:
+def test_the_leaders_own_disk_counts_towards_the_majority() -> None:
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster.propose(1, b"x")
@@ -155,7 +155,7 @@ def test_entries_go_to_followers_and_to_the_own_disk_in_the_same_ready() -> None
     assert {message.to for message in ready.messages} == {2, 3}
 
 
-def test_commit_is_never_written_for_its_own_sake() -> None:
+def test_a_commit_index_change_alone_causes_no_write() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.propose(1, b"x")
@@ -185,7 +185,7 @@ def test_restart_loses_what_was_not_synced_and_nothing_else() -> None:
     assert cluster.leader().serving
 
 
-def test_a_commit_index_beyond_the_recovered_log_is_cut_back() -> None:
+def test_a_commit_index_beyond_the_recovered_log_is_lowered() -> None:
     cluster = Cluster(3)
     node = cluster.restart_with(2, chain([1, 1]), term=1, commit=9)
     assert node.commit == 2
@@ -205,7 +205,7 @@ def test_recovered_entries_that_are_committed_are_handed_out_again_to_be_applied
     assert not node.has_ready()
 
 
-def test_what_must_wait_goes_at_once_when_all_is_durable_already() -> None:
+def test_messages_that_need_a_sync_are_sent_immediately_if_everything_is_durable() -> None:
     _, node = follower_of_1([], 3)
     node.step(VoteRequest(2, 1, 4, 0, 0), 0)
     node.on_durable(taken(node).sequence)
@@ -227,7 +227,7 @@ def test_sequences_are_confirmed_in_order_and_only_if_handed_out() -> None:
     assert (durability.index, durability.confirmed) == (5, 2)
 
 
-def test_an_amnesiac_that_a_late_sync_cures_may_campaign_although_nobody_speaks_any_more() -> None:
+def test_an_amnesiac_cured_by_a_late_sync_campaigns_without_further_messages() -> None:
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster.propose(1, b"x")

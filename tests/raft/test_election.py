@@ -83,7 +83,7 @@ def test_a_split_vote_elects_nobody_and_the_next_try_does(cluster: Cluster) -> N
     assert cluster.leader().term >= 2
 
 
-def test_pre_vote_a_replica_that_was_cut_off_does_not_disturb(cluster: Cluster) -> None:
+def test_pre_vote_an_isolated_replica_does_not_disrupt_the_leader(cluster: Cluster) -> None:
     cluster.elect(1)
     cluster.isolate(3)
     cluster.advance(20_000)
@@ -113,7 +113,7 @@ def test_check_quorum_one_follower_is_enough_of_three(cluster: Cluster) -> None:
     assert node.term == 1
 
 
-def test_a_leader_whose_host_was_held_up_does_not_blame_its_followers(cluster: Cluster) -> None:
+def test_a_leader_whose_host_stalled_does_not_step_down(cluster: Cluster) -> None:
     node = cluster.elect(1)
     node.tick(cluster.now + 30_000)  # answers lie unread meanwhile
     assert node.role is Role.LEADER
@@ -122,7 +122,7 @@ def test_a_leader_whose_host_was_held_up_does_not_blame_its_followers(cluster: C
     assert node.role is Role.FOLLOWER, "the time since then does count"
 
 
-def test_a_follower_whose_host_was_held_up_reads_its_mail_first(cluster: Cluster) -> None:
+def test_a_follower_whose_host_stalled_reads_its_messages_before_campaigning(cluster: Cluster) -> None:
     cluster.elect(1)
     node = cluster.nodes[2]
     late = node.deadline_ms + 500
@@ -183,7 +183,7 @@ def test_a_leader_refuses_votes(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_leaders_connection_lost_the_lowest_rank_is_elected_within_100_ms(seed: int) -> None:
+def test_the_lowest_rank_is_elected_within_100_ms_of_losing_the_leaders_connection(seed: int) -> None:
     cluster = Cluster(3, seed=seed)
     cluster.elect(2)
     cluster.advance(5000)
@@ -197,7 +197,7 @@ def test_the_leaders_connection_lost_the_lowest_rank_is_elected_within_100_ms(se
     assert cluster.leader().serving
 
 
-def test_the_other_rank_goes_when_the_first_is_lost_too() -> None:
+def test_the_next_rank_campaigns_when_the_first_is_lost_too() -> None:
     cluster = Cluster(5)
     cluster.elect(3)
     for replica in (1, 3):
@@ -225,7 +225,7 @@ def test_replicas_that_still_hear_the_leader_refuse_an_early_campaign(cluster: C
 
 
 @pytest.mark.parametrize("late_ms", [30, 80, 140])
-def test_an_early_campaign_refused_by_one_who_learns_later_is_repeated_soon(late_ms: int) -> None:
+def test_an_early_campaign_is_retried_soon_if_a_voter_still_followed_the_leader(late_ms: int) -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.advance(500)
@@ -245,7 +245,7 @@ def test_losing_a_connection_to_a_follower_is_no_reason_to_campaign(cluster: Clu
     assert cluster.nodes[2].leader == 1
 
 
-def test_a_vote_leaves_only_once_it_is_durable(cluster: Cluster) -> None:
+def test_a_vote_is_sent_only_once_it_is_durable(cluster: Cluster) -> None:
     voter = cluster.nodes[2]
     voter.step(VoteRequest(2, 1, 1, 0, 0), 0)
     ready = voter.ready()
@@ -258,7 +258,7 @@ def test_a_vote_leaves_only_once_it_is_durable(cluster: Cluster) -> None:
     assert voter.ready().messages == (VoteResponse(1, 2, 1, True),)
 
 
-def test_a_vote_whose_term_is_over_when_it_is_durable_stays(cluster: Cluster) -> None:
+def test_a_vote_is_not_sent_if_its_term_ends_before_it_is_durable(cluster: Cluster) -> None:
     voter = cluster.nodes[2]
     voter.step(VoteRequest(2, 1, 1, 0, 0), 0)
     append = voter.ready().append
@@ -356,7 +356,7 @@ def test_a_learner_whose_vote_is_needed_finds_out_that_its_leader_has_stepped_do
     assert cluster.leader().conf.voters == (1, 4, 5)
 
 
-def test_the_last_term_is_never_passed() -> None:
+def test_the_maximum_term_is_never_exceeded() -> None:
     cluster = Cluster(1)
     cluster.disks[1] = MemoryDisk(cluster.conf, HardState(TERM_MAX, 0, 0))
     node = cluster.start(1)
@@ -431,7 +431,7 @@ def test_a_candidate_follows_the_leader_of_its_term(cluster: Cluster) -> None:
     assert node.leader == 2
 
 
-def test_requests_of_a_candidate_that_has_found_a_leader_stay_here(cluster: Cluster) -> None:
+def test_a_candidate_that_finds_a_leader_drops_its_unsent_vote_requests(cluster: Cluster) -> None:
     """Its log may have been cut since it wrote them: they would promise what it does not hold."""
     node = cluster.restart_with(1, chain([1, 1]), term=1)
     node.campaign(0)
@@ -461,7 +461,7 @@ def test_two_leaders_in_a_term_are_a_broken_invariant(cluster: Cluster) -> None:
         cluster.nodes[2].step(Heartbeat(2, 3, 1, 0), cluster.now)
 
 
-def test_campaigning_while_leading_or_outside_the_group_is_nothing(cluster: Cluster) -> None:
+def test_campaigning_is_a_no_op_for_a_leader_or_a_non_member(cluster: Cluster) -> None:
     node = cluster.elect(1)
     node.campaign(cluster.now)
     assert node.role is Role.LEADER
@@ -483,7 +483,7 @@ def test_a_leader_that_steps_down_keeps_its_term_and_waits(cluster: Cluster) -> 
     assert cluster.leader().term >= 2
 
 
-def test_soft_state_is_told_once_per_change(cluster: Cluster) -> None:
+def test_soft_state_is_reported_once_per_change(cluster: Cluster) -> None:
     node = cluster.nodes[1]
     node.campaign(0)
     soft = node.ready().soft_state

@@ -72,9 +72,7 @@ def without_a_leader_ms(voters: int, fault: Fault, seed: int) -> int:
 
 @pytest.mark.parametrize("voters", [3, 4, 5])
 @pytest.mark.parametrize("fault", [killed_twice, restarted, split, one_short])
-def test_an_election_at_the_limit_takes_no_longer_however_many_have_to_agree(
-    voters: int, fault: Fault
-) -> None:
+def test_a_unanimous_election_takes_no_longer_with_more_voters(voters: int, fault: Fault) -> None:
     times = [(without_a_leader_ms(voters, fault, seed), seed) for seed in range(25)]
     assert max(times)[0] <= ELECTION_MS_MAX, f"(milliseconds, seed): {sorted(times)[-3:]}"
 
@@ -111,7 +109,7 @@ def reconnect(cluster: Cluster, *replicas: int) -> None:
                 cluster.nodes[replica].peer_restored(other, cluster.now)
 
 
-def test_a_pre_candidate_asks_whoever_comes_back() -> None:
+def test_a_pre_candidate_asks_a_voter_that_reconnects() -> None:
     cluster = Cluster(4)
     cluster.isolate(3, 4)
     cluster.nodes[1].campaign(0)
@@ -121,7 +119,7 @@ def test_a_pre_candidate_asks_whoever_comes_back() -> None:
     assert cluster.leader().id == 1
 
 
-def test_a_candidate_asks_whoever_comes_back_and_nobody_twice() -> None:
+def test_a_candidate_asks_a_voter_that_reconnects_but_no_voter_twice() -> None:
     cluster = Cluster(4)
     cluster.isolate(3, 4)
     cluster.nodes[1].step(TimeoutNow(1, 4, 0), 0)
@@ -134,7 +132,7 @@ def test_a_candidate_asks_whoever_comes_back_and_nobody_twice() -> None:
     assert [request.to for request in cluster.of(VoteRequest)] == [2, 3, 4, 3]
 
 
-def test_a_refusal_does_not_outlast_the_connection() -> None:
+def test_a_rejection_is_forgotten_when_the_connection_is_lost() -> None:
     """The replica may have had a leader then, or another log before it was started again."""
     cluster = Cluster(3)
     cluster.isolate(3)
@@ -177,7 +175,7 @@ def test_a_vote_of_a_former_term_is_not_given_again() -> None:
     assert not cluster.sent
 
 
-def test_a_pre_candidate_that_refuses_another_asks_it_and_all_who_refused() -> None:
+def test_a_pre_candidate_that_rejects_another_asks_it_and_all_earlier_rejecters_again() -> None:
     """They may have had a leader then. Nobody else may be able to win."""
     cluster = Cluster(4)
     cluster.isolate(4)
@@ -190,7 +188,7 @@ def test_a_pre_candidate_that_refuses_another_asks_it_and_all_who_refused() -> N
     assert (cluster.leader().id, cluster.leader().term) == (1, 1)
 
 
-def test_a_pre_candidate_does_not_ask_strangers() -> None:
+def test_a_pre_candidate_does_not_ask_non_members() -> None:
     cluster = Cluster(3)
     cluster.nodes[1].campaign(0, lambda _: 1)
     cluster.settle(only=lambda _: False)

@@ -19,7 +19,7 @@ SCRIPTS = sorted(GOLDEN.glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_a_script_prints_what_it_printed(path: Path) -> None:
+def test_a_script_prints_its_recorded_output(path: Path) -> None:
     text = path.read_text()
     played = play(text)
     if os.environ.get("GOLDEN_REWRITE"):
@@ -28,7 +28,7 @@ def test_a_script_prints_what_it_printed(path: Path) -> None:
         assert played.splitlines() == text.splitlines()
 
 
-def test_a_script_shows_what_no_invariant_forbids(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_script_detects_a_regression_that_violates_no_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
     """Canary: without hints the logs still come to agree, one index at a time."""
     text = (GOLDEN / "conflict_hints.txt").read_text()
     monkeypatch.setattr(

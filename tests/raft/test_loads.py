@@ -138,7 +138,7 @@ def test_loads_that_come_too_late_are_dropped() -> None:
     assert cluster.nodes[3].applied == 31
 
 
-def test_what_the_host_drops_from_its_memory_leaves_that_of_the_log_too() -> None:
+def test_entries_that_the_host_evicts_are_dropped_from_the_in_memory_log() -> None:
     """Only what is durable."""
     cluster = Cluster(3)
     cluster.elect(1)

@@ -48,7 +48,7 @@ def test_slices_outside_memory_are_none() -> None:
     assert [entry.index for entry in log.slice(4, 6) or ()] == [4, 5]
 
 
-def test_what_is_dropped_may_have_left_memory_long_before() -> None:
+def test_a_prefix_can_be_dropped_long_after_it_left_memory() -> None:
     entries = chain([1, 2, 2, 3])
     log = log_of([1, 2, 2, 3], applied=4, commit=4)
     log.evict(entries[0].size + ENTRY_BYTES, 4)
@@ -70,7 +70,7 @@ def test_what_is_dropped_may_have_left_memory_long_before() -> None:
     assert log.find_conflict_by_term(4, 1) == 4
 
 
-def test_leader_time_survives_a_cut_down_to_trimmed_entries() -> None:
+def test_log_time_survives_truncation_down_to_trimmed_entries() -> None:
     log = log_of([1, 1, 1], applied=2, commit=2)
     log.evict(0, 3)
     assert log.offset == 3
@@ -96,7 +96,7 @@ def test_a_tail_that_misses_unapplied_entries_is_refused() -> None:
         RaftLog(replace(recovered, tail=recovered.tail[1:]))
 
 
-def test_an_entry_off_the_chain_is_refused() -> None:
+def test_an_entry_that_breaks_the_crc_chain_is_rejected() -> None:
     log = log_of([1])
     with pytest.raises(LogDiverged):
         log.append(chain([1], first=2, prev_crc=1))

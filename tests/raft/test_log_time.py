@@ -27,7 +27,7 @@ def append(cluster: Cluster, leader: int, wall_ms: int = BEGIN_MS) -> int:
     return node.propose(FrameKind.BATCH, b"", time_ms).leader_time_ms
 
 
-def test_it_begins_with_the_wall_clock_and_goes_on_without_it() -> None:
+def test_log_time_starts_at_the_wall_clock_and_then_advances_independently() -> None:
     time = LogTime(0, 50)
     assert time.at(60) == 0, "no entry has a time"
     assert time.begin(BEGIN_MS, 100) == BEGIN_MS
@@ -36,7 +36,7 @@ def test_it_begins_with_the_wall_clock_and_goes_on_without_it() -> None:
     assert time.begin(7, 205) == BEGIN_MS + 14
 
 
-def test_the_next_leader_counts_from_when_the_last_entry_came_to_it(cluster: Cluster) -> None:
+def test_a_new_leader_counts_from_when_it_received_the_last_entry(cluster: Cluster) -> None:
     cluster.elect(1)
     assert append(cluster, 1) == BEGIN_MS
     cluster.settle()
@@ -47,7 +47,7 @@ def test_the_next_leader_counts_from_when_the_last_entry_came_to_it(cluster: Clu
     assert append(cluster, 2, wall_ms=5) == BEGIN_MS + cluster.now - came
 
 
-def test_nothing_is_older_than_it_is_whoever_leads_and_restarts() -> None:
+def test_entries_never_appear_too_old_across_leader_changes_and_restarts() -> None:
     """Random leaders, some of which were just started, with clocks that show anything."""
     rng = random.Random(7)
     for _ in range(50):

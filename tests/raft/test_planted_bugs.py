@@ -161,7 +161,7 @@ def test_figure_8_catches_counting_entries_of_earlier_terms(monkeypatch: pytest.
         never_sends_again,
     ],
 )
-def test_the_walk_catches(broken: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_random_walk_catches_each_planted_bug(broken: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
     broken(monkeypatch)
     for seed in range(300):
         try:

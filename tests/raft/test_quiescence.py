@@ -59,7 +59,7 @@ def time_to_lead(cluster: Cluster, old: int, limit_ms: int = 10_000) -> int:
 # -- going quiet ---------------------------------------------------------------------------------------------
 
 
-def test_an_idle_group_says_nothing_for_ten_minutes() -> None:
+def test_an_idle_group_sends_nothing_for_ten_minutes() -> None:
     cluster = quiet_group()
     cluster.advance(LONG_MS)
     assert not cluster.sent
@@ -67,7 +67,7 @@ def test_an_idle_group_says_nothing_for_ten_minutes() -> None:
     assert [node.role for node in cluster.nodes.values()] == [Role.LEADER, Role.FOLLOWER, Role.FOLLOWER]
 
 
-def test_quiet_is_off_unless_the_host_asks_for_it() -> None:
+def test_quiescence_is_off_unless_the_host_enables_it() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.advance(5000)
@@ -76,7 +76,7 @@ def test_quiet_is_off_unless_the_host_asks_for_it() -> None:
         RaftConfig(1, quiet_after_ms=-1)
 
 
-def test_the_last_word_is_one_message_per_follower_and_unanswered() -> None:
+def test_quiescing_sends_one_message_per_follower_and_needs_no_response() -> None:
     cluster = group()
     cluster.advance(600)
     last = cluster.of(Heartbeat, quiet=True)
@@ -86,7 +86,7 @@ def test_the_last_word_is_one_message_per_follower_and_unanswered() -> None:
     assert {message.commit for message in last} == {cluster.nodes[1].last_index}
 
 
-def test_a_group_that_works_stays_awake() -> None:
+def test_a_busy_group_stays_awake() -> None:
     cluster = group()
     for _ in range(30):
         cluster.propose(1, b"x")
@@ -112,7 +112,7 @@ def test_a_leader_that_may_have_to_send_something_stays_awake() -> None:
     leader.check_invariants()
 
 
-def test_a_group_at_rest_keeps_no_entries_in_memory() -> None:
+def test_a_quiesced_group_keeps_no_entries_in_memory() -> None:
     cluster = group(learners=(9,))
     entry = cluster.propose(1, *[b"x" * 1000] * 5)[-1]
     cluster.advance(200)
@@ -125,7 +125,7 @@ def test_a_group_at_rest_keeps_no_entries_in_memory() -> None:
     assert {node.applied for node in cluster.nodes.values()} == {following.index}
 
 
-def test_learners_and_lone_voters_rest_too() -> None:
+def test_learners_and_sole_voters_quiesce_too() -> None:
     cluster = quiet_group(learners=(9,))
     cluster.advance(LONG_MS)
     assert not cluster.sent
@@ -146,7 +146,7 @@ def test_learners_and_lone_voters_rest_too() -> None:
         pytest.param(lambda cluster: cluster.crash(3), id="a follower that is down"),
     ],
 )
-def test_a_leader_does_not_rest_with_a_follower_it_cannot_vouch_for(
+def test_a_leader_does_not_quiesce_with_an_unconfirmed_follower(
     hinder: Callable[[Cluster], None],
 ) -> None:
     cluster = group()
@@ -159,7 +159,7 @@ def test_a_leader_does_not_rest_with_a_follower_it_cannot_vouch_for(
     assert cluster.nodes[1].role is Role.LEADER
 
 
-def test_a_leader_rests_without_a_follower_whose_connection_is_lost() -> None:
+def test_a_leader_quiesces_without_a_follower_whose_connection_is_lost() -> None:
     cluster = group()
     cluster.isolate(3)
     cluster.nodes[1].peer_lost(3, cluster.now)
@@ -173,7 +173,7 @@ def test_a_leader_rests_without_a_follower_whose_connection_is_lost() -> None:
     assert cluster.nodes[3].commit == 2
 
 
-def test_a_leader_without_a_majority_does_not_rest() -> None:
+def test_a_leader_without_a_majority_does_not_quiesce() -> None:
     cluster = group()
     cluster.isolate(1)
     cluster.propose(1, b"x")
@@ -183,7 +183,7 @@ def test_a_leader_without_a_majority_does_not_rest() -> None:
     assert cluster.nodes[1].role is not Role.LEADER
 
 
-def test_a_leader_does_not_rest_before_its_answers_came() -> None:
+def test_a_leader_does_not_quiesce_before_its_followers_have_responded() -> None:
     cluster = group()
     cluster.advance(50)
     for _ in range(20):
@@ -193,7 +193,7 @@ def test_a_leader_does_not_rest_before_its_answers_came() -> None:
         assert not cluster.nodes[1].quiet
 
 
-def test_nobody_rests_in_a_joint_configuration() -> None:
+def test_a_group_does_not_quiesce_in_a_joint_configuration() -> None:
     cluster = Cluster(3, learners=(4, 5), quiet_after_ms=100)
     cluster.elect(1)
     cluster.isolate(4, 5)
@@ -208,7 +208,7 @@ def test_nobody_rests_in_a_joint_configuration() -> None:
     assert awake(cluster) == set()
 
 
-def test_nobody_rests_during_a_transfer_or_on_an_unsynced_log() -> None:
+def test_a_group_does_not_quiesce_during_a_transfer_or_with_an_unsynced_log() -> None:
     cluster = group()
     cluster.advance(250)
     cluster.nodes[1].transfer_leadership(2, cluster.now)
@@ -223,7 +223,7 @@ def test_nobody_rests_during_a_transfer_or_on_an_unsynced_log() -> None:
 
 
 @pytest.mark.parametrize("slow", [1, 2])
-def test_nobody_rests_while_a_disk_has_not_caught_up(slow: int) -> None:
+def test_a_group_does_not_quiesce_while_a_disk_is_behind(slow: int) -> None:
     """Two disks commit; the third replica answers heartbeats, but holds nothing of it for certain."""
     cluster = group()
     entry = cluster.propose(1, b"x")[0]
@@ -239,7 +239,7 @@ def test_nobody_rests_while_a_disk_has_not_caught_up(slow: int) -> None:
     assert awake(cluster) == set()
 
 
-def test_an_answer_from_before_the_connection_was_lost_vouches_for_nobody() -> None:
+def test_a_response_from_before_a_lost_connection_does_not_confirm_a_follower() -> None:
     cluster = group()
     cluster.advance(50)
     cluster.nodes[1].peer_lost(3, cluster.now)
@@ -265,7 +265,7 @@ def test_a_follower_that_disagrees_answers_and_so_wakes_the_leader() -> None:
     assert awake(cluster) == set()
 
 
-def test_a_follower_that_campaigned_in_vain_rests_again() -> None:
+def test_a_follower_quiesces_again_after_a_failed_campaign() -> None:
     """It has acknowledged nothing since, and need not."""
     cluster = quiet_group()
     cluster.nodes[3].campaign(cluster.now)
@@ -337,14 +337,14 @@ def test_any_message_wakes_a_leader(message: VoteRequest) -> None:
     assert awake(cluster) == {1, 2, 3}, "its heartbeat wakes the others"
 
 
-def test_the_last_word_said_twice_wakes_nobody() -> None:
+def test_a_duplicate_quiesce_message_wakes_no_replica() -> None:
     cluster = quiet_group()
     cluster.nodes[2].step(Heartbeat(2, 1, 1, 1, 0, True), cluster.now)
     assert cluster.nodes[2].quiet
     assert not cluster.nodes[2].has_ready()
 
 
-def test_connections_wake_those_they_matter_to() -> None:
+def test_connection_changes_wake_only_the_affected_replicas() -> None:
     cluster = quiet_group()
     cluster.nodes[2].peer_lost(3, cluster.now)
     assert cluster.nodes[2].quiet, "not its leader"
@@ -357,7 +357,7 @@ def test_connections_wake_those_they_matter_to() -> None:
     assert not cluster.nodes[1].quiet
 
 
-def test_a_refused_call_leaves_the_group_at_rest() -> None:
+def test_a_rejected_call_leaves_the_group_quiesced() -> None:
     cluster = quiet_group()
     with pytest.raises(NotLeader):
         cluster.propose(2, b"x")
@@ -370,7 +370,7 @@ def test_a_refused_call_leaves_the_group_at_rest() -> None:
     assert awake(cluster) == set()
 
 
-def test_waking_one_that_is_awake_changes_nothing() -> None:
+def test_waking_an_awake_replica_changes_nothing() -> None:
     cluster = group()
     for node in cluster.nodes.values():
         before = node.deadline_ms
@@ -396,7 +396,7 @@ def test_a_followers_timeout_counts_from_the_last_sign_of_life() -> None:
     assert late.deadline_ms == 2 * LONG_MS, "at once, and not in the past"
 
 
-def test_a_quiet_leader_that_steps_down_hands_over() -> None:
+def test_a_quiesced_leader_that_steps_down_transfers_leadership() -> None:
     cluster = quiet_group()
     cluster.now += LONG_MS
     cluster.nodes[1].step_down(cluster.now)
@@ -405,7 +405,7 @@ def test_a_quiet_leader_that_steps_down_hands_over() -> None:
     assert cluster.leader().id == 2
 
 
-def test_a_quiet_follower_campaigns_when_told_to() -> None:
+def test_a_quiesced_follower_campaigns_when_told_to() -> None:
     cluster = quiet_group()
     cluster.crash(1)
     cluster.now += LONG_MS
@@ -448,7 +448,7 @@ def test_a_leader_cut_off_steps_down_and_another_is_elected() -> None:
     assert awake(cluster) == set()
 
 
-def test_a_leader_that_was_started_anew_is_not_believed_in() -> None:
+def test_a_restarted_leader_is_no_longer_treated_as_leader() -> None:
     """It is back within the election timeout, so it was never silent; but it leads no more."""
     cluster = quiet_group()
     cluster.advance(5000)
@@ -460,7 +460,7 @@ def test_a_leader_that_was_started_anew_is_not_believed_in() -> None:
     assert cluster.leader().serving
 
 
-def test_a_lost_last_word_is_made_good() -> None:
+def test_a_lost_quiesce_message_is_recovered_from() -> None:
     cluster = group()
     cluster.advance(700, only=lambda message: not (isinstance(message, Heartbeat) and message.to == 3))
     assert awake(cluster) == {1, 2, 3} or awake(cluster) == {3}
@@ -470,7 +470,7 @@ def test_a_lost_last_word_is_made_good() -> None:
     assert cluster.nodes[1].role is Role.LEADER
 
 
-def test_a_leader_that_left_office_unheard_is_not_believed_in() -> None:
+def test_a_leader_that_stepped_down_unnoticed_is_no_longer_treated_as_leader() -> None:
     """Its answers are lost, so it steps down; its host is well and heard. Its own pre-vote ends its lease."""
     cluster = quiet_group()
     cluster.cut_links |= {(2, 1), (3, 1)}
@@ -505,7 +505,7 @@ def test_a_pre_vote_is_refused_while_the_leaders_host_is_heard() -> None:
     assert awake(cluster) == set()
 
 
-def test_without_word_from_the_leaders_host_the_lease_ends() -> None:
+def test_the_lease_ends_without_heartbeats_from_the_leaders_host() -> None:
     """The other side of the claim: it is the host's word that the lease lived on."""
 
     def answer(heard_ms: int) -> VoteResponse:

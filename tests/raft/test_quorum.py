@@ -8,5 +8,5 @@ from raftlog.raft.types import ConfState
 CONF = ConfState((1, 2, 3))
 
 
-def test_votes_of_strangers_do_not_count() -> None:
+def test_votes_of_non_members_do_not_count() -> None:
     assert vote_result(CONF, {1: True, 8: True, 9: True}) is VoteResult.PENDING

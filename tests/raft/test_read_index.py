@@ -88,7 +88,7 @@ def test_without_a_leader_a_read_is_refused() -> None:
         cluster.read(1)
 
 
-def test_a_read_sent_to_one_who_does_not_lead_is_dropped() -> None:
+def test_a_read_sent_to_a_non_leader_is_dropped() -> None:
     cluster = lone_leader()
     cluster.nodes[2].step(ReadIndexRequest(2, 3, 1, 7), cluster.now)
     assert not cluster.nodes[2].has_ready()

@@ -147,7 +147,7 @@ def test_alternating_terms_cost_at_most_one_trip_per_term() -> None:
     assert len(cluster.of(AppendResponse, sender=2, rejected=True)) <= 3
 
 
-def test_a_shorter_message_that_agrees_cuts_nothing(cluster: Cluster) -> None:
+def test_a_shorter_matching_append_truncates_nothing(cluster: Cluster) -> None:
     node = cluster.restart_with(2, chain([1, 1, 1]), term=1)
     first = chain([1])
     node.step(AppendRequest(2, 1, 1, 0, 0, 0, 0, tuple(first)), 0)
@@ -155,7 +155,7 @@ def test_a_shorter_message_that_agrees_cuts_nothing(cluster: Cluster) -> None:
     assert node.ready().messages == (AppendResponse(1, 2, 1, 1),)
 
 
-def test_nothing_at_or_below_commit_is_ever_cut(cluster: Cluster) -> None:
+def test_committed_entries_are_never_truncated(cluster: Cluster) -> None:
     node = cluster.restart_with(2, chain([1, 1]), term=1, commit=2)
     with pytest.raises(LogDiverged, match="entry 2 "):
         node.step(AppendRequest(2, 1, 3, 1, 1, -1, 0, tuple(chain([1, 3])[1:])), 0)
@@ -164,13 +164,13 @@ def test_nothing_at_or_below_commit_is_ever_cut(cluster: Cluster) -> None:
         node._node.truncate(2)
 
 
-def test_a_leader_with_another_entry_below_commit_is_not_followed_in_silence(cluster: Cluster) -> None:
+def test_a_conflict_below_the_commit_index_is_not_silently_accepted(cluster: Cluster) -> None:
     node = cluster.restart_with(2, chain([1, 1, 1]), term=1, commit=3)
     with pytest.raises(LogDiverged, match="entry 2 is committed here"):
         node.step(AppendRequest(2, 1, 3, 2, 3, -1, 2, ()), 0)
 
 
-def test_an_append_below_commit_is_taken_from_commit_on(cluster: Cluster) -> None:
+def test_an_append_below_the_commit_index_is_accepted_from_the_commit_index_on(cluster: Cluster) -> None:
     node = cluster.restart_with(2, chain([1, 1, 1]), term=1, commit=2)
     node.step(AppendRequest(2, 1, 1, 0, 0, 0, 4, tuple(chain([1, 1, 1, 1]))), 0)
     assert node.last_index == 4
@@ -195,7 +195,7 @@ def test_equal_terms_with_other_bytes_halt_the_replica(cluster: Cluster) -> None
         node.step(AppendRequest(2, 1, 1, 2, 1, 12345, 0, ()), 0)
 
 
-def test_an_entry_known_with_other_bytes_halts_the_replica(cluster: Cluster) -> None:
+def test_a_known_entry_with_different_bytes_halts_the_replica(cluster: Cluster) -> None:
     node = cluster.restart_with(2, chain([1, 1]), term=1)
     other = chain([1, 1], size=20)
     with pytest.raises(LogDiverged, match="entry 1 of term 1"):
@@ -252,7 +252,7 @@ def test_the_window_holds_messages_back_and_acknowledgements_open_it() -> None:
     assert [entry.index for entry in sent[2].entries] == [4, 5, 6], "what waited goes as one"
 
 
-def test_the_window_in_bytes_is_never_passed_but_by_a_single_entry() -> None:
+def test_the_byte_window_is_exceeded_only_by_a_single_entry() -> None:
     frame = FRAME_HEADER_BYTES + 100
     cluster = streaming(inflight_bytes_max=2 * frame + 10)
     leader = cluster.nodes[1]
@@ -271,7 +271,7 @@ def test_the_window_in_bytes_is_never_passed_but_by_a_single_entry() -> None:
     assert leader.commit == 8
 
 
-def test_busy_above_the_uncommitted_bytes_yet_one_entry_always_goes() -> None:
+def test_proposals_above_the_uncommitted_limit_are_busy_but_one_entry_always_fits() -> None:
     cluster = streaming(uncommitted_bytes_max=1000)
     leader = cluster.nodes[1]
     cluster.propose(1, bytes(5000))
@@ -307,7 +307,7 @@ def test_only_leaders_take_proposals(cluster: Cluster) -> None:
     assert (caught.value.leader, caught.value.term) == (None, 1)
 
 
-def test_leader_time_never_runs_back(cluster: Cluster) -> None:
+def test_log_time_never_goes_backwards(cluster: Cluster) -> None:
     node = cluster.elect(1)
     times = [node.propose(FrameKind.BATCH, b"", at).leader_time_ms for at in (500, 400, 600)]
     assert times == [500, 500, 600]
@@ -322,7 +322,7 @@ def test_leader_time_never_runs_back(cluster: Cluster) -> None:
 # -- news of commits -----------------------------------------------------------------------------------------
 
 
-def test_a_commit_is_told_at_once_in_one_small_message_that_needs_no_answer() -> None:
+def test_a_commit_is_announced_immediately_in_one_small_message_without_a_response() -> None:
     cluster = streaming()
     cluster.propose(1, b"x")
     cluster.settle()
@@ -332,7 +332,7 @@ def test_a_commit_is_told_at_once_in_one_small_message_that_needs_no_answer() ->
         assert len(cluster.of(AppendResponse, sender=follower)) == 1
 
 
-def test_a_commit_rides_on_entries_that_go_anyway() -> None:
+def test_a_commit_is_piggybacked_on_entries() -> None:
     cluster = streaming()
     cluster.propose(1, b"x")
     cluster.settle(only=no_answers)
@@ -355,7 +355,7 @@ def test_a_heartbeat_never_carries_more_commit_than_the_follower_has() -> None:
     assert {message.commit for message in cluster.of(Heartbeat, to=3)} == {1}
 
 
-def test_a_lost_commit_message_is_made_good_by_the_next_heartbeat() -> None:
+def test_the_next_heartbeat_replaces_a_lost_commit_message() -> None:
     cluster = streaming()
     cluster.propose(1, b"x")
     cluster.settle(only=lambda message: not (isinstance(message, AppendRequest) and not message.entries))
@@ -396,7 +396,7 @@ def test_lost_acknowledgements_are_asked_for_again_without_sending_the_entries_t
     assert len([message for message in cluster.of(AppendRequest, to=2) if message.entries]) == 1
 
 
-def test_a_slow_disk_is_not_taken_for_a_loss() -> None:
+def test_a_slow_disk_is_not_mistaken_for_message_loss() -> None:
     cluster = streaming()
     cluster.propose(1, b"x")
     cluster.advance(600, sync=False)
@@ -416,7 +416,7 @@ def test_a_lost_probe_is_repeated_by_the_next_heartbeat_response(cluster: Cluste
     assert cluster.nodes[1].serving
 
 
-def test_a_connection_lost_stops_sending_and_restored_probes_at_once() -> None:
+def test_a_lost_connection_stops_sending_and_a_restored_one_probes_immediately() -> None:
     cluster = streaming()
     leader = cluster.nodes[1]
     cluster.isolate(2)
@@ -446,7 +446,7 @@ def test_an_answer_proves_that_the_connection_is_back() -> None:
     assert cluster.nodes[2].applied == 2
 
 
-def test_an_answer_that_outlives_its_connection_holds_up_nothing() -> None:
+def test_a_response_that_arrives_after_its_connection_was_lost_does_not_stall_replication() -> None:
     """It says where the logs meet while nothing can be sent: nobody asked again until the next proposal."""
     cluster = streaming()
     leader = cluster.nodes[1]
@@ -475,7 +475,7 @@ def test_a_follower_that_forgot_what_it_acknowledged_counts_no_longer() -> None:
     assert leader.progress[3].match == 3
 
 
-def test_stale_and_strange_answers_are_ignored() -> None:
+def test_stale_and_unexpected_responses_are_ignored() -> None:
     cluster = streaming()
     leader = cluster.nodes[1]
     leader.step(AppendResponse(1, 42, 1, 1), cluster.now)
@@ -511,7 +511,7 @@ def test_a_commit_may_wait_for_the_next_entries_or_heartbeat() -> None:
     assert [follower.commit for follower in followers] == [base + 2, base + 2]
 
 
-def test_an_amnesiac_that_holds_all_is_told_the_commit_index_when_it_asks() -> None:
+def test_an_up_to_date_amnesiac_gets_the_commit_index_on_request() -> None:
     cluster = streaming()
     leader = cluster.nodes[1]
     leader.step(HeartbeatResponse(1, 2, 1, 0, 1, amnesiac=True), cluster.now)
@@ -520,6 +520,6 @@ def test_an_amnesiac_that_holds_all_is_told_the_commit_index_when_it_asks() -> N
     assert not leader.has_ready()
 
 
-def test_where_a_term_ends_in_the_log(cluster: Cluster) -> None:
+def test_the_end_of_a_term_in_the_log_is_found(cluster: Cluster) -> None:
     node = cluster.restart_with(2, chain([1, 1, 3, 3, 5]), term=5)
     assert [node.last_index_of(term) for term in range(7)] == [0, 2, 2, 4, 4, 5, 5]

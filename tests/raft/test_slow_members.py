@@ -26,7 +26,7 @@ def let_time_out(node: RawNode, *alive: int, answered_ms: int = 0) -> None:
     node.tick(now, lambda member: now if member in alive else 0, lambda _: answered_ms)
 
 
-def test_a_follower_asks_a_slow_leader_and_follows_it_on() -> None:
+def test_a_follower_checks_a_slow_leader_and_keeps_following_it() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     node = cluster.nodes[3]
@@ -39,7 +39,7 @@ def test_a_follower_asks_a_slow_leader_and_follows_it_on() -> None:
     assert {each.term for each in cluster.nodes.values()} == {1}
 
 
-def test_a_leader_that_left_office_unnoticed_is_found_out() -> None:
+def test_a_leader_that_stepped_down_unnoticed_is_detected() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.isolate(1)
@@ -71,7 +71,7 @@ def test_a_follower_asks_a_slow_leader_once_and_replaces_one_that_never_answers(
     assert node.role is Role.PRE_CANDIDATE
 
 
-def test_a_leader_whose_broker_falls_silent_is_waited_for_no_longer_than_any() -> None:
+def test_a_leader_whose_broker_falls_silent_gets_no_extra_time() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     node = cluster.nodes[3]
@@ -83,7 +83,7 @@ def test_a_leader_whose_broker_falls_silent_is_waited_for_no_longer_than_any() -
     assert node.role is Role.PRE_CANDIDATE
 
 
-def test_a_candidate_asks_only_those_again_who_will_not_answer() -> None:
+def test_a_candidate_repeats_its_request_only_to_voters_that_will_not_respond() -> None:
     cluster = Cluster(3)
     cluster.isolate(1)
     node = cluster.nodes[1]
@@ -144,7 +144,7 @@ def test_members_of_a_new_group_wait_for_the_first_voter() -> None:
     assert node.role is Role.PRE_CANDIDATE, "its broker had time enough"
 
 
-def test_the_first_voter_has_time_after_each_answer_that_it_gets() -> None:
+def test_the_first_voter_gets_more_time_after_each_response() -> None:
     cluster = Cluster(3)
     node = cluster.nodes[2]
     for pre in (True, False):
@@ -159,7 +159,7 @@ def test_the_first_voter_has_time_after_each_answer_that_it_gets() -> None:
     assert node.role is Role.PRE_CANDIDATE
 
 
-def test_a_vote_keeps_nobody_from_helping_the_next_candidate() -> None:
+def test_a_vote_does_not_prevent_supporting_the_next_candidate() -> None:
     """Whoever has this node's vote may be unable to win, while the next one needs this node."""
     cluster = Cluster(3)
     node = cluster.nodes[2]
@@ -184,7 +184,7 @@ def test_a_member_that_asks_again_and_again_is_not_waited_for() -> None:
     assert node.role is Role.PRE_CANDIDATE
 
 
-def test_whoever_votes_gives_up_its_own_campaign() -> None:
+def test_a_node_that_votes_abandons_its_own_campaign() -> None:
     """A pre-candidate has learned of a term from a candidate's refusal, and the vote request came late. With
     the pre-votes that it gets then, it deposed the leader that it had just elected."""
     cluster = Cluster(3)
@@ -242,7 +242,7 @@ def test_of_two_candidates_that_may_both_win_the_lower_id_goes_first() -> None:
     assert (cluster.leader().id, cluster.leader().term) == (1, 1)
 
 
-def test_a_candidate_with_the_longer_log_gives_way_to_nobody() -> None:
+def test_a_candidate_with_the_longer_log_does_not_yield() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.isolate(2)
@@ -257,7 +257,7 @@ def test_a_candidate_with_the_longer_log_gives_way_to_nobody() -> None:
     assert cluster.leader().id == 3
 
 
-def test_a_candidate_that_is_kept_from_campaigning_gives_way() -> None:
+def test_a_candidate_that_cannot_campaign_yields() -> None:
     """Its disk may stall, or its broker be out of service."""
     cluster = Cluster(3)
     node = cluster.nodes[1]
@@ -269,7 +269,7 @@ def test_a_candidate_that_is_kept_from_campaigning_gives_way() -> None:
         assert cluster.of(VoteResponse, sender=1, to=2, pre=True)[-1].granted is granted
 
 
-def test_who_is_expected_to_lead() -> None:
+def test_the_expected_leader_is_reported() -> None:
     cluster = Cluster(3)
     node = cluster.nodes[2]
     assert node.expected_leader == 1, "the first voter of a new group campaigns first"

@@ -33,7 +33,7 @@ def behind() -> Cluster:
     return cluster
 
 
-def test_a_follower_too_far_behind_is_asked_a_snapshot_for() -> None:
+def test_a_snapshot_is_requested_for_a_follower_that_is_too_far_behind() -> None:
     cluster = behind()
     cluster.heal()
     cluster.advance(500, snapshots=False)
@@ -75,7 +75,7 @@ def test_a_snapshot_whose_acknowledgement_is_lost_still_ends() -> None:
     assert cluster.nodes[3].applied == 11
 
 
-def test_a_connection_lost_under_a_snapshot_leads_to_another_one_when_it_is_back() -> None:
+def test_a_snapshot_interrupted_by_a_lost_connection_is_resent_on_reconnect() -> None:
     cluster = behind()
     cluster.heal()
     cluster.advance(500, snapshots=False)
@@ -90,7 +90,7 @@ def test_a_connection_lost_under_a_snapshot_leads_to_another_one_when_it_is_back
     assert cluster.nodes[3].applied == leader.commit
 
 
-def test_an_acknowledgement_ends_it_even_without_the_host() -> None:
+def test_an_acknowledgement_ends_a_snapshot_transfer_without_the_hosts_report() -> None:
     cluster = behind()
     cluster.heal()
     cluster.advance(500, snapshots=False)
@@ -110,7 +110,7 @@ def test_a_replica_restarts_from_snapshot_and_log() -> None:
     assert node.applied == 11
 
 
-def test_taking_over_replaces_log_and_configuration() -> None:
+def test_installing_a_snapshot_replaces_the_log_and_configuration() -> None:
     cluster = Cluster(3)
     node = cluster.restart_with(3, chain([1, 1, 1]), term=1)
     four = ConfState((1, 2, 3, 4))
@@ -137,7 +137,7 @@ def test_taking_over_replaces_log_and_configuration() -> None:
     assert node.last_index == 10
 
 
-def test_a_snapshot_of_what_the_log_has_only_commits() -> None:
+def test_a_snapshot_that_the_log_already_contains_only_advances_the_commit_index() -> None:
     cluster = Cluster(3)
     log = chain([1, 1, 1])
     node = cluster.restart_with(3, log, term=1)
@@ -152,7 +152,7 @@ def test_a_snapshot_of_what_the_log_has_only_commits() -> None:
     assert cluster.of(AppendResponse)[-1].index == 2
 
 
-def test_a_leader_takes_no_snapshot() -> None:
+def test_a_leader_does_not_install_a_snapshot() -> None:
     cluster = Cluster(3)
     node = cluster.elect(1)
     with pytest.raises(AssertionError):

@@ -28,7 +28,7 @@ from tests.raft.claims import ELSEWHERE
 from tests.raft.raft_cluster import Cluster, chain
 
 
-def test_every_claim_that_is_held_elsewhere_has_its_test() -> None:
+def test_every_claim_listed_in_claims_has_a_test() -> None:
     for section, claim, name in ELSEWHERE:
         module, test = name.split(".")
         tests = importlib.import_module(f"tests.raft.{module}")
@@ -158,7 +158,7 @@ def test_3_5_a_follower_commits_no_further_than_it_has_compared() -> None:
     assert node.commit == 1
 
 
-def test_3_5_log_matching_equal_index_and_term_is_equal_up_to_there() -> None:
+def test_3_5_log_matching_equal_index_and_term_imply_equal_prefixes() -> None:
     """All logs that five replicas can get in three terms, whatever arrives of each leader's entries."""
     cluster = Cluster(5, seed=11)
     for number in range(60):
@@ -179,7 +179,7 @@ def test_3_5_log_matching_equal_index_and_term_is_equal_up_to_there() -> None:
 
 
 @pytest.mark.parametrize("holders", list(itertools.combinations(range(1, 6), 3)), ids=str)
-def test_3_6_3_who_lacks_a_committed_entry_cannot_be_elected(holders: tuple[int, ...]) -> None:
+def test_3_6_3_a_server_that_lacks_a_committed_entry_cannot_be_elected(holders: tuple[int, ...]) -> None:
     """Leader completeness: the majority that holds it and the majority that votes have a member in common."""
     cluster = Cluster(5)
     for replica in cluster.nodes:
@@ -279,7 +279,7 @@ def test_4_3_entries_go_to_both_halves_and_clients_are_served_meanwhile() -> Non
 # -- 6: clients ----------------------------------------------------------------------------------------------
 
 
-def test_6_4_step_2_a_read_is_served_at_the_commit_index_of_when_it_came() -> None:
+def test_6_4_step_2_a_read_uses_the_commit_index_at_its_arrival() -> None:
     """What is committed while the heartbeats are under way need not be waited for."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
@@ -296,7 +296,7 @@ def test_6_4_step_2_a_read_is_served_at_the_commit_index_of_when_it_came() -> No
     assert cluster.reads[1] == [(context, 2)]
 
 
-def test_6_4_step_4_an_index_may_be_told_before_it_is_applied() -> None:
+def test_6_4_step_4_a_read_index_may_be_returned_before_it_is_applied() -> None:
     """The host waits for its state machine; the core only says for what."""
     cluster = Cluster(3)
     leader = cluster.elect(1)

@@ -14,7 +14,7 @@ from raftlog.raft.types import (
 from tests.raft.raft_cluster import Cluster, lone_leader
 
 
-def test_a_transfer_to_a_level_follower_is_immediate_and_overrides_leases() -> None:
+def test_a_transfer_to_a_caught_up_follower_is_immediate_and_overrides_leases() -> None:
     cluster = lone_leader()
     cluster.nodes[1].transfer_leadership(3, cluster.now)
     cluster.settle()
@@ -25,7 +25,7 @@ def test_a_transfer_to_a_level_follower_is_immediate_and_overrides_leases() -> N
     assert cluster.nodes[1].leader == 3
 
 
-def test_a_transfer_waits_until_the_follower_is_level_and_refuses_proposals_meanwhile() -> None:
+def test_a_transfer_waits_for_the_follower_to_catch_up_and_rejects_proposals_meanwhile() -> None:
     cluster = lone_leader()
     leader = cluster.nodes[1]
     cluster.propose(1, b"y")
@@ -81,7 +81,7 @@ def test_a_transfer_survives_the_end_of_a_joint_phase_unless_the_target_loses_it
             cluster.propose(1, b"y")
 
 
-def test_a_transfer_to_itself_is_nothing_and_to_strangers_an_error() -> None:
+def test_a_transfer_to_self_is_a_no_op_and_to_a_non_member_an_error() -> None:
     cluster = lone_leader()
     leader = cluster.nodes[1]
     leader.transfer_leadership(1, cluster.now)
@@ -98,7 +98,7 @@ def test_a_transfer_to_itself_is_nothing_and_to_strangers_an_error() -> None:
     assert learners.nodes[5].role is Role.LEARNER
 
 
-def test_step_down_hands_over_to_the_follower_that_holds_most() -> None:
+def test_step_down_transfers_to_the_most_up_to_date_follower() -> None:
     cluster = lone_leader()
     cluster.cut_links.add((1, 2))
     cluster.propose(1, b"y")
@@ -111,7 +111,7 @@ def test_step_down_hands_over_to_the_follower_that_holds_most() -> None:
     assert cluster.leader().serving
 
 
-def test_step_down_asks_nobody_who_does_not_answer() -> None:
+def test_step_down_skips_unresponsive_followers() -> None:
     cluster = lone_leader()
     cluster.isolate(1)
     cluster.advance(950)

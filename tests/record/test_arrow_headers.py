@@ -53,7 +53,7 @@ def records_of(rows: ArrowRows, bytes_max: int = 1 << 20) -> list[Record]:
 
 
 @given(st.lists(st.integers(-(2**63), 2**63 - 1), max_size=50))
-def test_varints_of_many_are_those_of_each(numbers: list[int]) -> None:
+def test_vectorized_varints_match_scalar_ones(numbers: list[int]) -> None:
     assert varints(np.array(numbers, np.int64)).to_pylist() == [varint(each) for each in numbers]
 
 
@@ -75,7 +75,7 @@ PAIRS = st.lists(st.tuples(st.text(max_size=80), st.one_of(st.none(), st.binary(
     st.booleans(),
     st.sampled_from([300, 1 << 20]),
 )
-def test_what_is_encoded_is_decoded(
+def test_headers_round_trip(
     rows: list[tuple[Any, int, bytes | None]], kind: Any, keyed: bool, bytes_max: int
 ) -> None:
     headers = headers_of(column([row[0] for row in rows], kind, len(rows) // 2), "h")
@@ -93,7 +93,7 @@ def test_what_is_encoded_is_decoded(
     assert not keyed or sorted(spread, key=repr) == sorted(expected, key=repr)
 
 
-def test_nobody_has_headers() -> None:
+def test_a_column_without_any_headers_gives_none() -> None:
     for empty in (
         column([[], None], HEADERS),
         pa.chunked_array([pa.nulls(2)]),
@@ -117,7 +117,7 @@ def test_nobody_has_headers() -> None:
         (pa.array([[None]]), "column 'h' has a header that is null"),
     ],
 )
-def test_headers_that_are_none(given_: Any, text: str) -> None:
+def test_invalid_header_columns_are_rejected(given_: Any, text: str) -> None:
     with pytest.raises(InvalidRecord, match=text):
         headers_of(pa.chunked_array([given_]), "h")
 
@@ -150,7 +150,7 @@ def test_timestamps_before_1970_are_rounded_like_all_others() -> None:
         (pa.array([2**64 - 1], pa.uint64()), "column 't' cannot be converted to milliseconds"),
     ],
 )
-def test_timestamps_that_are_none(given_: Any, text: str) -> None:
+def test_invalid_timestamp_columns_are_rejected(given_: Any, text: str) -> None:
     with pytest.raises(InvalidRecord, match=text):
         timestamps_of(pa.chunked_array([given_]), "t", 0)
 

@@ -48,7 +48,7 @@ def packed(values: Any, keys: Any = None, bytes_max: int = 1 << 20) -> list[tupl
     bytes_max=st.integers(61, 2_000),
     offset=st.integers(0, 5),
 )
-def test_columns_of_any_rows(
+def test_arbitrary_columns_encode_like_lists(
     rows: list[tuple[Bytes, Bytes]], with_keys: bool, bytes_max: int, offset: int
 ) -> None:
     keys = pa.array([key for key, _ in rows], pa.binary())[offset:]
@@ -65,7 +65,9 @@ def test_columns_of_any_rows(
     key_length=st.none() | st.integers(0, 70),
     bytes_max=st.integers(61, 40_000),
 )
-def test_rows_of_one_shape(count: int, value_length: int, key_length: int | None, bytes_max: int) -> None:
+def test_uniform_rows_encode_like_lists(
+    count: int, value_length: int, key_length: int | None, bytes_max: int
+) -> None:
     source = random.Random(count)
     values = [source.randbytes(value_length) for _ in range(count)]
     keys = [None] * count if key_length is None else [source.randbytes(key_length) for _ in range(count)]
@@ -76,7 +78,7 @@ def test_rows_of_one_shape(count: int, value_length: int, key_length: int | None
 
 
 @pytest.mark.parametrize("count", [1, 63, 64, 65, 8_191, 8_192, 8_193, 20_000])
-def test_where_deltas_grow_by_a_byte(count: int) -> None:
+def test_encoding_is_correct_where_deltas_grow_by_a_byte(count: int) -> None:
     numbers = np.arange(count, dtype=">u4")
     expected = [(None, number.to_bytes(4, "big")) for number in range(count)]
     assert packed(numbers) == expected
@@ -118,7 +120,7 @@ def test_every_kind_of_column_of_bytes_and_text() -> None:
     )
 
 
-def test_nothing_is_copied_of_what_is_contiguous() -> None:
+def test_contiguous_data_is_not_copied() -> None:
     array = np.arange(64, dtype=np.float64)
     assert as_column(array, "value").buffers()[2].address == array.ctypes.data
     column = pa.array([b"abc", b"d"], pa.large_binary())
@@ -146,7 +148,7 @@ def test_keys_choose_partitions_as_those_of_lists_do() -> None:
 
 @settings(deadline=None, max_examples=60)
 @given(lengths=st.lists(st.integers(0, 40), min_size=1, max_size=4), many=st.integers(1, 40))
-def test_hashes_of_many_keys_are_those_of_each(lengths: list[int], many: int) -> None:
+def test_vectorized_key_hashes_match_scalar_ones(lengths: list[int], many: int) -> None:
     source = random.Random(many)
     keys = [source.randbytes(length) for length in lengths for _ in range(many)]
     column = as_column(keys, "key")
@@ -156,7 +158,7 @@ def test_hashes_of_many_keys_are_those_of_each(lengths: list[int], many: int) ->
     assert found.tolist() == [murmur2(key) for key in keys]
 
 
-def test_what_is_no_column_of_bytes_is_refused() -> None:
+def test_a_column_that_is_not_bytes_is_rejected() -> None:
     for column, words in (
         (pa.array([1, 2]), "int64"),
         (pa.array([[b"a"]]), "list"),
@@ -175,7 +177,7 @@ def test_what_is_no_column_of_bytes_is_refused() -> None:
         ArrowRows(pa.array([b"a"]), None, 2**63)
 
 
-def test_the_longest_is_of_keys_and_values() -> None:
+def test_longest_covers_both_keys_and_values() -> None:
     assert ArrowRows(pa.array([b"abc", None]), None, 17).longest == 3
     assert ArrowRows(pa.array([b"abc", None]), pa.array([b"abcde", None]), 17).longest == 5
     assert ArrowRows(pa.array([], pa.binary()), None, 17).longest == 0

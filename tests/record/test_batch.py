@@ -182,7 +182,7 @@ def test_a_batch_may_be_sealed_under_one_identity_after_another() -> None:
     assert b"".join(unsealed.seal()) == good()
 
 
-def test_what_has_an_unknown_compression_is_not_taken_apart() -> None:
+def test_a_batch_with_an_unknown_compression_is_not_decoded() -> None:
     with pytest.raises(CorruptBatch, match="compression 5"):
         UnsealedBatch.parse(forged(good(), ATTRIBUTES_AT, ">h", 5))
     with pytest.raises(CorruptBatch, match="too few"):

@@ -82,7 +82,7 @@ def batch_of(records: bytes, count: int, *, attributes: int = 0, last_delta: int
 @pytest.mark.slow
 @settings(deadline=None)
 @given(records=rows, compression=st.sampled_from(KINDS), base_offset=st.integers(0, 2**62))
-def test_what_goes_in_comes_out(records: list[Row], compression: Compression, base_offset: int) -> None:
+def test_records_round_trip(records: list[Row], compression: Compression, base_offset: int) -> None:
     batch = stamped(build(records, compression), base_offset, 3)
     header = check_batch(batch)
     assert header.record_count == len(records)
@@ -159,7 +159,7 @@ def test_a_first_record_is_taken_whatever_its_size() -> None:
     assert decode_batch(builder.build(), "t", 0)[0].value == b"v" * 10_000
 
 
-def test_extend_says_how_far_it_came() -> None:
+def test_extend_returns_how_many_records_it_added() -> None:
     values = [b"v" * 100] * 50
     batches, start = [], 0
     while start < len(values):
@@ -200,7 +200,7 @@ def test_a_bad_record_is_refused_and_the_next_one_is_fine(
     assert [each.value for each in decode_batch(builder.build(), "t", 0)] == [b"before", b"after"]
 
 
-def test_a_bad_value_in_a_list_is_named_and_those_before_it_are_in() -> None:
+def test_a_bad_value_in_a_list_is_named_and_earlier_values_are_kept() -> None:
     builder = BatchBuilder(1000)
     with pytest.raises(InvalidRecord, match="record 2"):
         builder.extend([b"a", b"b", "c", b"d"], None, 1)  # type: ignore[list-item]
@@ -277,7 +277,7 @@ PLAIN_ROWS: list[Row] = [
     keep=st.integers(0, 2000),
     count=st.sampled_from([1, 2, 3, 5, 100, 2**31 - 1, 0, -1]),
 )
-def test_hostile_records_with_a_valid_crc_never_read_wrong(
+def test_malformed_records_with_a_valid_crc_are_never_misread(
     records: list[Row], cuts: list[tuple[int, int]], keep: int, count: int
 ) -> None:
     """Either CorruptBatch, or what a second implementation reads too: never a read past the end."""
@@ -407,7 +407,7 @@ def _xxh32(data: bytes) -> int:
 
 @pytest.mark.parametrize("kind", [Compression.LZ4, Compression.ZSTD])
 @pytest.mark.parametrize("size", [1, 1000, 300_000, 2_500_000])
-def test_compressed_data_that_is_cut_or_followed_by_something(kind: Compression, size: int) -> None:
+def test_truncated_compressed_data_or_trailing_bytes_are_rejected(kind: Compression, size: int) -> None:
     plain = (b"0123456789abcdef" * (size // 16 + 1))[:size]
     whole = compress(kind, plain)
     assert decompress(kind, whole) == plain
@@ -417,7 +417,7 @@ def test_compressed_data_that_is_cut_or_followed_by_something(kind: Compression,
 
 
 @pytest.mark.parametrize("kind", [Compression.GZIP, Compression.LZ4, Compression.ZSTD])
-def test_several_frames_are_read_but_not_without_end(kind: Compression) -> None:
+def test_the_number_of_compression_frames_is_limited(kind: Compression) -> None:
     """The formats allow that. Each takes time, however small it is."""
     frames = [compress(kind, plain) for plain in (b"first", b"second " * 50_000, b"third")]
     assert decompress(kind, b"".join(frames)) == b"first" + b"second " * 50_000 + b"third"
@@ -452,12 +452,12 @@ def test_lz4_blocks_are_independent_as_kafkas_java_client_demands() -> None:
 
 
 @pytest.mark.parametrize("kind", [each for each in Compression if each is not Compression.NONE])
-def test_what_is_compressed_is_read_again(kind: Compression) -> None:
+def test_compression_round_trips(kind: Compression) -> None:
     for plain in (b"", b"x", bytes(range(256)) * 1000):
         assert decompress(kind, compress(kind, plain)) == plain
 
 
-def test_no_compression_is_no_way_to_compress() -> None:
+def test_compressing_with_compression_none_is_an_error() -> None:
     with pytest.raises(ValueError, match="NONE"):
         compress(Compression.NONE, b"x")
 
@@ -504,7 +504,7 @@ def test_a_large_record_alone_in_its_batch_is_not_copied() -> None:
     assert any(piece is LARGE for piece in builder.finish().seal())
 
 
-def test_what_may_change_is_copied() -> None:
+def test_mutable_buffers_are_copied() -> None:
     value = bytearray(LARGE)
     builder = BatchBuilder(1 << 20)
     builder.append(17, None, value)
@@ -525,7 +525,7 @@ def test_a_batch_with_a_large_record_takes_what_fits(bytes_max: int) -> None:
     assert ours.build() == codec.build()
 
 
-def test_what_is_wrong_after_a_large_record_leaves_it_as_it_was() -> None:
+def test_an_invalid_record_after_a_large_one_leaves_the_batch_unchanged() -> None:
     builder = BatchBuilder(1 << 20)
     builder.append(1, None, LARGE)
     for wrong in (5, "text"):
@@ -538,7 +538,7 @@ def test_what_is_wrong_after_a_large_record_leaves_it_as_it_was() -> None:
 
 
 @pytest.mark.parametrize("missing", ["aiokafka.record._crecords", "aiokafka.record.default_records"])
-def test_without_the_compiled_codec_it_says_what_to_install(missing: str) -> None:
+def test_a_missing_compiled_codec_gives_an_error_that_says_what_to_install(missing: str) -> None:
     program = f"""
 import sys
 sys.modules["{missing}"] = None

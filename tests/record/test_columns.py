@@ -54,7 +54,7 @@ def batch_of(records: bytes, count: int, attributes: int = 0, first_timestamp: i
     records=st.lists(st.tuples(timestamps, payloads, payloads, pairs), min_size=1, max_size=40),
     compression=st.sampled_from(KINDS),
 )
-def test_records_of_any_kind(
+def test_arbitrary_records_decode_like_the_codec(
     records: list[tuple[int, bytes | None, bytes | None, tuple[tuple[str, bytes | None], ...]]],
     compression: Compression,
 ) -> None:
@@ -81,7 +81,7 @@ def test_records_of_any_kind(
         max_size=4,
     )
 )
-def test_runs_of_records_that_look_alike(
+def test_runs_of_uniform_records_decode_like_the_codec(
     shapes: list[tuple[int, int | None, int | None, int]],
 ) -> None:
     source = random.Random(1)
@@ -119,7 +119,7 @@ def test_offsets_that_do_not_ascend_are_refused() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 15, 16, 17, 63, 64, 65, 80, 8_192, 8_193, 20_000])
-def test_where_deltas_grow_by_a_byte(count: int) -> None:
+def test_decoding_is_correct_where_deltas_grow_by_a_byte(count: int) -> None:
     found = same(encode_batch([b"%05d" % number for number in range(count)], None, 5))
     assert found.column("offset").to_pylist() == list(range(2**40, 2**40 + count))
 
@@ -136,7 +136,7 @@ def test_a_record_that_only_looks_alike_is_told_apart() -> None:
     assert same(builder.build()).column("key")[20].as_py() is None
 
 
-def test_attributes_that_mean_nothing_yet_do_not_matter() -> None:
+def test_unused_attribute_bits_are_ignored() -> None:
     records = bytearray(encode_batch([b"value"] * 20, None, 5)[61:])
     records[1 + 12 * 7] = 1
     found = decode_columns(batch_of(bytes(records), 20), "t", 0)
@@ -154,7 +154,7 @@ def test_columns_are_what_the_names_say() -> None:
     assert table_of([]).schema == SCHEMA
 
 
-def test_times_that_are_not_the_records_own() -> None:
+def test_log_append_time_and_missing_timestamps_are_decoded() -> None:
     records = encode_batch([b"v"] * 20, None, 0)[61:]
     appended = decode_columns(batch_of(records, 20, TIMESTAMP_TYPE), "t", 0)
     assert set(appended.column("timestamp").cast(pa.int64()).to_pylist()) == {99}
@@ -172,7 +172,7 @@ def test_times_that_are_not_the_records_own() -> None:
     cut=st.integers(0, 20),
     seed=st.integers(0, 1000),
 )
-def test_what_is_damaged_is_refused_or_what_the_codec_reads(
+def test_damaged_batches_are_rejected_or_decode_like_the_codec(
     count: int, uniform: bool, cuts: list[tuple[int, int]], cut: int, seed: int
 ) -> None:
     source = random.Random(seed)
@@ -193,7 +193,7 @@ def test_what_is_damaged_is_refused_or_what_the_codec_reads(
     assert found.equals(expected)
 
 
-def test_lengths_that_lead_astray_are_refused() -> None:
+def test_inconsistent_lengths_are_rejected() -> None:
     def record(body: bytes) -> bytes:
         return varint(len(body)) + body
 
@@ -218,7 +218,7 @@ def test_lengths_that_lead_astray_are_refused() -> None:
             decode_columns(batch_of(records, count), "t", 0)
 
 
-def test_the_crc_is_looked_at() -> None:
+def test_the_crc_is_checked() -> None:
     batch = bytearray(encode_batch([b"value"] * 20, None, 5))
     batch[-3] ^= 1
     with pytest.raises(CorruptBatch, match="crc"):

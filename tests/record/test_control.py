@@ -28,7 +28,7 @@ def decode(batch: bytes) -> Marker:
 
 
 @given(marker=markers, time_ms=st.integers(0, 2**45), offset=st.integers(0, 2**60))
-def test_a_marker_comes_back_and_is_a_sound_batch(marker: Marker, time_ms: int, offset: int) -> None:
+def test_a_marker_round_trips_and_is_a_valid_batch(marker: Marker, time_ms: int, offset: int) -> None:
     batch = stamped(encode_marker(marker, time_ms), offset, 3)
     header = BatchHeader.parse(batch)
     assert decode_marker(memoryview(batch), header) == marker
@@ -61,7 +61,7 @@ def test_a_producer_may_not_send_a_marker() -> None:
         check_batch(encode_marker(Marker(7, 3, 9, True), 1000))
 
 
-def test_a_transactional_batch_is_taken_with_a_producer_and_not_without() -> None:
+def test_a_transactional_batch_needs_a_producer_id() -> None:
     batch = encode_batch(
         [b"v"], None, 5, producer_id=1, producer_epoch=0, base_sequence=0, transactional=True
     )
@@ -70,7 +70,7 @@ def test_a_transactional_batch_is_taken_with_a_producer_and_not_without() -> Non
         check_batch(encode_batch([b"v"], None, 5, transactional=True))
 
 
-def test_what_is_not_a_marker_is_not_taken_for_one() -> None:
+def test_other_batches_are_not_mistaken_for_markers() -> None:
     sound = encode_marker(Marker(7, 3, 9, True), 1000)
     for position, value in (
         (22, 0x10),  # no control bit

@@ -59,7 +59,7 @@ def as_leader(batch, _):
 @example(changes=[(125, 0, varint(2**63 - 40))], kind=Compression.NONE)
 @example(changes=[(3, 1, varint(-1))], kind=Compression.NONE)
 @example(changes=[(3, 1, varint(1))], kind=Compression.NONE)
-def test_each_reader_refuses_it_or_agrees_with_consumers(changes, kind) -> None:
+def test_each_reader_rejects_a_malformed_batch_or_agrees_with_consumers(changes, kind) -> None:
     section = damaged(section_of(ROWS), changes)
     batch = batch_of(section if kind is Compression.NONE else compress(kind, section), 3, attributes=kind)
     header = BatchHeader.parse(batch)
@@ -87,7 +87,7 @@ def test_each_reader_refuses_it_or_agrees_with_consumers(changes, kind) -> None:
 
 @pytest.mark.parser
 @given(changes=damages, kind=st.sampled_from([each for each in Compression if each is not Compression.NONE]))
-def test_what_is_compressed_stays_within_its_limit(changes, kind) -> None:
+def test_decompression_stays_within_its_limit(changes, kind) -> None:
     with suppress(CorruptBatch):
         assert len(decompress(kind, damaged(bytes(compress(kind, 50 * b"abcd")), changes), 200)) <= 200
 

@@ -36,7 +36,7 @@ def test_times_that_are_far_apart() -> None:
     assert find_time(batch, 0) == (1, 2**63 - 1)
 
 
-def test_appended_at_one_time() -> None:
+def test_records_with_the_same_append_time_are_searched() -> None:
     batch = with_max_timestamp(encode_batch([b"v"] * 4, [b"k"] * 4, 10), 70, TIMESTAMP_TYPE)
     batch = stamped(batch, 100, 1)
     assert find_time(batch, 70) == (100, 70)

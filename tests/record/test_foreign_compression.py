@@ -57,7 +57,7 @@ def test_brokers_keep_what_others_compress(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", FOREIGN)
-def test_what_is_cut_damaged_or_too_large_is_refused(name: str) -> None:
+def test_truncated_damaged_or_oversized_data_is_rejected(name: str) -> None:
     kind, encode = FOREIGN[name]
     plain = b"0123456789abcdef" * 10_000
     whole = encode(plain)

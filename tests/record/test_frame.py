@@ -51,7 +51,7 @@ def test_the_bytes_of_a_frame_are_what_the_format_says() -> None:
     kind=st.sampled_from(FrameKind),
     before=st.binary(max_size=20),
 )
-def test_a_frame_reads_as_it_was_written_wherever_it_stands(
+def test_a_frame_round_trips_at_any_position(
     payload: bytes, prev_crc: int, term: int, index: int, time_ms: int, kind: FrameKind, before: bytes
 ) -> None:
     made = encode_frame(prev_crc, kind, term, index, time_ms, payload)
@@ -94,7 +94,7 @@ def test_every_flipped_bit_is_seen() -> None:
     parse_frame(good)
 
 
-def test_every_cut_is_seen() -> None:
+def test_every_truncation_is_detected() -> None:
     good = encode_frame(7, FrameKind.BATCH, 1, 2, 3, b"some payload")
     for size in range(len(good)):
         with pytest.raises(CorruptFrame):
@@ -108,7 +108,7 @@ def test_every_cut_is_seen() -> None:
 
 
 @pytest.mark.parametrize("length", [0, 37, FRAME_BYTES_MAX + 1, 2**32 - 1])
-def test_an_impossible_length_asks_for_no_memory(length: int) -> None:
+def test_an_impossible_length_allocates_no_memory(length: int) -> None:
     wrong = bytearray(encode_frame(7, FrameKind.BATCH, 1, 2, 3, b"payload"))
     wrong[:4] = length.to_bytes(4, "big")
     for check in (True, False):
@@ -124,7 +124,7 @@ def test_a_frame_of_another_version_is_not_guessed_at() -> None:
         parse_frame(wrong)
 
 
-def test_without_the_check_only_the_crc_is_believed() -> None:
+def test_skipping_the_check_skips_only_the_crc() -> None:
     wrong = bytearray(encode_frame(7, FrameKind.BATCH, 1, 2, 3, b"payload"))
     wrong[-1] ^= 1
     assert parse_frame(wrong, check=False).index == 2
@@ -140,7 +140,7 @@ def test_a_frame_above_the_limit_is_not_made(monkeypatch: pytest.MonkeyPatch) ->
         encode_frame(0, FrameKind.BATCH, 1, 1, 0, bytes(63))
 
 
-def test_headers_show_themselves_in_logs() -> None:
+def test_frame_headers_have_a_readable_repr() -> None:
     header = parse_frame(encode_frame(0, FrameKind.BATCH, 4, 9, 0, b""))
     assert repr(header) == (
         f"FrameHeader(index=9, term=4, kind=1, length=38, crc={header.crc:08x}, prev_crc=00000000)"

@@ -85,7 +85,7 @@ def test_sticky_partitions_are_all_used_about_equally() -> None:
     assert min(seen.values()) > 800
 
 
-def test_one_partition_is_no_choice() -> None:
+def test_a_single_partition_is_always_chosen() -> None:
     mine = make()
     for _ in range(3):
         assert mine.partition(None, 1) == 0

@@ -58,7 +58,7 @@ def is_read(encoded: bytes) -> bool:
     ),
     more=st.integers(-3, 3),
 )
-def test_what_is_taken_is_what_can_be_read(kind: Compression, lengths: list[int], more: int) -> None:
+def test_accepted_batches_are_readable(kind: Compression, lengths: list[int], more: int) -> None:
     encoded = encode_batch([bytes(length) for length in lengths], None, 1_000, compression=kind)
     changed = announcing(encoded, len(lengths) + more)
     assert is_taken(changed) is is_read(changed) is (more == 0)
@@ -122,7 +122,7 @@ def test_damaged_records_are_refused_or_counted(
     ],
     ids=["nothing", "below 0", "a byte too many", "no end", "behind the end", "zeros"],
 )
-def test_what_is_no_row_of_records_is_refused(kind: Compression, section: bytes) -> None:
+def test_bytes_that_are_not_a_sequence_of_records_are_rejected(kind: Compression, section: bytes) -> None:
     section = section if kind is Compression.NONE else compress(kind, section)
     for count in (1, 2, 2**31 - 1):
         assert not is_taken(b"".join(UnsealedBatch((section,), kind, count, 0, 0).seal()))
@@ -137,7 +137,7 @@ def test_records_that_no_reader_would_decompress_are_refused() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_the_producer_is_told_which_partition_refused_it_and_goes_on(count: int) -> None:
+def test_the_producer_learns_which_partition_rejected_a_batch_and_continues(count: int) -> None:
     with World(partitions=2) as world:
         connection = world.dial(world.leader(1))
         good = batch(b"one", b"two", producer=7, sequence=0)
@@ -159,7 +159,7 @@ def test_the_producer_is_told_which_partition_refused_it_and_goes_on(count: int)
         assert world.fetched(connection, partition=1) == [b"one", b"two"]
 
 
-def test_what_its_encoder_has_counted_is_not_counted_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_batch_counted_by_its_encoder_is_not_counted_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who does not say so, such as a producer of an older release, is not taken at its word."""
     seen: list[int] = []
     monkeypatch.setattr(

@@ -43,7 +43,7 @@ def packed(values: list[Bytes], keys: list[Bytes] | None, bytes_max: int) -> lis
     key_length=st.none() | st.integers(0, 70),
     bytes_max=st.integers(61, 40_000),
 )
-def test_records_of_one_shape_are_the_codecs_batches(
+def test_uniform_records_encode_like_the_codec(
     count: int, value_length: int, key_length: int | None, bytes_max: int
 ) -> None:
     random_bytes = random.Random(count).randbytes
@@ -76,7 +76,7 @@ def test_a_batch_of_small_records_ends_where_the_table_does() -> None:
     with_keys=st.booleans(),
     bytes_max=st.integers(61, 2_000),
 )
-def test_records_of_any_shape_are_the_codecs_batches(
+def test_arbitrary_records_encode_like_the_codec(
     rows: list[tuple[Bytes, Bytes]], with_keys: bool, bytes_max: int
 ) -> None:
     keys, values = map(list, zip(*rows, strict=True))
@@ -120,13 +120,13 @@ def test_any_iterable_is_read_in_its_order() -> None:
         assert [(each.key, each.value) for each in found] == list(zip(keys, values, strict=True))
 
 
-def test_no_records_are_no_batches() -> None:
+def test_no_records_produce_no_batches() -> None:
     for keys in (None, []):
         rows = ListRows([], keys, 17)
         assert (len(rows), rows.longest) == (0, 0)
 
 
-def test_what_is_no_record_is_refused() -> None:
+def test_invalid_records_are_rejected() -> None:
     with pytest.raises(InvalidRecord, match="value must be bytes or None, not str"):
         ListRows(["text"], None, 17)  # type: ignore[list-item]
     with pytest.raises(InvalidRecord, match="key must be bytes or None, not int"):

@@ -32,7 +32,9 @@ def build(changes: list[tuple[str, int, int]]) -> tuple[Runs, set[int]]:
 @pytest.mark.slow
 @settings(max_examples=300)
 @given(CHANGES, LOW, LOW)
-def test_a_set_of_offsets_is_a_set(changes: list[tuple[str, int, int]], start: int, end: int) -> None:
+def test_a_set_of_offsets_behaves_like_a_python_set(
+    changes: list[tuple[str, int, int]], start: int, end: int
+) -> None:
     runs, model = build(changes)
     assert list(runs.offsets()) == sorted(model)
     assert runs.size == len(model)
@@ -73,7 +75,7 @@ def test_two_sets_are_joined_and_subtracted(
 
 
 @given(CHANGES)
-def test_packed_sets_are_the_same(changes: list[tuple[str, int, int]]) -> None:
+def test_sets_round_trip_through_packing(changes: list[tuple[str, int, int]]) -> None:
     runs, _ = build(changes)
     unpacked = Runs.unpack(runs.packed())
     assert unpacked == runs
@@ -81,6 +83,6 @@ def test_packed_sets_are_the_same(changes: list[tuple[str, int, int]]) -> None:
 
 
 @pytest.mark.parametrize("numbers", [(1,), (0, 0), (-1, 2), (0, 1, 0, 1), (0, 2, 1, -1), (OFFSET_MAX, 1)])
-def test_other_numbers_are_refused(numbers: tuple[int, ...]) -> None:
+def test_invalid_packed_numbers_are_rejected(numbers: tuple[int, ...]) -> None:
     with pytest.raises(ValueError, match="offset"):
         Runs.unpack(numbers)

@@ -58,7 +58,7 @@ def test_the_key_has_to_be_the_whole_key_and_the_text_may_be_in_the_key_or_the_v
     assert Filter(None, Pattern("k")).matches(b"K1", None)
 
 
-def test_a_batch_is_looked_at_as_a_whole() -> None:
+def test_a_batch_is_prefiltered_as_a_whole() -> None:
     batch = encode_batch([b"open", b"PAID"], [b"k1", b"k2"], 0)
     assert Filter(None, Pattern("paid")).may_match(batch)
     assert not Filter(None, Pattern("late")).may_match(batch)

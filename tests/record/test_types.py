@@ -26,7 +26,7 @@ def test_values_are_equal_hashable_and_survive_pickling(value: object) -> None:
     assert hash(pickle.loads(pickle.dumps(value))) == hash(value)
 
 
-def test_records_do_not_change() -> None:
+def test_records_are_immutable() -> None:
     with pytest.raises(AttributeError):
         RECORD.offset = 18  # type: ignore[misc]
 

@@ -28,7 +28,7 @@ def test_records_of_equal_lengths_are_uniform(count: int, key: bytes | None, val
     assert not uniform(batch + b"\0", count)
 
 
-def test_times_that_pass_change_the_layout_a_few_times() -> None:
+def test_advancing_timestamps_change_the_layout_only_a_few_times() -> None:
     builder = BatchBuilder(1 << 20)
     for number in range(1_000):
         builder.append(1_000 + number * 20, b"k", b"v" * 20)
@@ -49,7 +49,9 @@ def test_other_records_are_left_to_the_codec() -> None:
     length=st.sampled_from([None, 0, 1, 5, 63, 64]),
     changes=st.lists(st.tuples(st.integers(0, 3_000), st.integers(0, 255)), max_size=3),
 )
-def test_what_is_uniform_decodes(count: int, length: int | None, changes: list[tuple[int, int]]) -> None:
+def test_uniform_records_can_be_decoded(
+    count: int, length: int | None, changes: list[tuple[int, int]]
+) -> None:
     value = None if length is None else bytes(length)
     changed = bytearray(encode_batch([value] * count, None, 5))
     for place, byte in changes:

@@ -123,7 +123,7 @@ def change(epoch: int, *members: Member, removed: tuple[str, ...] = ()) -> Chang
 
 
 @given(st.sets(st.tuples(st.sampled_from([T, U]), st.integers(0, 9))))
-def test_an_assignment_is_the_sum_of_its_partitions_in_order(keys: set[tuple[bytes, int]]) -> None:
+def test_an_assignment_lists_its_partitions_in_order(keys: set[tuple[bytes, int]]) -> None:
     assignment = assignment_from_keys(keys)
     assert list(keys_of(assignment)) == sorted(keys)
     assert all(assignment.values())
@@ -132,7 +132,7 @@ def test_an_assignment_is_the_sum_of_its_partitions_in_order(keys: set[tuple[byt
 # -- members -------------------------------------------------------------------------------------------------
 
 
-def test_a_change_makes_the_group_puts_members_and_removes_them() -> None:
+def test_a_change_creates_the_group_and_adds_and_removes_members() -> None:
     groups = Groups()
     groups.do(change(1, member("a", assigned={T: (0, 1)})))
     group = groups.state.groups["g"]
@@ -163,7 +163,7 @@ def test_a_change_makes_the_group_puts_members_and_removes_them() -> None:
     ],
     ids=["group goes back", "member goes back", "revision goes back", "member ahead of its group"],
 )
-def test_a_change_that_turns_time_back_halts_the_replica(bad: ChangeGroup) -> None:
+def test_a_change_that_goes_backwards_halts_the_replica(bad: ChangeGroup) -> None:
     groups = Groups()
     groups.do(change(2, member("a", 2, 2)))
     before = groups.state.copy()
@@ -172,7 +172,7 @@ def test_a_change_that_turns_time_back_halts_the_replica(bad: ChangeGroup) -> No
     assert groups.state == before
 
 
-def test_epochs_go_on_where_a_group_of_the_same_name_ended() -> None:
+def test_epochs_continue_from_a_deleted_group_of_the_same_name() -> None:
     groups = Groups()
     groups.do(change(41, member("a", 41)))
     groups.do(change(42, removed=("a",)))
@@ -296,7 +296,7 @@ def test_a_group_changes_its_protocol_and_back() -> None:
     assert groups.replay() == groups.state
 
 
-def test_offsets_keep_what_came_with_them() -> None:
+def test_offsets_keep_their_metadata() -> None:
     groups = Groups()
     groups.do(PutOffsets("g", (NewOffset(T, 3, 17, 4, "m"), NewOffset(U, 0, 1))))
     known = groups.state.offsets["g"][T, 3]
@@ -347,7 +347,7 @@ def test_offsets_of_a_transaction_show_only_after_its_marker() -> None:
     assert groups.state.pending_keys("g") == set()
 
 
-def test_an_abort_drops_them() -> None:
+def test_an_abort_drops_the_pending_offsets() -> None:
     groups = Groups()
     groups.do(put(offset(0, 1)))
     groups.do(stage(3, offset(0, 10)))
@@ -368,7 +368,7 @@ def test_a_marker_ends_all_groups_of_its_producer_and_no_other_producer() -> Non
     assert groups.state.pending_keys("i") == {(T, 0)}
 
 
-def test_of_two_commits_the_later_one_holds_wherever_the_marker_comes() -> None:
+def test_the_later_of_two_commits_wins_regardless_of_marker_position() -> None:
     groups = Groups()
     groups.do(stage(3, offset(0, 10), offset(1, 10)))
     groups.do(put(offset(0, 99)))
@@ -425,7 +425,7 @@ def test_end_is_idempotent_and_the_opposite_outcome_is_refused(
 
 @pytest.mark.parametrize("state", [OPEN, COMMITTED, ABORTED])
 @pytest.mark.parametrize("epoch", [4, 5, 6])
-def test_a_late_stage_touches_no_other_transaction(state: str, epoch: int) -> None:
+def test_late_transactional_offsets_affect_no_other_transaction(state: str, epoch: int) -> None:
     groups = in_state(state)
     found = groups.do(stage(epoch, offset(0, 66)))
     if epoch == 4:
@@ -439,7 +439,7 @@ def test_a_late_stage_touches_no_other_transaction(state: str, epoch: int) -> No
         assert groups.state.pending[PRODUCER].epoch == 6
 
 
-def test_a_stage_after_its_marker_does_not_hang_though_the_marker_found_nothing() -> None:
+def test_offsets_that_arrive_after_their_marker_do_not_stay_pending() -> None:
     groups = Groups()
     groups.do(end(5, commit=False))
     assert isinstance(groups.do(stage(5, offset(0, 10))), InvalidTransaction)
@@ -457,7 +457,7 @@ def test_a_stale_coordinators_marker_is_refused(state: str) -> None:
     assert groups.do(end(6, commit=True, coordinator_epoch=4)) is True
 
 
-def test_what_a_transaction_holds_is_neither_removed_nor_deleted() -> None:
+def test_pending_offsets_of_a_transaction_are_neither_removed_nor_deleted() -> None:
     groups = Groups()
     groups.do(put(offset(0, 1), offset(1, 1)))
     groups.do(stage(3, offset(0, 10)))
@@ -468,7 +468,7 @@ def test_what_a_transaction_holds_is_neither_removed_nor_deleted() -> None:
     groups.do(DeleteGroup("g"))
 
 
-def test_ends_are_forgotten_by_time_and_above_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ended_transactions_are_forgotten_by_age_and_count(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GroupsState, "PRODUCERS_MAX", 3)
     groups = Groups()
     for producer_id in (1, 2, 3):

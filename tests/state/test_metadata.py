@@ -134,7 +134,7 @@ def metadata() -> Metadata:
 # -- cluster and brokers -------------------------------------------------------------------------------------
 
 
-def test_a_cluster_is_founded_once() -> None:
+def test_a_cluster_is_bootstrapped_once() -> None:
     metadata = Metadata()
     assert metadata.do(BootstrapCluster("c1", FOUNDERS, 1)) == "c1"
     assert metadata.do(BootstrapCluster("c1", FOUNDERS, 1)) == "c1", "its retry finds it founded"
@@ -151,7 +151,7 @@ def test_a_broker_registers_again_after_moving_to_another_node(metadata: Metadat
     assert list(metadata.state.brokers) == [1, 2, 3]
 
 
-def test_a_wiped_disk_is_not_the_broker_it_was(metadata: Metadata) -> None:
+def test_a_wiped_disk_cannot_register_as_its_former_broker(metadata: Metadata) -> None:
     assert isinstance(metadata.do(register(2, b"new disk")), ForeignDataDir)
     assert isinstance(metadata.do(register(4, b"disk2")), ForeignDataDir)
     assert isinstance(metadata.do(register(4, b"new disk")), ForeignDataDir), "nobody was added under that id"
@@ -177,7 +177,7 @@ def test_a_removed_broker_does_not_come_back_and_its_id_is_not_given_again(metad
     assert metadata.replay(snapshot_at=5) == metadata.state
 
 
-def test_no_broker_is_added_before_the_cluster_is_founded() -> None:
+def test_no_broker_is_added_before_the_cluster_is_bootstrapped() -> None:
     assert isinstance(Metadata().do(AddBroker(b"d", "n", "z", 1)), ConfigError)
 
 
@@ -218,7 +218,7 @@ def test_topics_are_found_by_name_by_id_and_by_broker(metadata: Metadata) -> Non
             state.partition(ID_A, index)
 
 
-def test_what_is_wrong_with_a_new_topic(metadata: Metadata) -> None:
+def test_invalid_new_topics_are_rejected(metadata: Metadata) -> None:
     metadata.do(create())
     assert isinstance(metadata.do(create(topic_id=ID_B)), TopicExists)
     assert isinstance(metadata.do(create("other", ID_A)), TopicExists)
@@ -235,7 +235,7 @@ def test_what_is_wrong_with_a_new_topic(metadata: Metadata) -> None:
     assert isinstance(metadata.do(create("u", ID_B)), Topic)
 
 
-def test_deleting_names_the_topic_that_was_meant(metadata: Metadata) -> None:
+def test_a_delayed_deletion_does_not_affect_a_recreated_topic(metadata: Metadata) -> None:
     """A delayed delete must not hit the topic that was made again under the name."""
     metadata.do(create())
     assert metadata.do(DeleteTopic("t", ID_A)) is None
@@ -274,7 +274,7 @@ def test_a_replica_moves_in_two_steps(metadata: Metadata) -> None:
     assert metadata.do(RemoveBroker(1, 1)) is None
 
 
-def test_a_move_may_be_called_off_and_asked_for_twice(metadata: Metadata) -> None:
+def test_a_move_can_be_cancelled_and_requested_twice(metadata: Metadata) -> None:
     metadata.do(TakeControl())
     metadata.do(create(assignment=[[1, 2]]))
     a, b, c = FIRST_REPLICA_ID, FIRST_REPLICA_ID + 1, FIRST_REPLICA_ID + 2
@@ -292,7 +292,7 @@ def test_a_lost_replica_is_replaced_on_its_broker(metadata: Metadata) -> None:
     assert isinstance(metadata.do(ReplaceReplica(ID_A, 0, b)), UnknownReplica), "its retry"
 
 
-def test_what_is_wrong_with_a_move(metadata: Metadata) -> None:
+def test_invalid_moves_are_rejected(metadata: Metadata) -> None:
     metadata.do(TakeControl())
     metadata.do(create(assignment=[[1, 2]]))
     a, b = FIRST_REPLICA_ID, FIRST_REPLICA_ID + 1
@@ -428,7 +428,7 @@ def test_commands_are_arrays_of_type_version_and_fields(command: Command) -> Non
     assert msgspec.msgpack.decode(encoded) == [command.type, 1, *fields]
 
 
-def test_the_numbers_of_commands_are_on_disk_for_ever() -> None:
+def test_command_numbers_never_change() -> None:
     assert [(type(command).__name__, command.type, command.version) for command in EXAMPLES] == [
         ("FoundCluster", 1, 1),
         ("RegisterBroker", 2, 1),
@@ -472,7 +472,7 @@ def test_a_topic_gets_more_partitions_once(metadata: Metadata) -> None:
     assert metadata.state.topic("t") == topic == metadata.state.topic_by_id(ID_A)
 
 
-def test_nobody_adds_partitions_to_an_internal_topic(metadata: Metadata) -> None:
+def test_partitions_cannot_be_added_to_an_internal_topic(metadata: Metadata) -> None:
     metadata.do(CreateTopic("__groups", ID_A, {}, True, [[1]]))
     assert isinstance(metadata.do(AddPartitions(ID_A, 1, [[1]])), ConfigError)
 
@@ -485,7 +485,7 @@ def test_the_wanted_replication_is_kept(metadata: Metadata) -> None:
     assert metadata.state.topic("t").replication == 2
 
 
-def test_users_and_what_belongs_to_them_come_and_go(metadata: Metadata) -> None:
+def test_users_and_their_settings_are_added_and_removed(metadata: Metadata) -> None:
     assert isinstance(metadata.do(PutUser(ANN)), NeedsUpgrade)
     for broker_id in (1, 2, 3):
         metadata.do(register(broker_id, level=3))
@@ -523,7 +523,7 @@ def test_a_topic_gets_other_settings_once_the_cluster_is_upgraded(metadata: Meta
     assert isinstance(metadata.do(SetTopicConfig(ID_B, {})), UnknownTopic)
 
 
-def test_a_broker_drains_until_it_is_told_not_to_or_runs_elsewhere(metadata: Metadata) -> None:
+def test_a_broker_drains_until_draining_is_cancelled_or_it_runs_on_another_node(metadata: Metadata) -> None:
     assert metadata.do(SetDraining(1, True)).draining
     metadata.do(register(1))
     assert metadata.state.brokers[1].draining, "started again on the same node"
@@ -534,7 +534,7 @@ def test_a_broker_drains_until_it_is_told_not_to_or_runs_elsewhere(metadata: Met
     assert isinstance(metadata.do(SetDraining(99, True)), ConfigError)
 
 
-def test_results_travel_to_whoever_asked(metadata: Metadata) -> None:
+def test_command_results_can_be_sent_to_the_caller(metadata: Metadata) -> None:
     topic = metadata.do(create())
     assert msgspec.convert(msgspec.msgpack.decode(msgspec.msgpack.encode(topic)), Topic) == topic
     refusal = metadata.do(create())
@@ -632,7 +632,7 @@ def test_replay_through_a_snapshot_gives_an_equal_state(script: list[Command], a
     assert {topic.topic_id for topic in state.topics.values()} == set(state._topics_by_id)
 
 
-def test_the_archive_is_named_once() -> None:
+def test_the_archive_url_is_set_once() -> None:
     metadata = Metadata()
     metadata.do(BootstrapCluster("c1", FOUNDERS, FEATURE_LEVEL_MAX))
     before = metadata.state.snapshot()

@@ -81,7 +81,7 @@ def test_a_marker_of_a_later_transaction_commits_no_earlier_one(group: Group) ->
     assert marker(group, 2, commit=False), "but it may abort what nobody else will end"
 
 
-def test_one_that_is_not_known_here_begins_at_0(group: Group) -> None:
+def test_an_unknown_producer_begins_at_sequence_0(group: Group) -> None:
     with pytest.raises(UnknownProducer):
         group.state.check_admission(header(5))
     admitted(group, 4)
@@ -126,7 +126,7 @@ class _OldTransaction(msgspec.Struct, array_like=True):
     history: int = 0
 
 
-def test_older_releases_read_what_leaders_log_for_them() -> None:
+def test_older_releases_can_read_the_entries_of_numbered_transactions() -> None:
     present = Transaction("x", Identity(A, 0), Phase.EMPTY, 1, 2, 3, 4)
     number, version, row = msgspec.msgpack.decode(transactions.encode_command(PutTransaction(present)))
     assert (number, version) == (1, 1)

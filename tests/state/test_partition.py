@@ -267,7 +267,7 @@ def test_volumes_in_the_archive_follow_the_present_ones(group: Group) -> None:
     assert [each.end_offset for each in group.state.volumes] == [6, 8]
 
 
-def test_what_every_replica_reads_from_volumes(group: Group) -> None:
+def test_the_volumes_only_offset_advances_and_is_tracked_over_time(group: Group) -> None:
     for epoch in range(3):
         group.produce(2, pid=1, epoch=epoch, seq=0, txn=True)
         group.mark(1, epoch, commit=False)

@@ -220,7 +220,7 @@ def test_mistake_14_a_delayed_marker_hits_the_next_transaction(group: Group) -> 
     assert group.state.open[A].epoch == 1
 
 
-def test_a_transaction_before_that_hangs_is_aborted_with_the_next_one_and_never_committed(
+def test_an_earlier_hanging_transaction_is_aborted_with_the_next_one_and_never_committed(
     group: Group,
 ) -> None:
     group.produce(1, A, 0, 0, txn=True)

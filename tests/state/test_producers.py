@@ -71,7 +71,9 @@ def test_a_batch_that_is_half_duplicate_is_neither_a_success_nor_appended(
 
 
 @pytest.mark.parametrize(("seq", "count"), [(12, 1), (11, 2), (10, 4), (4, 10), (13, 1)])
-def test_a_resend_with_other_borders_never_gets_a_wrong_offset(group: Group, seq: int, count: int) -> None:
+def test_a_resend_with_different_batch_boundaries_never_gets_a_wrong_offset(
+    group: Group, seq: int, count: int
+) -> None:
     write_seven(group)
     refused(group, DuplicateSequence, count=count, epoch=0, seq=seq)
 
@@ -124,7 +126,7 @@ def test_an_expired_producer_is_unknown(group: Group) -> None:
     refused(group, UnknownProducer, count=2, epoch=0, seq=14)
 
 
-def test_expiry_takes_the_idle_and_leaves_the_others(group: Group) -> None:
+def test_expiry_removes_only_idle_producers(group: Group) -> None:
     for pid in range(5):
         group.now_ms = 1000 + pid
         group.produce(1, pid, 0, 0)
@@ -146,7 +148,7 @@ def test_producers_are_told_apart(group: Group) -> None:
     assert group.produce(1, 2, 0, 0) == Duplicate(1, group.now_ms)
 
 
-def test_the_idlest_producer_makes_room_on_every_replica_alike(
+def test_the_longest_idle_producer_is_evicted_on_every_replica(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(PartitionState, "PRODUCERS_MAX", 3)
@@ -179,7 +181,7 @@ def test_a_truncated_batch_was_never_written(group: Group) -> None:
     assert group.produce(2, PID, 0, 14) == 14
 
 
-def test_a_forgotten_producer_continues_where_it_is_told(group: Group) -> None:
+def test_a_forgotten_producer_resumes_at_the_given_sequence(group: Group) -> None:
     write_seven(group)
     group.command(ExpireProducers(before_ms=2000))
     refused(group, UnknownProducer, count=2, epoch=0, seq=14)

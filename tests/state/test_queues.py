@@ -78,7 +78,7 @@ def queue(group: Group) -> Group:
 # -- finished and failed tasks -------------------------------------------------------------------------------
 
 
-def test_the_start_follows_what_is_finished(queue: Group) -> None:
+def test_the_queue_start_advances_past_finished_tasks(queue: Group) -> None:
     accepted(queue, done(1, 2, 5))
     assert (of(queue).start, list(of(queue).done)) == (0, [(1, 3), (5, 6)])
     accepted(queue, done(0))
@@ -108,7 +108,7 @@ def test_a_queue_stays_as_it_is_when_it_is_opened_again(queue: Group) -> None:
     assert of(queue).keeps
 
 
-def test_retention_is_held_back_by_the_queues_that_keep(queue: Group) -> None:
+def test_queues_that_keep_their_tasks_hold_back_retention(queue: Group) -> None:
     assert queue.state.queues.kept_from == 0
     accepted(queue, OpenQueue("share", 0, keeps=False, moves=False))
     accepted(queue, done(*range(6)))
@@ -121,7 +121,7 @@ def test_retention_is_held_back_by_the_queues_that_keep(queue: Group) -> None:
     assert queue.state.queues.kept_from is None
 
 
-def test_what_no_queue_can_do_is_refused(queue: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_queue_commands_are_rejected(queue: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     refused(queue, SettleTasks("others", runs(1)), UnknownQueue)
     refused(queue, DeleteQueue("others"), UnknownQueue)
     refused(queue, StageTasks(1, 0, "others", runs(1)), UnknownQueue)
@@ -166,7 +166,7 @@ def test_a_task_belongs_to_one_transaction(queue: Group) -> None:
     accepted(queue, stage(8, 0, 3, 4))
 
 
-def test_what_comes_after_the_end_of_its_transaction_is_refused(queue: Group) -> None:
+def test_a_command_after_the_end_of_its_transaction_is_rejected(queue: Group) -> None:
     queue.mark(7, 3, commit=False)
     refused(queue, stage(7, 3, 2), TransactionAborted)
     refused(queue, stage(7, 2, 2), ProducerFenced)
@@ -228,7 +228,7 @@ def test_after_a_loss_staged_tasks_are_open_again(queue: Group) -> None:
 # -- snapshots and levels ------------------------------------------------------------------------------------
 
 
-def test_a_snapshot_is_as_old_as_possible(group: Group) -> None:
+def test_a_snapshot_uses_the_oldest_format_version_possible(group: Group) -> None:
     assert msgspec.msgpack.decode(group.state.snapshot())[0] == 2
     accepted(group, OpenQueue(WORKERS, 0, keeps=True, moves=False))
     assert msgspec.msgpack.decode(group.state.snapshot())[0] == 4
@@ -257,7 +257,7 @@ STEPS = st.lists(
 
 @settings(max_examples=200, deadline=None)
 @given(STEPS, st.integers(0, 40))
-def test_a_queue_is_a_dict_of_offsets(steps: list[tuple[str, int, list[int]]], snapshot_at: int) -> None:
+def test_a_queue_matches_a_dict_model(steps: list[tuple[str, int, list[int]]], snapshot_at: int) -> None:
     """Every task is in one of the states that a dict has for it, on every replica."""
     group = Group()
     group.produce(5)

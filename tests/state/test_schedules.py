@@ -39,7 +39,7 @@ def progress(group):
     return state.after_ms, state.last
 
 
-def test_an_occurrence_is_over_when_its_batch_is_there(group):
+def test_an_occurrence_completes_when_its_batch_is_appended(group):
     group.produce(3)
     group.command(ANNOUNCEMENT)
     before = group.state.copy()
@@ -50,14 +50,14 @@ def test_an_occurrence_is_over_when_its_batch_is_there(group):
         assert group.replay(snapshot_at=at) == group.state
 
 
-def test_an_announcement_without_its_batch_counts_for_nothing(group):
+def test_an_announcement_without_its_batch_has_no_effect(group):
     group.command(ANNOUNCEMENT)
     group.produce()
     put(group)
     assert progress(group) == (6_500, None)
 
 
-def test_a_schedule_may_be_deleted_behind_an_announcement(group):
+def test_a_schedule_may_be_deleted_after_an_announcement(group):
     group.command(ANNOUNCEMENT)
     group.command(DeleteSchedule("tick"))
     put(group)
@@ -68,7 +68,7 @@ def test_a_schedule_may_be_deleted_behind_an_announcement(group):
     )
 
 
-def test_only_other_times_let_a_schedule_begin_anew(group):
+def test_a_schedule_restarts_only_if_its_timing_changes(group):
     group.command(SetSchedule(schedule(value=b"other"), 9_000))
     assert progress(group)[0] == 6_500
     group.command(SetSchedule(schedule(every_ms=2000), 9_000))

@@ -116,7 +116,7 @@ def test_every_step_between_phases_is_legal_or_halts(before: Phase, after: Phase
         (Phase.PREPARE_ABORT, Phase.COMPLETE_ABORT, 0, 8),
     ],
 )
-def test_an_identity_moves_on_with_an_end_or_a_new_producer_and_at_no_other_time(
+def test_a_producer_identity_changes_only_on_an_end_or_a_new_producer(
     before: Phase, after: Phase, epoch: int, pid: int
 ) -> None:
     with pytest.raises(ApplyMismatch, match="cannot follow"):
@@ -130,7 +130,7 @@ def test_a_decision_of_another_term_than_its_entry_halts() -> None:
     assert state == TransactionsState()
 
 
-def test_what_is_not_known_is_said_so() -> None:
+def test_unknown_input_is_reported_as_an_error() -> None:
     state = at(Phase.ONGOING)
     with pytest.raises(UnknownTransactionalId):
         state.transaction("y")

@@ -69,7 +69,7 @@ async def end_of(pid: int) -> None:
 
 
 @pytest.mark.slow
-def test_it_is_another_process_of_the_lowest_priority_on_the_same_directory(tmp_path: Path) -> None:
+def test_work_runs_in_a_lowest_priority_child_process_on_the_same_directory(tmp_path: Path) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
         pid, priority = map(int, (await disk.run_in_subprocess(describe, b"x" * 1_000_000)).split())
@@ -82,7 +82,7 @@ def test_it_is_another_process_of_the_lowest_priority_on_the_same_directory(tmp_
 
 
 @pytest.mark.skipif(not AUTOGROUP.exists(), reason="this system shares the processor out between processes")
-def test_its_session_yields_to_that_of_the_broker(tmp_path: Path) -> None:
+def test_the_childs_session_has_lower_priority_than_the_brokers(tmp_path: Path) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
         answer = await disk.run_in_subprocess(describe_session, b"")
@@ -94,7 +94,7 @@ def test_its_session_yields_to_that_of_the_broker(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_its_errors_are_raised_here(tmp_path: Path) -> None:
+def test_errors_of_the_child_are_raised_in_the_caller(tmp_path: Path) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
         with pytest.raises(StorageFull, match="no room") as full:
@@ -109,7 +109,7 @@ def test_its_errors_are_raised_here(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_it_has_ended_when_its_caller_is_cancelled(tmp_path: Path) -> None:
+def test_the_child_exits_when_its_caller_is_cancelled(tmp_path: Path) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
         waiting = asyncio.create_task(disk.run_in_subprocess(wait_forever, b""))
@@ -123,7 +123,7 @@ def test_it_has_ended_when_its_caller_is_cancelled(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_it_ends_with_the_broker(tmp_path: Path) -> None:
+def test_the_child_exits_with_the_broker(tmp_path: Path) -> None:
     code = (
         "import asyncio, sys\n"
         "from pathlib import Path\n"

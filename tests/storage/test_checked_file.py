@@ -27,7 +27,7 @@ IDENTITY = Identity(
 )
 
 
-def test_every_flip_and_every_cut_of_a_checked_file_is_noticed() -> None:
+def test_every_bit_flip_and_truncation_of_a_checked_file_is_detected() -> None:
     data = encode_checked(b"RLOGTEST", 1, b"some body")
     assert bytes(decode_checked(b"RLOGTEST", 1, data, "f")) == b"some body"
     assert len(data) == CHECKED_HEADER_BYTES + 9

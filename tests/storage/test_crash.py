@@ -177,7 +177,7 @@ def test_crash_at_every_step(mode: CrashMode) -> None:
 
 
 @pytest.mark.slow
-def test_crash_seeds() -> None:
+def test_crashes_in_many_random_workloads() -> None:
     """Fewer points, more workloads."""
 
     async def main() -> None:
@@ -316,7 +316,7 @@ def test_large_frame_never_overwrites_one_that_a_crash_would_bring_back() -> Non
     run(main())
 
 
-def test_write_is_positional() -> None:
+def test_the_simulated_disk_keeps_synced_writes_and_may_lose_unsynced_ones() -> None:
     """The simulated disk itself: what is not synced may be lost, what is synced is not."""
 
     async def main() -> None:
@@ -334,7 +334,7 @@ def test_write_is_positional() -> None:
 
 
 @pytest.mark.parametrize("mode", [CrashMode.RANDOM, CrashMode.PREFIX])
-def test_what_a_crash_keeps_is_torn_at_sectors_and_nowhere_else(mode: CrashMode) -> None:
+def test_the_simulated_disk_tears_writes_only_at_sector_boundaries(mode: CrashMode) -> None:
     """The simulated disk itself: of a write across sectors any of them may be kept, never part of one."""
 
     async def kept(seed: int) -> bytes:

@@ -35,7 +35,7 @@ from tests.storage.storage_kit import (
 
 
 @pytest.mark.parametrize("size", [200, 3000], ids=["through the journal", "straight to the segment"])
-def test_full_then_room_again(size: int) -> None:
+def test_writes_wait_on_a_full_disk_and_complete_when_space_is_freed(size: int) -> None:
     """Writes wait with a typed fault, reads go on; once there is room all that waited is durable, in
     order."""
 
@@ -124,7 +124,7 @@ def test_lazy_flush_on_a_full_device_loses_nothing() -> None:
     run(main())
 
 
-def test_close_while_full_tells_those_who_wait() -> None:
+def test_closing_a_full_store_fails_the_waiting_writes() -> None:
     async def main() -> None:
         disk = SimDisk()
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
@@ -158,7 +158,7 @@ class FullAtTheIndex(SimDisk):
         await super().replace_file(path, data)
 
 
-def test_a_segment_whose_index_found_no_room_is_sealed_later_and_can_be_dropped() -> None:
+def test_a_segment_whose_index_did_not_fit_is_sealed_later_and_can_be_dropped() -> None:
     async def main() -> None:
         disk = FullAtTheIndex()
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
@@ -300,9 +300,7 @@ def test_a_truncation_while_large_frames_are_placed_closes_no_file_under_the_jou
 
 
 @pytest.mark.parametrize("name", ["rename", "file_size"], ids=["the journal's next file", "a full segment"])
-def test_a_file_that_is_gone_fails_the_store_and_does_not_stop_it_in_silence(
-    monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
+def test_a_missing_file_fails_the_store_with_an_error(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     async def missing(*_: object) -> int:
         raise FileNotFoundError(2, "No such file or directory")
 
@@ -446,7 +444,7 @@ def test_a_missing_journal_file_is_noticed() -> None:
     run(main())
 
 
-def test_a_missing_or_cut_segment_damages_its_replica_only() -> None:
+def test_a_missing_or_truncated_segment_damages_only_its_replica() -> None:
     async def main() -> None:
         pristine, expected = await _filled()
         segments = [p for p in pristine.paths() if p.startswith("replicas/1/") and p.endswith(".seg")]
@@ -470,7 +468,7 @@ def test_a_missing_or_cut_segment_damages_its_replica_only() -> None:
     run(main())
 
 
-def test_a_missing_index_is_made_again() -> None:
+def test_a_missing_index_is_rebuilt() -> None:
     async def main() -> None:
         disk, expected = await _filled()
         for path in [p for p in disk.paths() if p.endswith(".idx")]:
@@ -483,7 +481,7 @@ def test_a_missing_index_is_made_again() -> None:
     run(main())
 
 
-def test_a_damaged_index_is_read_around() -> None:
+def test_reads_work_despite_a_damaged_index() -> None:
     """The arrays are looked at when a read first needs them: the frames say the same."""
 
     async def main() -> None:

@@ -24,7 +24,7 @@ from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, 
 # -- the simulated disk does what Linux does -----------------------------------------------------------------
 
 
-def test_each_lane_is_told_once_of_an_error() -> None:
+def test_each_io_lane_sees_a_sync_error_once() -> None:
     async def main() -> None:
         disk = SimDisk()
         file = await disk.open("a", create=True)
@@ -46,7 +46,7 @@ def test_each_lane_is_told_once_of_an_error() -> None:
 
 
 @pytest.mark.parametrize("way", ["again", "behind a cut", "in another file"])
-def test_what_is_written_again_at_the_same_place_is_not_there(way: str) -> None:
+def test_rewriting_in_place_after_a_failed_sync_does_not_reach_the_disk(way: str) -> None:
     async def main() -> None:
         disk = SimDisk()
         file = await disk.open("a", create=True)
@@ -72,7 +72,7 @@ def test_what_is_written_again_at_the_same_place_is_not_there(way: str) -> None:
 
 @pytest.mark.parametrize("flush_bytes", [SMALL.flush_bytes, 4 * SMALL.journal_bytes], ids=["soon", "late"])
 @pytest.mark.parametrize("seed", range(40))
-def test_a_device_that_refuses_what_was_promised_costs_no_entry(seed: int, flush_bytes: int) -> None:
+def test_failed_syncs_at_any_moment_lose_no_acknowledged_entry(seed: int, flush_bytes: int) -> None:
     """It does so at any moment, under the journal, the lazy flush or a start; pages leave the memory at any
     later one; processes are killed; in the end the power goes. The journal may need several files until its
     entries are flushed."""
@@ -125,7 +125,7 @@ def test_a_device_that_refuses_what_was_promised_costs_no_entry(seed: int, flush
     run(main())
 
 
-def test_what_was_written_again_does_not_replace_what_came_later() -> None:
+def test_entries_rewritten_after_a_failed_sync_do_not_replace_later_ones() -> None:
     """After a failed sync, the newest journal file gets copies of large entries, some of which older files
     have referred to. Once these files are gone, later entries are still there."""
 
@@ -161,9 +161,7 @@ def test_what_was_written_again_does_not_replace_what_came_later() -> None:
 
 @pytest.mark.parametrize("is_first", [True, False], ids=["in a new segment", "in one that grows"])
 @pytest.mark.parametrize("seed", range(6))
-def test_what_is_flushed_later_does_not_stand_where_a_large_entry_was_refused(
-    seed: int, is_first: bool
-) -> None:
+def test_later_flushes_avoid_the_place_where_a_large_entrys_sync_failed(seed: int, is_first: bool) -> None:
     async def main() -> None:
         disk = SimDisk(Random(seed))
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
@@ -191,7 +189,7 @@ def test_what_is_flushed_later_does_not_stand_where_a_large_entry_was_refused(
     run(main())
 
 
-def test_a_sync_that_fails_for_want_of_room_is_not_tried_again() -> None:
+def test_a_sync_that_fails_with_no_space_is_not_retried() -> None:
     async def main() -> None:
         disk = SimDisk()
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
@@ -258,7 +256,7 @@ async def _cut(disk: RealDisk) -> None:
 
 
 @pytest.mark.parametrize("action", ACTIONS)
-def test_a_sync_without_room_is_a_failure(
+def test_a_sync_that_fails_with_no_space_is_a_storage_failure(
     action: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever took it for a full device would try again, and be told that all is well."""
@@ -276,7 +274,9 @@ def test_a_sync_without_room_is_a_failure(
     asyncio.run(main())
 
 
-def test_a_small_file_without_room_is_made_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_small_file_is_recreated_after_running_out_of_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """There it may be tried again, for the next try writes another file."""
 
     async def main() -> None:

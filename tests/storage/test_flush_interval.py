@@ -51,7 +51,7 @@ async def three_entries(
 
 
 @SIZES
-def test_it_is_confirmed_when_written_and_synced_within_the_interval(size: int) -> None:
+def test_an_entry_is_confirmed_when_written_and_synced_within_the_interval(size: int) -> None:
     async def scenario() -> None:
         disk = SimDisk(latency=0.001)
         store, log, _ = await three_entries(disk)
@@ -75,7 +75,7 @@ def test_it_is_confirmed_when_written_and_synced_within_the_interval(size: int) 
     run(scenario())
 
 
-def test_load_does_not_put_the_sync_off() -> None:
+def test_load_does_not_postpone_the_sync() -> None:
     async def scenario() -> None:
         disk = SimDisk(latency=0.001)
         store, log, _ = await three_entries(disk)
@@ -98,7 +98,7 @@ def test_load_does_not_put_the_sync_off() -> None:
     run(scenario())
 
 
-def test_no_sync_comes_early_for_what_was_flushed_in_the_background() -> None:
+def test_a_background_flush_does_not_trigger_an_early_sync() -> None:
     """The journal notes that, but need not hurry while no older file waits to be removed."""
 
     async def scenario() -> None:
@@ -121,7 +121,7 @@ def test_no_sync_comes_early_for_what_was_flushed_in_the_background() -> None:
     run(scenario())
 
 
-def test_a_long_interval_alone_is_kept() -> None:
+def test_a_long_interval_is_honoured_if_nothing_else_needs_a_sync() -> None:
     async def scenario() -> None:
         disk = SimDisk()
         store, log, _ = await three_entries(disk, loose(interval_ms=5000))
@@ -138,7 +138,7 @@ def test_a_long_interval_alone_is_kept() -> None:
 @pytest.mark.parametrize(
     "what", ["term", "vote", "a configuration", "another replica that syncs", "a new replica", "a snapshot"]
 )
-def test_what_must_be_synced_first_takes_all_with_it(what: str) -> None:
+def test_a_write_that_needs_a_sync_also_syncs_all_earlier_writes(what: str) -> None:
     async def scenario() -> None:
         disk = SimDisk(latency=0.01)
         store, log, _ = await three_entries(disk)
@@ -241,7 +241,7 @@ def test_a_truncation_that_is_lost_brings_the_old_log_back_whole(seed: int, mode
     run(scenario())
 
 
-def test_files_roll_and_go_while_little_is_synced() -> None:
+def test_journal_files_roll_and_are_removed_with_few_syncs() -> None:
     async def scenario() -> None:
         disk = SimDisk(Random(3))
         config = replace(CALM, journal_bytes=8 << 10)
@@ -302,7 +302,7 @@ def test_a_segment_that_a_truncation_took_away_needs_no_sync(tmp_path: Path) -> 
     asyncio.run(scenario())
 
 
-def test_a_truncation_while_the_device_is_full_takes_no_file_from_what_is_written_again() -> None:
+def test_a_truncation_on_a_full_disk_removes_no_file_that_a_retried_write_needs() -> None:
     async def scenario() -> None:
         disk = SimDisk(Random(1))
         store, log, _ = await three_entries(disk)
@@ -395,7 +395,7 @@ def test_a_sync_without_room_fails_the_store_and_leaves_what_can_be_read(size: i
     run(scenario())
 
 
-def test_a_failed_sync_makes_amnesiac() -> None:
+def test_a_failed_sync_makes_the_replica_amnesiac() -> None:
     async def scenario() -> None:
         disk = SimDisk()
         store, log, _ = await three_entries(disk)
@@ -434,7 +434,7 @@ def test_a_torn_write_commits_nothing_that_was_about_to_be_replaced(seed: int) -
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_nor_does_the_checkpoint_at_the_head_of_a_new_file(seed: int) -> None:
+def test_a_torn_checkpoint_commits_nothing_that_was_about_to_be_replaced(seed: int) -> None:
     async def scenario() -> None:
         disk = SimDisk(Random(seed), latency=0.01)
         config = replace(CALM, journal_bytes=4 << 10)
@@ -459,7 +459,7 @@ def test_nor_does_the_checkpoint_at_the_head_of_a_new_file(seed: int) -> None:
     run(scenario())
 
 
-def test_a_replica_that_is_removed_takes_nothing_of_others_with_it() -> None:
+def test_removing_a_replica_loses_no_entries_of_other_replicas() -> None:
     """Its last frame was in a segment, and unsynced; gone with the segment it passed for the torn end of the
     journal, behind which others had synced entries."""
 

@@ -86,7 +86,7 @@ async def copy_rest(store: BrokerStore, log: ReplicaLog, source: ReplicaLog) -> 
         log.set_committed(log.last_index)
 
 
-def test_the_log_goes_on_behind_the_snapshot() -> None:
+def test_the_log_continues_after_the_snapshot() -> None:
     async def main() -> None:
         _, source = await leader()
         disk = SimDisk()
@@ -126,7 +126,7 @@ def test_the_log_goes_on_behind_the_snapshot() -> None:
     run(main())
 
 
-def test_an_empty_replica_takes_over_a_snapshot_and_serves_one_itself() -> None:
+def test_an_empty_replica_installs_a_snapshot_and_can_serve_one() -> None:
     async def main() -> None:
         _, source = await leader()
         disk = SimDisk()
@@ -148,7 +148,7 @@ def test_an_empty_replica_takes_over_a_snapshot_and_serves_one_itself() -> None:
     run(main())
 
 
-def test_what_does_not_check_or_is_not_wanted_changes_nothing() -> None:
+def test_an_invalid_or_unwanted_snapshot_changes_nothing() -> None:
     async def main() -> None:
         _, source = await leader()
         disk = SimDisk()
@@ -171,7 +171,7 @@ def test_what_does_not_check_or_is_not_wanted_changes_nothing() -> None:
     run(main())
 
 
-def test_appends_before_it_are_durable_first() -> None:
+def test_earlier_appends_are_durable_before_a_snapshot_is_installed() -> None:
     """``accept`` is asked when nothing is on its way, so no late sync can speak of the log that was."""
 
     async def main() -> None:
@@ -258,7 +258,7 @@ def test_old_journal_files_are_not_needed_any_more() -> None:
     run(main())
 
 
-def test_a_prefix_is_dropped_only_below_a_snapshot_that_checks() -> None:
+def test_a_prefix_is_dropped_only_below_a_valid_snapshot() -> None:
     async def main() -> None:
         store = await BrokerStore.open(disk := SimDisk(), SMALL, disk_id=DISK_ID)
         log = await store.create(spec(1))
@@ -314,7 +314,7 @@ def test_the_configuration_before_the_first_entry_is_known_after_recovery() -> N
     run(main())
 
 
-def test_a_snapshot_of_another_history_is_not_believed() -> None:
+def test_a_snapshot_of_another_timeline_is_ignored() -> None:
     """The power went before the log began behind it. All others were lost; the group went on from here."""
 
     async def main() -> None:

@@ -15,7 +15,7 @@ from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, 
 
 
 @pytest.mark.parametrize("size", [300, 5000], ids=["in the journal", "straight to the segment"])
-def test_what_a_failed_sync_left_is_written_again(size: int) -> None:
+def test_data_left_by_a_failed_sync_is_rewritten(size: int) -> None:
     """After a failed sync the system shows pages as written that the device never got, and syncing them again
     does nothing: what recovery believes must be written anew."""
 
@@ -43,7 +43,7 @@ def test_what_a_failed_sync_left_is_written_again(size: int) -> None:
 
 @pytest.mark.parametrize("size", [300, 5000], ids=["in the journal", "straight to the segment"])
 @pytest.mark.parametrize("mode", [CrashMode.NONE, CrashMode.RANDOM])
-def test_what_recovery_read_is_durable_before_it_counts(size: int, mode: CrashMode) -> None:
+def test_data_read_by_recovery_is_synced_before_it_is_acknowledged(size: int, mode: CrashMode) -> None:
     async def scenario() -> None:
         disk = SimDisk(Random(1))
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)

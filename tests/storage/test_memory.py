@@ -38,7 +38,7 @@ def received(size: int, total: int, group: int) -> Iterator[bytes]:
 
 @pytest.mark.parametrize("group", [1, 10])
 @pytest.mark.parametrize("size", [80, 1_000, 5_000, 50_000])
-def test_what_entries_take_is_what_is_counted(size: int, group: int) -> None:
+def test_counted_memory_matches_what_entries_actually_use(size: int, group: int) -> None:
     total = max(20, min(1_000, 1_000_000 // size))
     head, _ = encode_messages([AppendRequest(1, 2, TERM, 0, TERM, 0, 0)])
     chunks = list(received(size, total, group))
@@ -85,7 +85,7 @@ def test_the_cache_is_limited_whatever_the_size_of_its_entries() -> None:
     assert 10 < run(main(4_000, 1)) < 15
 
 
-def test_entries_that_share_a_buffer_leave_together() -> None:
+def test_entries_that_share_a_buffer_are_evicted_together() -> None:
     config = replace(SMALL, cache_bytes=60_000, flush_write_bytes=5_000, direct_bytes=1 << 20)
 
     async def main() -> None:

@@ -67,13 +67,13 @@ def test_frames_of_another_log_are_not_handed_out(start: int, end: int) -> None:
     run(scenario())
 
 
-def test_logs_of_different_groups_never_follow_one_another() -> None:
+def test_the_crc_chains_of_different_groups_never_match() -> None:
     origins = {spec(replica, partition=part).origin_crc for replica in (1, 2) for part in (0, 1)}
     assert len(origins) == 2, "by group, not by replica"
 
 
 @pytest.mark.parametrize("of_another_replica", [False, True])
-def test_an_index_file_of_another_segment_is_not_believed(of_another_replica: bool) -> None:
+def test_an_index_file_of_another_segment_is_ignored(of_another_replica: bool) -> None:
     """Found by seed 20097: recovery followed it from segment to segment, for ever."""
 
     async def scenario() -> None:

@@ -117,7 +117,7 @@ def test_entries_by_index() -> None:
     run(main())
 
 
-def test_the_least_timestamp_there_is_finds_the_first_batch() -> None:
+def test_the_minimum_timestamp_finds_the_first_batch() -> None:
     async def main() -> None:
         store = await BrokerStore.open(SimDisk(), SMALL, disk_id=DISK_ID)
         log = await store.create(spec(1))
@@ -149,7 +149,7 @@ def test_find_time() -> None:
     run(main())
 
 
-def test_small_frames_are_handed_out_joined() -> None:
+def test_small_frames_are_returned_joined() -> None:
     async def main() -> None:
         store = await BrokerStore.open(SimDisk(), disk_id=DISK_ID)
         log = await store.create(spec(1, segment_bytes=1 << 20))
@@ -164,7 +164,7 @@ def test_small_frames_are_handed_out_joined() -> None:
     run(main())
 
 
-def test_what_recovery_read_is_let_go_with_the_rest_of_the_memory() -> None:
+def test_entries_read_by_recovery_are_evicted_like_the_rest() -> None:
     async def main() -> None:
         disk = SimDisk()
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)

@@ -49,7 +49,7 @@ def test_store_on_a_real_directory(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_abort_leaves_what_a_kill_leaves(
+def test_abort_has_the_same_effect_as_a_kill(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What was acknowledged is there, nothing is logged or left running, and the directory is free."""
@@ -148,7 +148,7 @@ def test_files_and_names(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_the_identity_is_for_its_owner_only(tmp_path: Path) -> None:
+def test_the_identity_file_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
         await store_identity(disk, Identity("c", "name", 1, DISK_ID, 1, b"secret", 1))
@@ -193,7 +193,7 @@ def test_errors_are_typed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     asyncio.run(main())
 
 
-def test_a_file_for_which_there_was_no_room_is_made_anew_with_its_entry_in_the_folder(
+def test_a_file_is_recreated_with_its_directory_entry_after_running_out_of_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[Path] = []
@@ -296,7 +296,7 @@ def test_group_commit_on_a_real_disk(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_how_long_syncs_take_is_known(tmp_path: Path) -> None:
+def test_sync_durations_are_measured(tmp_path: Path) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
         file = await disk.open("journal", create=True)
@@ -313,7 +313,7 @@ def test_how_long_syncs_take_is_known(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_what_is_written_in_the_background_goes_to_the_device_at_once(
+def test_background_writes_are_sent_to_the_device_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Linux would collect it for seconds, and syncs would then wait for all of it."""
@@ -382,7 +382,7 @@ def test_a_small_commit_is_done_at_once_and_a_large_one_in_a_thread(
     asyncio.run(main())
 
 
-def test_what_is_only_copied_is_written_at_once_unless_that_takes_long(
+def test_unsynced_writes_run_inline_unless_they_are_slow(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A system with too much that waits for its devices holds up whoever writes more."""
@@ -405,7 +405,7 @@ def test_what_is_only_copied_is_written_at_once_unless_that_takes_long(
     asyncio.run(main())
 
 
-def test_the_device_takes_what_was_copied_before_much_waits_for_the_next_sync(
+def test_unsynced_writes_are_written_back_before_many_accumulate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     advised: list[tuple[int, int, int]] = []
@@ -434,7 +434,7 @@ def test_the_device_takes_what_was_copied_before_much_waits_for_the_next_sync(
     asyncio.run(main())
 
 
-def test_while_the_device_is_slow_the_loop_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_device_does_not_block_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock()
     monkeypatch.setattr(real_disk.time, "perf_counter", clock)
 
@@ -454,7 +454,7 @@ def test_while_the_device_is_slow_the_loop_goes_on(tmp_path: Path, monkeypatch: 
     asyncio.run(main())
 
 
-def test_a_sync_that_fails_on_the_loop_is_told_as_one_in_the_thread(
+def test_a_sync_failure_on_the_loop_is_reported_like_one_in_a_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(fd: int) -> None:
@@ -503,7 +503,7 @@ def _fail(number: int, *_: object) -> NoReturn:
     raise OSError(number, os.strerror(number))
 
 
-def test_what_is_in_the_page_cache_is_read_without_a_copy(tmp_path: Path) -> None:
+def test_cached_pages_are_read_without_a_copy(tmp_path: Path) -> None:
     """Nor can who gets it change it."""
 
     async def main() -> None:
@@ -544,7 +544,7 @@ def test_the_files_of_a_journal_write_are_synced_together(
 
 
 @pytest.mark.parametrize("broken", [0, 1, 2])
-def test_a_journal_write_fails_with_any_of_its_syncs_and_after_all_of_them(
+def test_a_journal_write_fails_if_any_sync_fails_but_only_after_all_have_finished(
     broken: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its files may be closed as soon as it has failed."""

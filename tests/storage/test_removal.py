@@ -46,7 +46,7 @@ def test_a_small_file_is_just_removed(tmp_path: Path, freed: list[int], size: in
     assert not freed
 
 
-def test_who_reads_the_file_reads_it_to_its_end(tmp_path: Path) -> None:
+def test_an_open_reader_can_read_a_removed_file_to_its_end(tmp_path: Path) -> None:
     path = tmp_path / "segment"
     path.write_bytes(CONTENT)
     with path.open("rb") as reader:
@@ -55,7 +55,7 @@ def test_who_reads_the_file_reads_it_to_its_end(tmp_path: Path) -> None:
         assert reader.read() == CONTENT
 
 
-def test_a_backup_of_hard_links_stays_whole(tmp_path: Path) -> None:
+def test_a_hard_linked_backup_stays_intact(tmp_path: Path) -> None:
     path, backup = tmp_path / "segment", tmp_path / "backup"
     path.write_bytes(CONTENT)
     backup.hardlink_to(path)
@@ -64,7 +64,7 @@ def test_a_backup_of_hard_links_stays_whole(tmp_path: Path) -> None:
     assert backup.read_bytes() == CONTENT
 
 
-def test_what_a_link_leads_to_stays_whole(tmp_path: Path) -> None:
+def test_the_target_of_a_removed_symlink_stays_intact(tmp_path: Path) -> None:
     target, link = tmp_path / "target", tmp_path / "link"
     target.write_bytes(CONTENT)
     link.symlink_to(target)
@@ -73,7 +73,7 @@ def test_what_a_link_leads_to_stays_whole(tmp_path: Path) -> None:
     assert target.read_bytes() == CONTENT
 
 
-def test_a_disk_removes_files_and_folders_so(tmp_path: Path, freed: list[int]) -> None:
+def test_the_real_disk_removes_files_and_folders_this_way(tmp_path: Path, freed: list[int]) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
         for name in ("single", "topic/1/segment", "topic/2/segment"):

@@ -87,7 +87,7 @@ def test_appends_that_wait_share_one_sync() -> None:
     run(main())
 
 
-def test_many_replicas_are_created_at_the_price_of_one() -> None:
+def test_creating_many_replicas_costs_as_much_as_creating_one() -> None:
     async def main() -> None:
         disk = SimDisk()
         config = StorageConfig(idle_sync_mark_seconds=60)
@@ -125,7 +125,7 @@ def test_callbacks_come_in_order_and_only_after_the_sync() -> None:
     run(main())
 
 
-def test_who_waits_for_the_next_write_is_not_told_with_this_one() -> None:
+def test_a_waiter_for_the_next_write_is_not_completed_by_the_current_one() -> None:
     """The host begins the next write as soon as this one is settled: what waits for that is not durable."""
 
     async def main() -> None:
@@ -214,7 +214,7 @@ def test_segments_of_replicas_hold_equal_ranges() -> None:
     run(main())
 
 
-def test_a_full_segment_ends_also_if_nothing_follows() -> None:
+def test_a_full_segment_is_sealed_even_if_nothing_follows() -> None:
     """The crash came before the snapshot that belongs there: the next start makes up for it."""
 
     async def main() -> None:

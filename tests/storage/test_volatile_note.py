@@ -31,7 +31,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-def test_the_next_process_finds_it(tmp_path: Path, folder: Path) -> None:
+def test_the_next_process_finds_the_note(tmp_path: Path, folder: Path) -> None:
     note = VolatileNote(tmp_path, "boot", b"disk")
     assert note.read() == b""
     note.write(bytes(16))
@@ -63,7 +63,7 @@ def test_notes_of_directories_that_are_gone_are_removed(tmp_path: Path, folder: 
 
 
 @pytest.mark.parametrize("why", ["on a disk", "no such folder", "no mounts", "read-only", "another user's"])
-def test_without_a_place_nothing_is_known(
+def test_the_note_is_empty_if_there_is_no_usable_place_for_it(
     why: str, tmp_path: Path, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if why == "on a disk":
@@ -86,7 +86,7 @@ def test_without_a_place_nothing_is_known(
     assert note.read() == b""
 
 
-def test_what_cannot_be_kept_true_is_removed(
+def test_a_note_that_cannot_be_updated_is_removed(
     tmp_path: Path, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     note = VolatileNote(tmp_path, "boot", b"disk")

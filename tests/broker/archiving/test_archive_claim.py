@@ -66,7 +66,7 @@ def copy(site: Site, to: str) -> None:
     objects.update({name.replace("a/", f"{to}/", 1): each for name, each in objects.items()})
 
 
-def test_disks_start_without_the_store_when_told_to() -> None:
+def test_existing_disks_start_without_the_object_store_on_request() -> None:
     site = stopped()
     site.store.is_away = True
     with pytest.raises(ArchiveUnavailable, match=r"--take-over.*--move-archive"):
@@ -80,7 +80,7 @@ def test_disks_start_without_the_store_when_told_to() -> None:
     site.save()
 
 
-def test_nothing_is_written_where_an_archive_may_not_be_mounted() -> None:
+def test_nothing_is_written_to_an_archive_that_may_be_unmounted() -> None:
     """The cluster would go on counting from there, and a restore would take the cut with the old number."""
     site = stopped()
     site.store.objects.clear()
@@ -90,7 +90,7 @@ def test_nothing_is_written_where_an_archive_may_not_be_mounted() -> None:
     assert site.newest().number == 1
 
 
-def test_another_address_is_no_move_and_takes_nothing() -> None:
+def test_a_different_archive_url_requires_a_valid_move_and_changes_nothing() -> None:
     site = stopped()
     site.run(take(site.folder("sim://b"), "other", None, 0))
     before = dict(site.store.objects)
@@ -105,7 +105,7 @@ def test_another_address_is_no_move_and_takes_nothing() -> None:
     assert site.store.objects == before
 
 
-def test_the_cluster_goes_on_with_a_copy() -> None:
+def test_the_cluster_continues_with_a_copy_of_its_archive() -> None:
     site = stopped(3, local_retention_bytes=0)
     copy(site, "b")
     found = site.run(claim(site).move("sim://b", 0))
@@ -126,7 +126,7 @@ def test_the_cluster_goes_on_with_a_copy() -> None:
 
 @pytest.mark.slow_cases("compacted")
 @pytest.mark.parametrize("config", [{}, {"cleanup_policy": "compact"}], ids=["plain", "compacted"])
-def test_the_bucket_is_gone_and_the_disks_fill_another_one(config: dict[str, Any]) -> None:
+def test_a_lost_bucket_is_replaced_by_a_new_one_filled_from_the_disks(config: dict[str, Any]) -> None:
     site = stopped(3, **config)
     site.store.objects.clear()
     found = site.run(claim(site).move("sim://b", 0))
@@ -139,7 +139,7 @@ def test_the_bucket_is_gone_and_the_disks_fill_another_one(config: dict[str, Any
     assert following.read("orders") == ALL
 
 
-def test_a_broker_that_was_away_follows() -> None:
+def test_a_broker_that_was_down_switches_to_the_moved_archive() -> None:
     site = stopped(3)
     copy(site, "b")
     start(site, Claim(), "sim://a")
@@ -153,7 +153,7 @@ def test_a_broker_that_was_away_follows() -> None:
     assert {broker.archive.bucket.url for broker in site.cluster.brokers.values()} == {site.bucket.url}
 
 
-def test_an_archive_is_left() -> None:
+def test_a_cluster_can_detach_from_its_archive() -> None:
     """Readers are told of the records that only it had."""
     site = stopped(local_retention_bytes=0)
     with pytest.raises(ConfigError, match="--take-over"):
@@ -169,7 +169,7 @@ def test_an_archive_is_left() -> None:
     assert not list(archive_problems(site.ask(lambda log: log.describe_cluster())))
 
 
-def test_topics_that_wait_for_an_archive_keep_it() -> None:
+def test_topics_with_flush_archive_prevent_detaching_from_the_archive() -> None:
     site = Site(1)
     site.save()
     site.create("payments", flush="archive")
@@ -197,7 +197,7 @@ def test_disks_start_although_the_newest_cut_is_damaged() -> None:
     site.save()
 
 
-def test_health_says_since_when_another_cluster_may_have_taken_over() -> None:
+def test_health_reports_since_when_another_cluster_may_have_taken_over() -> None:
     site = Site(1)
     site.save()
     site.cluster.loop.run_for(30)  # at rest no cut is made
@@ -210,7 +210,7 @@ def test_health_says_since_when_another_cluster_may_have_taken_over() -> None:
     assert what.endswith(" UTC")
 
 
-def test_a_cluster_that_was_taken_over_goes_on_elsewhere() -> None:
+def test_a_cluster_whose_archive_was_taken_over_continues_with_another_archive() -> None:
     site = stopped()
     site.run(take(site.bucket, "other", None, 0, take_over=True))
     with pytest.raises(ArchiveTaken):

@@ -80,7 +80,7 @@ class Archived:
         cluster.close()
 
 
-def test_everything_is_there_on_another_number_of_brokers() -> None:
+def test_everything_is_restored_on_a_different_number_of_brokers() -> None:
     first = Archived(1, 3)
 
     async def write() -> None:
@@ -154,7 +154,7 @@ def write_and_restore() -> list[int]:
 
 
 @pytest.mark.slow
-def test_optimized_bytecode_restores_as_much() -> None:
+def test_restore_works_with_assertions_disabled() -> None:
     """``python -O`` leaves out assertions, so none of them may do any work."""
     program = f"from {__name__} import write_and_restore; print(write_and_restore())"
     ran = subprocess.run([sys.executable, "-O", "-c", program], capture_output=True, text=True, check=False)
@@ -229,7 +229,7 @@ def test_replicas_are_equal_after_an_interrupted_restore() -> None:
     cluster.close()
 
 
-def test_what_was_copied_before_an_interruption_is_not_copied_again() -> None:
+def test_a_resumed_restore_does_not_copy_the_same_data_again() -> None:
     """Compacted topics may take hours."""
     first = Archived(1, 1)
 
@@ -266,7 +266,7 @@ def test_what_was_copied_before_an_interruption_is_not_copied_again() -> None:
     cluster.close()
 
 
-def test_a_restore_takes_as_long_for_twenty_times_as_much() -> None:
+def test_restore_time_does_not_grow_with_twenty_times_the_data() -> None:
     """With 50 ms for each request. The records stay in the archive."""
     seconds = []
     for count in (50, 1000):
@@ -294,7 +294,7 @@ def test_a_restore_takes_as_long_for_twenty_times_as_much() -> None:
 
 
 @pytest.mark.slow
-def test_partitions_are_restored_side_by_side() -> None:
+def test_partitions_are_restored_concurrently() -> None:
     """Each takes a request and some syncs, and there may be thousands."""
     count = 200
     first = Archived(1, 1)

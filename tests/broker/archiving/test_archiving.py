@@ -60,7 +60,7 @@ def test_a_topic_that_is_larger_than_what_replicas_keep_is_read_from_its_beginni
     host.close()
 
 
-def test_what_disks_keep_beside_the_archive_asks_for_no_more_brokers():
+def test_local_copies_of_archived_data_do_not_trigger_adding_brokers():
     """They fill up with it, however many there are."""
     host = Archived(1, local_retention_bytes=100 * SEGMENT_BYTES)
     host.produce(100)
@@ -74,7 +74,7 @@ def test_what_disks_keep_beside_the_archive_asks_for_no_more_brokers():
 
 
 @pytest.mark.slow
-def test_while_the_store_is_away_nothing_is_dropped_and_nobody_notices() -> None:
+def test_an_object_store_outage_drops_no_data_and_does_not_affect_clients() -> None:
     host = Archived(2)
     host.store.is_away = True
     host.produce(100)
@@ -94,7 +94,7 @@ def test_while_the_store_is_away_nothing_is_dropped_and_nobody_notices() -> None
     host.close()
 
 
-def test_brokers_say_why_the_store_takes_nothing() -> None:
+def test_brokers_report_why_writes_to_the_object_store_fail() -> None:
     """Also while there is so little to write that only cuts need it."""
     host = Archived(17)
 
@@ -113,7 +113,7 @@ def test_brokers_say_why_the_store_takes_nothing() -> None:
 
 
 @pytest.mark.slow
-def test_all_brokers_go_and_come_back() -> None:
+def test_archived_records_survive_a_restart_of_all_brokers() -> None:
     host = Archived(3)
     host.produce(100)
     host.wait(lambda: host.are_small(50))
@@ -130,7 +130,7 @@ def test_all_brokers_go_and_come_back() -> None:
 
 
 @pytest.mark.slow
-def test_a_replica_that_was_away_for_long_reads_what_the_others_have_dropped() -> None:
+def test_a_long_absent_replica_reads_records_that_the_others_have_dropped() -> None:
     host = Archived(4)
     host.produce(50)
     victim = host.followers()[0]
@@ -170,7 +170,7 @@ def volumes_in(host: Archived) -> set[str]:
 
 
 @pytest.mark.slow
-def test_what_retention_removes_leaves_the_archive_when_no_cut_needs_it(hurry: None) -> None:
+def test_expired_records_are_deleted_from_the_archive_when_no_cut_needs_them(hurry: None) -> None:
     host = Archived(6, retention_bytes=4 * SEGMENT_BYTES)
     host.wait(lambda: host.leader.host.cut_participant.kept.oldest > 0, 400.0)
     host.produce(100)
@@ -186,7 +186,7 @@ def test_what_retention_removes_leaves_the_archive_when_no_cut_needs_it(hurry: N
 
 
 @pytest.mark.slow
-def test_a_deleted_topic_leaves_the_archive(hurry: None) -> None:
+def test_a_deleted_topic_is_removed_from_the_archive(hurry: None) -> None:
     host = Archived(7)
     host.produce(100)
     host.wait(lambda: host.are_small(50))
@@ -231,7 +231,7 @@ def alter(host: Archived, policy: str) -> None:
     host.wait(lambda: host.leader.settings.cleanup_policy == policy)
 
 
-def test_a_topic_is_saved_as_it_is_whatever_it_was_before() -> None:
+def test_a_topic_is_saved_correctly_after_its_cleanup_policy_changes() -> None:
     host = Archived(8)
     host.produce(100)
     host.wait(lambda: host.are_small(50))
@@ -244,7 +244,7 @@ def test_a_topic_is_saved_as_it_is_whatever_it_was_before() -> None:
     host.close()
 
 
-def test_a_topic_of_which_nothing_is_left_is_saved() -> None:
+def test_a_topic_with_no_remaining_records_is_saved() -> None:
     host = Archived(8, 1, cleanup_policy="compact,delete", retention_ms=10_000)
 
     async def write() -> None:
@@ -300,7 +300,7 @@ def test_a_topic_is_saved_whole_while_it_is_compacted(monkeypatch: pytest.Monkey
     host.close()
 
 
-def test_a_compaction_that_waited_looks_anew_at_what_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_delayed_compaction_rechecks_which_segments_remain(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever had the volumes before may have compacted the same segments."""
     host = Archived(8, 1, cleanup_policy="compact", min_compaction_lag_ms=0, min_cleanable_dirty_ratio=0.1)
     write_keys(host, range(200))
@@ -330,7 +330,7 @@ async def seal(replica: Any, count: int) -> None:
 
 
 @pytest.mark.slow
-def test_no_client_comes_while_a_cluster_is_saved() -> None:
+def test_new_clients_are_rejected_while_the_cluster_is_saved_for_shutdown() -> None:
     host = Archived(8)
     host.produce(1)
     for broker in host.cluster.brokers.values():
@@ -348,7 +348,7 @@ def test_no_client_comes_while_a_cluster_is_saved() -> None:
     host.close()
 
 
-def test_a_reader_of_new_records_does_not_wait_for_one_of_old_ones() -> None:
+def test_reads_of_new_records_do_not_wait_for_reads_from_the_archive() -> None:
     host = Archived(9, brokers=1)
     host.produce(100)
     host.wait(lambda: host.are_small(50))
@@ -380,7 +380,7 @@ def test_retention_by_age_does_not_need_the_store() -> None:
     host.close()
 
 
-def test_two_who_archive_a_partition_write_it_once() -> None:
+def test_concurrent_archiving_of_a_partition_writes_it_once() -> None:
     """As a shutdown does while the leader is at work."""
     host = Archived(32)
     host.store.is_away = True
@@ -398,7 +398,7 @@ def test_two_who_archive_a_partition_write_it_once() -> None:
     host.close()
 
 
-def test_a_partition_with_little_takes_no_process_to_archive(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_small_partition_is_archived_without_a_child_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """A shutdown archives thousands of these, one after another."""
 
     async def refuse(*_: Any) -> bytes:
@@ -429,7 +429,7 @@ def test_damage_that_only_archiving_finds_is_repaired() -> None:
     host.close()
 
 
-def test_archiving_keeps_up_with_whoever_writes_fast(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_archiving_keeps_up_with_a_fast_producer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each volume has a segment here. Another one only every five seconds would let the disks fill up."""
     monkeypatch.setattr(archiver, "SEGMENT_BYTES", SEGMENT_BYTES)
     host = Archived(34, brokers=1)

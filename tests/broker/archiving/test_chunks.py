@@ -37,7 +37,7 @@ async def settled() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 63, 64, 65, 1000])
-def test_any_bytes_of_an_object(size: int) -> None:
+def test_any_byte_range_of_an_object_can_be_read(size: int) -> None:
     async def main() -> None:
         bucket = Bucket(size)
         file = ArchivedFile(ChunkCache(bucket, 40 * CHUNK), "a", size)
@@ -51,7 +51,7 @@ def test_any_bytes_of_an_object(size: int) -> None:
     asyncio.run(main())
 
 
-def test_who_goes_on_finds_the_next_chunks_on_their_way() -> None:
+def test_sequential_reads_prefetch_the_next_chunks() -> None:
     async def main() -> None:
         bucket = Bucket(20 * CHUNK)
         file = ArchivedFile(ChunkCache(bucket, 40 * CHUNK), "a", 20 * CHUNK)
@@ -68,7 +68,7 @@ def test_who_goes_on_finds_the_next_chunks_on_their_way() -> None:
     asyncio.run(main())
 
 
-def test_not_all_of_the_cache_is_for_what_nobody_wants_yet() -> None:
+def test_prefetching_uses_only_part_of_the_cache() -> None:
     async def main() -> None:
         bucket = Bucket(100 * CHUNK)
         cache = ChunkCache(bucket, 40 * CHUNK)

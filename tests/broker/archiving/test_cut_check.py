@@ -43,14 +43,14 @@ def three_cuts(seed: int = 1) -> Site:
     return site
 
 
-def test_a_sound_archive_lacks_nothing() -> None:
+def test_an_intact_archive_is_restored_without_warnings() -> None:
     second = three_cuts().next()
     assert second.restore() == ()
     assert second.read("orders") == (list(range(30)), [])
     assert second.write("orders", [30]) == [30 + GAP_OFFSETS]
 
 
-def test_one_bit_costs_one_batch() -> None:
+def test_one_flipped_bit_loses_one_batch() -> None:
     first = three_cuts()
     tail, piece = first.chain(first.topic_id("orders"))[-2]
     first.flip(tail.name, piece.position + piece.entries_length // 2 - 5)
@@ -71,7 +71,7 @@ def test_one_bit_costs_one_batch() -> None:
 
 
 @pytest.mark.parametrize(("place", "left"), [(-2, [*range(10), *range(20, 30)]), (-1, list(range(20)))])
-def test_a_tail_is_gone(place: int, left: list[int]) -> None:
+def test_a_missing_tail_loses_only_its_own_records(place: int, left: list[int]) -> None:
     first = three_cuts()
     first.remove(first.chain(first.topic_id("orders"))[place][0].name)
     second = first.next()
@@ -83,7 +83,7 @@ def test_a_tail_is_gone(place: int, left: list[int]) -> None:
     assert second.write("orders", [99])[0] > 30
 
 
-def test_the_newest_cut_is_damaged() -> None:
+def test_a_restore_survives_damage_to_the_newest_cut() -> None:
     first = three_cuts()
     first.kill()
     name = cut_name(first.newest().number)
@@ -94,7 +94,7 @@ def test_the_newest_cut_is_damaged() -> None:
     assert second.write("other", [99])[0] > 10
 
 
-def test_the_tail_of_a_clean_stop_is_gone_and_no_record() -> None:
+def test_losing_the_tail_of_a_clean_stop_loses_no_records() -> None:
     """It has snapshots only. The cuts before and the volumes have the rest."""
     first = three_cuts()
     first.write("orders", range(30, 35))
@@ -149,7 +149,7 @@ def test_a_volume_of_a_compacted_topic_is_damaged() -> None:
     assert second.read("other") == (list(range(10)), [])
 
 
-def test_the_metadata_are_there_twice() -> None:
+def test_damaged_metadata_is_restored_from_its_second_copy() -> None:
     first = three_cuts()
     tail, piece = first.chain(METADATA_TOPIC_ID)[0]
     first.flip(tail.name, piece.position + 20)
@@ -171,7 +171,9 @@ def come_from_a_newer_release(site: Site) -> None:
 @pytest.mark.parametrize(
     ("spoil", "error"), [(lose_metadata, DamagedData), (come_from_a_newer_release, IncompatibleVersion)]
 )
-def test_an_archive_is_not_taken_if_nothing_can_go_on(spoil: Callable[[Site], None], error: Any) -> None:
+def test_an_archive_is_not_taken_over_if_nothing_can_be_restored(
+    spoil: Callable[[Site], None], error: Any
+) -> None:
     first = three_cuts()
     first.kill()
     spoil(first)
@@ -182,7 +184,7 @@ def test_an_archive_is_not_taken_if_nothing_can_go_on(spoil: Callable[[Site], No
     assert second.store.objects == before
 
 
-def test_nothing_of_an_aborted_transaction_shows_whose_marker_is_lost() -> None:
+def test_an_aborted_transaction_stays_hidden_when_its_marker_is_lost() -> None:
     first = Site(4)
     first.create("orders")
 
@@ -212,7 +214,7 @@ def test_nothing_of_an_aborted_transaction_shows_whose_marker_is_lost() -> None:
         assert len(numbers) >= 4, (said, position - piece.position)
 
 
-def test_an_older_cut_on_request() -> None:
+def test_an_older_cut_is_restored_on_request() -> None:
     """Also one from before another loss: no offset is given out twice."""
     first = three_cuts()
     older = first.newest().number
@@ -230,7 +232,7 @@ def test_an_older_cut_on_request() -> None:
     assert third.write("orders", [41])[0] > highest
 
 
-def test_an_interrupted_restore_goes_on_with_the_same() -> None:
+def test_an_interrupted_restore_resumes_from_the_same_cut() -> None:
     first = three_cuts()
     older = first.newest().number - 2
     first.remove(first.chain(first.topic_id("orders"))[-2][0].name)
@@ -242,7 +244,7 @@ def test_an_interrupted_restore_goes_on_with_the_same() -> None:
     assert second.newest().number >= cut.number
 
 
-def test_an_interrupted_restore_of_an_older_cut_is_not_taken_for_one_of_the_newest() -> None:
+def test_an_interrupted_restore_of_an_older_cut_is_not_mistaken_for_one_of_the_newest() -> None:
     second = three_cuts().next()
     newest = second.newest().number
     second.run(second.takeover(newest - 2).take(0, take_over=True))
@@ -250,7 +252,7 @@ def test_an_interrupted_restore_of_an_older_cut_is_not_taken_for_one_of_the_newe
         second.restore(newest)
 
 
-def test_a_cluster_that_lives_is_taken_over_with_its_newest_cut_and_can_see_with_what() -> None:
+def test_a_live_cluster_is_taken_over_at_its_newest_cut_and_can_read_those_offsets() -> None:
     first = three_cuts()
     cluster_id, topic_id = first.cluster.plan.cluster_id, first.topic_id("orders")
     takeover = first.run(find_for(first, "other"))
@@ -271,7 +273,7 @@ async def find_for(site: Site, cluster_id: str) -> Takeover:
 @pytest.mark.parametrize(
     "seed", [1, 2, *(pytest.param(each, marks=pytest.mark.slow) for each in range(3, 40))]
 )
-def test_any_object_may_be_damaged(seed: int) -> None:
+def test_damage_to_any_object_loses_and_reports_only_its_own_records(seed: int) -> None:
     """Only records that it held are missing, and they are named. The cluster is saved again."""
     rng, first = random.Random(seed), Site(seed, 1 + seed % 3)
     topics = {"plain": {}, "large": SMALL, "compacted": SMALL | {"cleanup_policy": "compact"}}
@@ -320,7 +322,7 @@ async def commit_all(log: aio.Log) -> None:
         await consumer.commit()
 
 
-def test_a_running_cluster_finds_a_bit_that_has_flipped_and_writes_it_again() -> None:
+def test_a_running_cluster_detects_a_flipped_bit_and_rewrites_the_object() -> None:
     first = Site(5)
     first.create("orders", **SMALL)
     first.write("orders", range(25), 60_000)

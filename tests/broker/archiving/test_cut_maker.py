@@ -113,7 +113,7 @@ def last_indexes(host: Cutting) -> tuple[int, int]:
     return host.pieces().end(spec.topic_id, 0)[0], host.leader.machine.applied_index
 
 
-def test_what_is_written_is_in_the_next_cut() -> None:
+def test_new_records_are_in_the_next_cut() -> None:
     host = Cutting(1)
     for _ in range(3):
         host.produce(5)
@@ -141,7 +141,7 @@ def test_with_the_same_seed_cuts_have_the_same_names() -> None:
 
 
 @pytest.mark.slow
-def test_what_is_written_fast_goes_to_the_archive_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_written_at_a_high_rate_are_uploaded_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """In volumes, which are made before each cut, and hardly in the tails that cuts write."""
     monkeypatch.setattr(archiver, "SEGMENT_BYTES", 8 * SEGMENT_BYTES)
     host = Cutting(40, archive_interval_ms=10_000, topic={"segment_bytes": 64 * SEGMENT_BYTES})
@@ -159,7 +159,7 @@ def test_what_is_written_fast_goes_to_the_archive_once(monkeypatch: pytest.Monke
 
 
 @pytest.mark.slow
-def test_a_cluster_at_rest_makes_a_cut_a_minute_and_writes_nothing_else() -> None:
+def test_an_idle_cluster_makes_one_cut_per_minute_and_writes_nothing_else() -> None:
     host = Cutting(2)
     host.produce(1)
     host.loop.run_for(60.0)
@@ -170,7 +170,7 @@ def test_a_cluster_at_rest_makes_a_cut_a_minute_and_writes_nothing_else() -> Non
     host.close()
 
 
-def test_the_next_leader_of_the_metadata_goes_on() -> None:
+def test_a_new_metadata_leader_continues_to_make_cuts() -> None:
     host = Cutting(3)
     host.produce(20)
     host.wait_for_cut()
@@ -203,7 +203,9 @@ def test_a_partition_without_a_leader_is_left_out_after_a_minute() -> None:
 
 
 @pytest.mark.slow
-def test_a_former_leader_begins_anew_to_wait_for_a_partition(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reelected_leader_restarts_its_wait_for_a_leaderless_partition(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     host = Cutting(4)
     host.cluster.run(host.create_alone(), node="admin")
     host.produce(1)
@@ -222,7 +224,7 @@ def test_a_former_leader_begins_anew_to_wait_for_a_partition(monkeypatch: pytest
     host.close()
 
 
-def test_while_the_store_is_away_there_is_none_and_then_there_is() -> None:
+def test_cuts_stop_during_an_object_store_outage_and_resume_afterwards() -> None:
     host = Cutting(5)
     host.wait_for_cut()
     host.cluster.store.is_away = True
@@ -237,7 +239,7 @@ def test_while_the_store_is_away_there_is_none_and_then_there_is() -> None:
 
 
 @pytest.mark.slow
-def test_what_no_cut_needs_goes_after_an_hour(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_objects_that_no_cut_needs_are_removed_after_an_hour(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cut_retention, "KEPT_MS", 30_000)
     monkeypatch.setattr(cut_maker, "SCAN_INTERVAL_S", 10.0)
     monkeypatch.setattr(cut_maker, "TAILS_MAX", 10)
@@ -255,7 +257,7 @@ def test_what_no_cut_needs_goes_after_an_hour(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.slow
-def test_many_small_tails_are_joined(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_small_tails_are_merged(monkeypatch: pytest.MonkeyPatch) -> None:
     """As of clusters that are saved four times a second."""
     monkeypatch.setattr(cut_maker, "MERGE_AFTER_TAILS", 10)
     host, sizes = Cutting(23, topic={"segment_bytes": 8 << 20}), dict[str, int]()
@@ -294,7 +296,7 @@ def test_a_cluster_that_is_taken_over_refuses_writes_and_can_be_read() -> None:
     host.close()
 
 
-def test_a_hold_that_takes_too_long_ends_by_itself() -> None:
+def test_a_hold_for_a_cut_ends_by_itself_after_a_timeout() -> None:
     host = Cutting(8)
     host.wait_for_cut()
     slow = next(each for each in host.cluster.brokers if each != host.metadata_leader())
@@ -317,7 +319,7 @@ def test_a_hold_that_takes_too_long_ends_by_itself() -> None:
     host.close()
 
 
-def test_after_a_broker_that_does_not_answer_the_next_cut_is_soon() -> None:
+def test_a_cut_is_retried_soon_after_a_broker_fails_to_respond() -> None:
     host = Cutting(21)
     host.wait_for_cut()
     slow = next(each for each in host.cluster.brokers if each != host.metadata_leader())
@@ -335,7 +337,7 @@ def test_after_a_broker_that_does_not_answer_the_next_cut_is_soon() -> None:
     host.close()
 
 
-def test_a_tail_that_is_gone_is_written_anew() -> None:
+def test_a_missing_tail_is_rewritten() -> None:
     host = Cutting(22)
     host.produce(3)
     host.wait_for_cut()
@@ -370,7 +372,7 @@ def lose_tail(host: Cutting, number: int, *, kept: int = 0) -> str:
 
 @pytest.mark.slow_cases("100")
 @pytest.mark.parametrize("kept", [0, 100])
-def test_a_tail_that_is_lost_while_the_cluster_rests_is_written_again(
+def test_a_tail_lost_while_the_cluster_is_idle_is_rewritten(
     kept: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That costs what the tail had."""
@@ -393,7 +395,7 @@ def test_a_tail_that_is_lost_while_the_cluster_rests_is_written_again(
 
 
 @pytest.mark.parametrize("kept", [0, 100])
-def test_after_a_restart_of_all_a_lost_tail_costs_what_it_had(kept: int) -> None:
+def test_after_a_full_restart_a_lost_tail_loses_only_its_own_contents(kept: int) -> None:
     host = Cutting(25, topic={"segment_bytes": 8 << 20})
     for _ in range(4):
         host.produce(20)
@@ -413,7 +415,7 @@ def test_after_a_restart_of_all_a_lost_tail_costs_what_it_had(kept: int) -> None
     host.close()
 
 
-def test_a_damaged_cut_does_not_end_all_cuts() -> None:
+def test_a_damaged_cut_does_not_prevent_later_cuts() -> None:
     """Whoever leads next reads the one before."""
     host = Cutting(26)
     host.produce(3)
@@ -502,7 +504,7 @@ def test_a_record_is_acknowledged_when_the_archive_has_it() -> None:
     host.close()
 
 
-def test_a_topic_with_that_may_be_created_at_once() -> None:
+def test_a_topic_with_flush_archive_can_be_created_right_after_startup() -> None:
     """The metadata have the archive a moment after the start."""
     cluster = SimCluster(14, 1, config=BrokerConfig(archive="sim://folder"))
     cluster.start()
@@ -512,7 +514,7 @@ def test_a_topic_with_that_may_be_created_at_once() -> None:
     cluster.close()
 
 
-def test_a_commit_waits_if_its_transaction_wrote_there() -> None:
+def test_a_commit_waits_for_the_archive_if_it_wrote_to_a_flush_archive_topic() -> None:
     host = Saving(10)
 
     async def write() -> tuple[float, float]:
@@ -534,7 +536,7 @@ def test_a_commit_waits_if_its_transaction_wrote_there() -> None:
     host.close()
 
 
-def test_nobody_is_told_of_success_while_the_store_is_away() -> None:
+def test_flush_archive_acknowledges_nothing_during_an_object_store_outage() -> None:
     host = Saving(11)
     host.cluster.store.is_away = True
 
@@ -548,7 +550,7 @@ def test_nobody_is_told_of_success_while_the_store_is_away() -> None:
     host.close()
 
 
-def test_a_repeated_record_waits_like_the_first() -> None:
+def test_a_duplicate_record_waits_for_the_archive_like_the_original() -> None:
     """The leader dies after it has written the record, and before there is a cut."""
     host = Saving(12)
     host.cluster.store.is_away = True
@@ -590,7 +592,7 @@ def test_a_task_is_not_finished_while_a_cut_is_made() -> None:
     host.close()
 
 
-def test_other_topics_go_on_while_many_wait_for_the_store() -> None:
+def test_other_topics_accept_writes_while_many_requests_wait_for_the_archive() -> None:
     """What waits counts among the bytes that a broker takes from all of its clients."""
     host = Saving(33, 1, connection_bytes_max=1 << 20, broker_bytes_max=2 << 20)
     host.cluster.store.is_away = True
@@ -637,7 +639,7 @@ def test_a_commit_succeeds_when_the_store_is_back() -> None:
     host.close()
 
 
-def test_a_topic_that_is_created_meanwhile_waits_for_the_next_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_topic_created_during_a_cut_waits_for_the_next_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its leader knows it sooner than the metadata group's leader, which applies nothing."""
     monkeypatch.setattr(cut_maker, "HOLD_MS", 2000)
     host = Saving(41)

@@ -54,7 +54,7 @@ class Alone(Cutting):
 
 @pytest.mark.parametrize("files", [slice(0, 1), slice(1, 3), slice(-1, None), slice(None)])
 @pytest.mark.parametrize("is_running", [True, False], ids=["found by a reader", "found at the start"])
-def test_cuts_go_on(files: slice, is_running: bool) -> None:
+def test_cuts_continue_despite_damaged_records(files: slice, is_running: bool) -> None:
     host = Alone(51)
     damage(host, 0, 0.3, 0.8, files=files)
     if not is_running:
@@ -73,7 +73,7 @@ def test_cuts_go_on(files: slice, is_running: bool) -> None:
     other.cluster.close()
 
 
-def test_a_segment_is_gone() -> None:
+def test_cuts_continue_when_a_segment_is_missing() -> None:
     host = Alone(52)
     path = paths_of(host, 0)[1]
     host.cluster.kill_broker(0)
@@ -97,7 +97,7 @@ def write_keys(host: Alone, count: int) -> None:
     host.cluster.run(write(), node="writer", seconds=300.0)
 
 
-def test_a_compacted_topic_lacks_records() -> None:
+def test_cuts_continue_when_a_compacted_topic_has_lost_records() -> None:
     host = Cutting(53, 1, topic={"cleanup_policy": "compact", "min_cleanable_dirty_ratio": 1.0})
     host.cluster.store.is_away = True
     write_keys(host, 60)
@@ -120,7 +120,7 @@ def test_a_compacted_topic_lacks_records() -> None:
 
 
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "started"])
-def test_a_coordinator_lacks_entries(is_running: bool) -> None:
+def test_cuts_continue_when_a_coordinator_has_lost_entries(is_running: bool) -> None:
     host = Alone(54)
 
     async def commit() -> None:
@@ -181,7 +181,7 @@ async def _do_nothing(_: Any) -> None:
     pass
 
 
-def test_a_reader_without_brokers_is_told(tmp_path: Path) -> None:
+def test_reading_the_archive_directly_reports_lost_records(tmp_path: Path) -> None:
     host = Alone(56)
     damage(host, 0, 0.3, files=slice(1, 2))
     _, ((first, end),) = read_all(host)

@@ -8,7 +8,7 @@ from tests.broker.archiving.test_cut_maker import Cutting
 PARTITIONS = 40
 
 
-def test_partitions_do_not_wait_for_one_another() -> None:
+def test_partitions_are_saved_concurrently() -> None:
     """Each takes some requests, and a broker may lead thousands."""
     host = Cutting(61, 1)
     log = host.log("writer")

@@ -13,7 +13,7 @@ from raftlog.storage.store import BrokerStore
 from tests.broker.archiving.archive_kit import Site
 
 
-def test_a_write_ends_quietly_for_which_nobody_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_abandoned_write_ends_without_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     first = Site(1)
     first.save()
     site = first.next()

@@ -38,7 +38,7 @@ def damage_batch(site: Site, topic_id: bytes, which: int) -> None:
             site.flip(tail.name, position + len(frame) - 1)
 
 
-def test_the_last_records_are_named_although_other_entries_follow_them() -> None:
+def test_the_last_lost_records_are_reported_although_other_entries_follow_them() -> None:
     first = with_orders()
     restart(first)  # a new leader writes an entry
     first.read("orders")
@@ -49,7 +49,7 @@ def test_the_last_records_are_named_although_other_entries_follow_them() -> None
     assert second.read("orders") == (list(range(9)), [])
 
 
-def test_records_that_were_left_behind_do_not_come_back_with_later_damage() -> None:
+def test_records_dropped_by_a_restore_do_not_reappear_after_later_damage() -> None:
     first = with_orders(segment_bytes=1 << 20)
     older, topic_id = first.newest().number, first.topic_id("orders")
     first.write("orders", range(10, 20))
@@ -64,7 +64,7 @@ def test_records_that_were_left_behind_do_not_come_back_with_later_damage() -> N
     assert third.read("orders")[0] == [*range(10), 20, 22]
 
 
-def test_offsets_grow_by_little_with_each_cut_that_is_tried() -> None:
+def test_offsets_grow_only_slightly_with_each_cut_that_is_tried() -> None:
     """Terms grow with them, and Kafka's batches have room for some two thousand histories."""
     site = with_orders()
     older, offsets = site.newest().number, [9]
@@ -79,7 +79,7 @@ def test_offsets_grow_by_little_with_each_cut_that_is_tried() -> None:
     assert gaps[-1] <= 4 * 6
 
 
-def test_a_partition_of_which_nothing_is_left_goes_on_behind_all_its_gaps() -> None:
+def test_a_completely_lost_partition_continues_after_all_its_gaps() -> None:
     site = with_orders()
     topic_id = site.topic_id("orders")
     for number in range(4):
@@ -111,7 +111,7 @@ def test_a_copy_may_lag_behind_a_clean_stop() -> None:
     assert there.write("orders", [11]) == [10 + GAP_OFFSETS]
 
 
-def test_a_partition_that_the_cut_has_left_out_is_named() -> None:
+def test_a_partition_omitted_from_the_cut_is_reported() -> None:
     first = with_orders()
     left_out = ((first.topic_id("orders"), 0),)
     first.kill()
@@ -122,7 +122,9 @@ def test_a_partition_that_the_cut_has_left_out_is_named() -> None:
     assert second.restore() == taken.missing == ("orders[0] may lack records from offset 10 on",)
 
 
-def test_the_spare_may_lack_what_came_just_before_a_clean_stop(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_spare_metadata_copy_may_lack_changes_made_just_before_a_clean_stop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     first = with_orders()
     monkeypatch.setattr(first, "save", lambda: None)
     first.create("late")

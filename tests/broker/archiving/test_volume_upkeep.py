@@ -102,7 +102,7 @@ def test_lost_copies_of_a_compacted_topic_are_written_again() -> None:
     host.close()
 
 
-def test_a_disk_keeps_what_the_archive_has_lost() -> None:
+def test_local_data_is_kept_if_the_archive_has_lost_its_copy() -> None:
     host = Kept(3)
     before = host.fill()
     host.lose_volumes()
@@ -116,7 +116,7 @@ def test_a_disk_keeps_what_the_archive_has_lost() -> None:
 
 
 @pytest.mark.slow
-def test_a_disk_keeps_what_it_has_while_the_store_does_not_answer() -> None:
+def test_local_data_is_kept_while_the_object_store_is_unresponsive() -> None:
     host = Kept(4)
     host.fill()
     host.cluster.store.is_away = True
@@ -129,7 +129,7 @@ def test_a_disk_keeps_what_it_has_while_the_store_does_not_answer() -> None:
     host.close()
 
 
-def test_what_the_leader_has_dropped_another_replica_writes_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_follower_reuploads_a_volume_that_the_leader_has_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader's disk is nearly full."""
     host = Kept(5)
     before = host.fill()
@@ -148,7 +148,7 @@ def test_what_the_leader_has_dropped_another_replica_writes_again(monkeypatch: p
 
 
 @pytest.mark.slow
-def test_damage_that_a_reader_finds_is_mended_from_another_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_damage_found_by_a_reader_is_repaired_from_another_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Kept(6)
     before = host.fill()
 
@@ -170,7 +170,7 @@ def test_damage_that_a_reader_finds_is_mended_from_another_disk(monkeypatch: pyt
 
 
 @pytest.mark.parametrize("lose", [remove, cut_short])
-def test_readers_are_told_of_what_no_disk_has(lose: Callable[[Kept, str], None]) -> None:
+def test_readers_get_an_error_for_records_that_no_disk_has(lose: Callable[[Kept, str], None]) -> None:
     host = Kept(7, local_retention_bytes=0)
     name = min(host.fill())
     host.wait(lambda: min(host.starts()) > 50, 200.0)
@@ -201,7 +201,9 @@ def run_daily(host: Kept, minutes: int, days: int) -> None:
 
 @pytest.mark.slow_cases("100-1")
 @pytest.mark.parametrize(("minutes", "days"), [(10, 3), (100, 1)])
-def test_a_deleted_topic_goes_however_long_the_cluster_runs_at_a_time(minutes: int, days: int) -> None:
+def test_a_deleted_topic_is_removed_from_the_archive_despite_frequent_restarts(
+    minutes: int, days: int
+) -> None:
     host = Kept(8, 1)
     host.objects["bucket/folder/sim/volumes/README"] = b"whose is this?", 0
     host.fill()
@@ -212,7 +214,7 @@ def test_a_deleted_topic_goes_however_long_the_cluster_runs_at_a_time(minutes: i
 
 
 @pytest.mark.slow
-def test_what_retention_has_removed_goes_however_long_the_cluster_runs_at_a_time() -> None:
+def test_expired_records_are_removed_from_the_archive_despite_frequent_restarts() -> None:
     host = Kept(9, 1)
     host.fill()
     host.fill()
@@ -228,7 +230,7 @@ def test_what_retention_has_removed_goes_however_long_the_cluster_runs_at_a_time
 
 
 @pytest.mark.slow
-def test_brokers_say_that_they_may_not_remove_anything(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_brokers_report_a_missing_permission_to_delete_objects(monkeypatch: pytest.MonkeyPatch) -> None:
     async def refuse(self: SimBucket, names: Sequence[str]) -> None:
         if names:
             raise ArchiveRefused(f"{self.url}: s3:DeleteObject is not allowed")

@@ -39,7 +39,7 @@ def restart(host: Cutting, *brokers: int) -> None:
     host.loop.run_for(10.0)
 
 
-def test_a_broker_that_has_just_started_does_not_make_the_archive_young() -> None:
+def test_a_broker_restart_does_not_reset_the_reported_archive_lag() -> None:
     host = without_store(1)
     restart(host, 0)
     cluster = describe(host)
@@ -49,7 +49,7 @@ def test_a_broker_that_has_just_started_does_not_make_the_archive_young() -> Non
 
 
 @pytest.mark.slow
-def test_after_a_start_of_all_it_is_at_least_the_time_since_the_first() -> None:
+def test_after_a_full_restart_the_archive_lag_is_at_least_the_longest_uptime() -> None:
     host = without_store(2)
     restart(host, 0, 1, 2)
     host.loop.run_for(40.0)
@@ -64,7 +64,7 @@ def test_after_a_start_of_all_it_is_at_least_the_time_since_the_first() -> None:
 
 
 @pytest.mark.slow
-def test_partitions_stay_left_out_while_nothing_changes() -> None:
+def test_omitted_partitions_are_still_reported_while_the_cluster_is_idle() -> None:
     host = Cutting(4)
     host.cluster.run(host.create_alone(), node="admin")
     host.produce(1)

@@ -105,7 +105,7 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_coordinators_wait_until_all_have_marked() -> None:
+def test_coordinators_wait_until_all_brokers_have_marked_their_positions() -> None:
     host = Committing(71, lambda: None)
     host.separate()
     host.check_cuts(3)
@@ -113,7 +113,7 @@ def test_coordinators_wait_until_all_have_marked() -> None:
 
 
 @pytest.mark.slow
-def test_the_mark_of_a_coordinator_that_leads_no_more_does_not_count() -> None:
+def test_the_mark_of_a_deposed_coordinator_is_ignored() -> None:
     moves: list[Committing] = []
     host = Committing(72, lambda: moves and moves.pop().move_coordinator())  # type: ignore[func-returns-value]
     host.separate()

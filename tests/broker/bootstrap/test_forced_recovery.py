@@ -48,7 +48,9 @@ def dark() -> Host:
 
 
 @pytest.mark.parametrize("which", ["metadata", "partition"])
-def test_the_others_elect_nobody_without_the_one_that_has_the_beginning(dark: Host, which: str) -> None:
+def test_no_leader_is_elected_without_a_replica_that_has_the_new_timelines_first_entry(
+    dark: Host, which: str
+) -> None:
     """They are a majority by the configuration that they know, and its committed beginning would be cut."""
     host, loss = dark, recover(dark)
     (group,) = loss.groups
@@ -82,7 +84,7 @@ def test_the_others_elect_nobody_without_the_one_that_has_the_beginning(dark: Ho
     host.close()
 
 
-def test_a_copy_without_the_beginning_counts_for_nothing_certain(dark: Host) -> None:
+def test_losing_the_only_replica_with_the_timelines_first_entry_is_reported_as_data_loss(dark: Host) -> None:
     """The only one that has it is lost too: what it acknowledged since is lost, and that is said."""
     host, loss = dark, recover(dark)
     (group,) = loss.groups

@@ -115,7 +115,7 @@ class Story:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_whoever_is_left_goes_on_with_one_history(seed: int) -> None:
+def test_the_surviving_brokers_continue_with_a_single_timeline(seed: int) -> None:
     story = Story(seed)
     host = story.host
     for _ in range(ROUNDS):

@@ -38,18 +38,18 @@ def identity(broker_id: int, plan: FoundingPlan = PLAN, **changes: Any) -> Ident
 # -- a plan --------------------------------------------------------------------------------------------------
 
 
-def test_a_new_plan_is_like_no_other() -> None:
+def test_each_new_plan_is_unique() -> None:
     plans = [FoundingPlan.new("shop", range(3)) for _ in range(50)]
     assert len({plan.cluster_id for plan in plans}) == 50
     assert len({plan.secret for plan in plans}) == 50
     assert all(len(plan.secret) == 32 for plan in plans)
 
 
-def test_a_seed_gives_the_plan_again() -> None:
+def test_the_same_seed_gives_the_same_plan() -> None:
     assert FoundingPlan.new("shop", range(3), random.Random(1)) == PLAN
 
 
-def test_the_secret_is_in_no_text() -> None:
+def test_the_secret_does_not_appear_in_text_representations() -> None:
     plan = FoundingPlan.new("orders", [0])
     identity = asyncio.run(found(SimDisk(), plan, 0))
     assert identity.secret == plan.secret
@@ -65,7 +65,7 @@ def test_metadata_replicas_are_numbered_from_one_in_the_order_of_the_brokers() -
 # -- decide --------------------------------------------------------------------------------------------------
 
 
-def test_a_cluster_is_founded_where_nothing_is_found() -> None:
+def test_a_cluster_is_bootstrapped_if_no_data_is_found() -> None:
     plan = choose_plan("shop", {2: None, 0: None, 1: None})
     assert (plan.cluster_name, plan.brokers) == ("shop", (0, 1, 2))
 
@@ -103,18 +103,18 @@ def test_data_of_a_cluster_of_another_name_is_refused() -> None:
 
 
 @pytest.mark.parametrize("present", [(), (1, 2), (0, 1, 2)])
-def test_an_interrupted_founding_is_completed(present: tuple[int, ...]) -> None:
+def test_an_interrupted_bootstrap_is_completed(present: tuple[int, ...]) -> None:
     directories = {broker: identity(broker) if broker in present else None for broker in range(3)}
     assert startable_brokers(PLAN, directories) == [0, 1, 2]
 
 
-def test_a_minority_that_never_ran_founds_nobody_anew() -> None:
+def test_a_minority_that_never_ran_does_not_bootstrap_the_other_brokers_again() -> None:
     """The others may have run and be out of sight: made anew, they would be an empty majority."""
     assert startable_brokers(PLAN, {0: identity(0), 1: None, 2: None}) == [0]
 
 
 @pytest.mark.parametrize("ran", [0, 1, 2])
-def test_once_one_has_run_an_empty_directory_may_not(ran: int) -> None:
+def test_an_empty_directory_may_not_start_once_any_broker_has_run(ran: int) -> None:
     """It may have voted and acknowledged: an empty replica in its place must not."""
     directories = {0: identity(0), 1: None, 2: identity(2)}
     directories[ran] = identity(ran, incarnation=4)
@@ -122,11 +122,11 @@ def test_once_one_has_run_an_empty_directory_may_not(ran: int) -> None:
     assert startable_brokers(PLAN, directories) == [broker for broker in range(3) if broker not in lost]
 
 
-def test_a_directory_that_cannot_be_seen_does_not_run_here() -> None:
+def test_a_broker_whose_directory_is_not_visible_is_not_started() -> None:
     assert startable_brokers(PLAN, {1: identity(1, incarnation=1)}) == [1]
 
 
-def test_a_broker_that_joined_later_runs_like_the_founders() -> None:
+def test_a_broker_that_joined_later_starts_like_the_initial_ones() -> None:
     joined = identity(7, incarnation=0, metadata_replica=1000)
     assert startable_brokers(PLAN, {0: identity(0, incarnation=1), 7: joined}) == [0, 7]
     assert startable_brokers(PLAN, {7: joined}) == [7]
@@ -135,7 +135,7 @@ def test_a_broker_that_joined_later_runs_like_the_founders() -> None:
 # -- found ---------------------------------------------------------------------------------------------------
 
 
-def test_founding_gives_each_directory_an_identity_that_it_keeps() -> None:
+def test_bootstrap_gives_each_directory_a_permanent_identity() -> None:
     async def main() -> None:
         disks = [SimDisk() for _ in range(3)]
         made = [await found(disk, PLAN, broker) for broker, disk in enumerate(disks)]
@@ -149,7 +149,7 @@ def test_founding_gives_each_directory_an_identity_that_it_keeps() -> None:
     asyncio.run(main())
 
 
-def test_a_directory_of_another_cluster_or_broker_is_not_founded_over() -> None:
+def test_bootstrap_does_not_overwrite_a_directory_of_another_cluster_or_broker() -> None:
     async def main() -> None:
         disk = SimDisk()
         await found(disk, PLAN, 0)

@@ -83,7 +83,7 @@ def is_forgotten(host: Moving, broker_id: int) -> bool:
 # -- joining -------------------------------------------------------------------------------------------------
 
 
-def test_a_new_broker_learns_votes_and_holds_partitions(host: Moving) -> None:
+def test_a_new_broker_becomes_a_learner_then_a_voter_and_hosts_partitions(host: Moving) -> None:
     host.produce(10)
     added = host.cluster.join_broker()
     assert added == 3
@@ -108,7 +108,7 @@ def test_a_new_broker_learns_votes_and_holds_partitions(host: Moving) -> None:
     check_records(host, host.count)
 
 
-def test_a_new_broker_does_not_say_that_there_is_no_topic(host: Moving) -> None:
+def test_a_new_broker_does_not_report_topics_as_unknown_before_it_has_metadata(host: Moving) -> None:
     """It listens before it has heard of anything: clients took its empty metadata for the truth."""
     cluster = host.cluster
     added = cluster.join_broker()
@@ -138,7 +138,7 @@ def test_a_new_broker_does_not_say_that_there_is_no_topic(host: Moving) -> None:
     assert answer.unknown_topics == ["gone"]
 
 
-def test_voters_are_five_and_further_brokers_learn(host: Moving) -> None:
+def test_five_brokers_are_voters_and_further_brokers_are_learners(host: Moving) -> None:
     for _ in range(4):
         host.cluster.join_broker()
     voters = set(range(METADATA_VOTERS_MAX))
@@ -195,7 +195,7 @@ def test_one_of_two_brokers_is_removed(leads: bool, moment: int) -> None:
     host.close()
 
 
-def test_a_join_that_was_interrupted_is_the_same_broker(host: Moving) -> None:
+def test_an_interrupted_join_resumes_as_the_same_broker(host: Moving) -> None:
     """The answer is lost with the process; whoever comes back asks with the same disk id."""
     disk = SimDisk(host.cluster._fork())
     runtime = host.cluster.runtime("new", "new")
@@ -217,7 +217,7 @@ def test_a_join_that_was_interrupted_is_the_same_broker(host: Moving) -> None:
     assert again == identity == cluster.run(find_identity(disk)), "nobody is asked any more"
 
 
-def test_who_may_not_join(host: Moving) -> None:
+def test_invalid_join_requests_are_rejected(host: Moving) -> None:
     cluster = host.cluster
 
     def attempt(disk: SimDisk, plan: JoiningPlan) -> None:
@@ -243,7 +243,7 @@ def test_who_may_not_join(host: Moving) -> None:
     assert cluster.join_broker() == 3, "nobody who failed was given an id"
 
 
-def test_a_broker_that_joins_while_the_cluster_is_shaken(host: Moving) -> None:
+def test_a_broker_joins_while_the_metadata_leader_fails(host: Moving) -> None:
     """The leader of the metadata group falls at each moment of it."""
     for moment in range(4):
         added = host.cluster.join_broker()
@@ -283,7 +283,7 @@ def test_a_wiped_disk_is_a_new_broker_that_takes_the_place_of_the_old_one(host: 
     check_records(host, count)
 
 
-def test_who_drains_votes_again_where_otherwise_two_would_be_left(host: Moving) -> None:
+def test_a_draining_broker_votes_again_if_only_two_voters_would_remain(host: Moving) -> None:
     """It gave its vote away while there were four; then one was lost, and two voters bear nothing."""
     added = host.cluster.join_broker()
     wait_for_metadata(host, {0, 1, 2, added})
@@ -299,7 +299,7 @@ def test_who_drains_votes_again_where_otherwise_two_would_be_left(host: Moving) 
     wait_for_metadata(host, {0, 1, added})
 
 
-def test_a_replacement_that_was_interrupted_is_gone_on_with(host: Moving) -> None:
+def test_an_interrupted_replacement_is_resumed(host: Moving) -> None:
     host.produce(10)
     victim = host.followers()[0]
     host.cluster.cut_power(victim)
@@ -316,7 +316,7 @@ def test_a_replacement_that_was_interrupted_is_gone_on_with(host: Moving) -> Non
     assert set(host.holders) == {0, 1, 2, added} - {victim}
 
 
-def test_the_old_data_come_back_and_are_not_let_in(host: Moving) -> None:
+def test_a_removed_broker_is_rejected_when_its_old_disk_returns(host: Moving) -> None:
     """The disk was not wiped but away: its broker was removed meanwhile, and stays so."""
     host.produce(10)
     victim = host.followers()[0]

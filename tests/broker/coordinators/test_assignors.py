@@ -118,7 +118,7 @@ def search(readers: dict[Key, list[str]], members: Members, before: Owners) -> t
 @pytest.mark.slow
 @settings(deadline=None, max_examples=250)
 @given(cases(members_max=3))
-def test_uniform_is_as_balanced_and_moves_as_little_as_any_assignment(
+def test_uniform_is_optimal_in_balance_and_movement(
     case: tuple[Members, Topics, Owners],
 ) -> None:
     members, topics, before = case
@@ -129,7 +129,7 @@ def test_uniform_is_as_balanced_and_moves_as_little_as_any_assignment(
     assert run(uniform, members, topics, after) == after, "nothing changed, nothing moves"
 
 
-def test_uniform_sends_home_what_an_earlier_step_moved_too_far() -> None:
+def test_uniform_returns_partitions_that_an_earlier_step_moved_needlessly() -> None:
     members: Members = {"a": ("x",), "b": ("w", "x", "z"), "c": ("y", "z"), "d": ("w", "x", "z"), "e": ("y",)}
     topics = topics_of({"w": 2, "x": 1, "y": 3, "z": 3})
     held = {"w0": "b", "y0": "c", "y1": "c", "y2": "e", "z0": "b", "z1": "b", "z2": "c"}
@@ -158,7 +158,7 @@ def test_uniform_moves_along_a_chain_where_no_direct_move_helps() -> None:
     st.integers(0, 12),
     st.randoms(use_true_random=False),
 )
-def test_with_equal_subscriptions_loads_differ_by_one_and_moves_are_what_balance_takes(
+def test_equal_subscriptions_give_loads_within_one_and_minimal_movement(
     count: int, counts: dict[str, int], before_count: int, rng: random.Random
 ) -> None:
     topics = topics_of(counts)
@@ -180,7 +180,9 @@ def test_with_equal_subscriptions_loads_differ_by_one_and_moves_are_what_balance
 @pytest.mark.slow
 @settings(deadline=None)
 @given(cases())
-def test_sticky_moves_only_what_gives_an_empty_member_its_one(case: tuple[Members, Topics, Owners]) -> None:
+def test_sticky_moves_a_partition_only_to_a_member_that_has_none(
+    case: tuple[Members, Topics, Owners],
+) -> None:
     members, topics, before = case
     readers = readers_of(members, topics)
     after = run(sticky, members, topics, before)
@@ -253,7 +255,7 @@ def lines_run(call: Callable[[], object]) -> int:
     return count
 
 
-def test_range_gives_equal_numbers_of_all_topics_to_one_member() -> None:
+def test_range_assigns_the_same_partition_numbers_of_all_topics_to_one_member() -> None:
     topics = topics_of({"t": 5, "u": 5, "v": 1})
     members: Members = {"a": ("t", "u"), "b": ("t", "u", "v"), "c": ("v",)}
     found = ASSIGNORS["range"](members, topics, {"b": {topic_id("t"): (0, 1, 2, 3, 4)}})

@@ -78,7 +78,7 @@ def test_one_command_commits_and_begins(at: Coordinated) -> None:
     assert at.state.ending() == [transaction], "a later leader tells them, too"
 
 
-def test_more_is_enlisted_while_others_have_yet_to_be_told(at: Coordinated) -> None:
+def test_partitions_can_be_enlisted_while_earlier_markers_are_pending(at: Coordinated) -> None:
     _, second = in_a_row(at)
     at.enlist(second, P2)
     assert at.transaction.partitions == (P0, P1, P2)
@@ -89,7 +89,9 @@ def test_more_is_enlisted_while_others_have_yet_to_be_told(at: Coordinated) -> N
 
 
 @pytest.mark.parametrize("by", ["commit", "abort", "init", "timeout", "operator"])
-def test_the_next_one_cannot_end_before_all_have_been_told(at: Coordinated, by: str) -> None:
+def test_the_next_transaction_cannot_end_before_the_earlier_markers_are_written(
+    at: Coordinated, by: str
+) -> None:
     _, second = in_a_row(at)
     before = at.transaction
 
@@ -113,7 +115,7 @@ def test_the_next_one_cannot_end_before_all_have_been_told(at: Coordinated, by: 
     assert at.transaction.phase is (Phase.PREPARE_COMMIT if by == "commit" else Phase.PREPARE_ABORT)
 
 
-def test_where_all_have_been_told_the_next_end_needs_no_command_before_it(at: Coordinated) -> None:
+def test_the_next_end_needs_no_extra_command_if_all_markers_are_written(at: Coordinated) -> None:
     first, second = in_a_row(at)
     third = commit(at, second, settled=True)
     assert third == Identity(7, 2)
@@ -123,7 +125,9 @@ def test_where_all_have_been_told_the_next_end_needs_no_command_before_it(at: Co
     assert (at.transaction.before.identity, at.transaction.before.is_complete) == (first, True)
 
 
-def test_told_or_not_a_transaction_that_has_not_begun_cannot_be_skipped(at: Coordinated) -> None:
+def test_a_transaction_that_has_not_begun_cannot_be_skipped_even_if_markers_are_written(
+    at: Coordinated,
+) -> None:
     first = at.init()
     at.enlist(first, P0)
     second = at.end(first, commit=True)
@@ -131,7 +135,7 @@ def test_told_or_not_a_transaction_that_has_not_begun_cannot_be_skipped(at: Coor
         at.carry_out(at.coordinator.end(at.state, at.now_ms, "x", second, False, markers_written=True))
 
 
-def test_a_lost_answer_is_given_again_until_two_more_have_ended(at: Coordinated) -> None:
+def test_a_lost_response_is_repeated_until_two_more_transactions_have_ended(at: Coordinated) -> None:
     first, second = in_a_row(at)
     decision = at.coordinator.end(at.state, at.now_ms, "x", first, True)
     assert (decision.command, decision.answer, decision.begun) == (None, second, True)
@@ -149,7 +153,7 @@ def test_a_lost_answer_is_given_again_until_two_more_have_ended(at: Coordinated)
         at.end(second, commit=True)
 
 
-def test_a_lost_answer_is_of_no_use_to_who_is_fenced(at: Coordinated) -> None:
+def test_a_lost_response_is_not_repeated_to_a_fenced_producer(at: Coordinated) -> None:
     first, second = in_a_row(at)
     at.complete()
     with pytest.raises(ConcurrentTransactions):
@@ -163,7 +167,7 @@ def test_a_lost_answer_is_of_no_use_to_who_is_fenced(at: Coordinated) -> None:
         at.end(first, commit=True)
 
 
-def test_what_ends_a_producer_id_begins_nothing(at: Coordinated) -> None:
+def test_a_commit_that_exhausts_the_epochs_begins_no_transaction(at: Coordinated) -> None:
     first = at.init()
     at.put(PutTransaction(replace(at.transaction, identity=Identity(7, EPOCH_MAX))))
     last = Identity(first.producer_id, EPOCH_MAX)
@@ -174,7 +178,7 @@ def test_what_ends_a_producer_id_begins_nothing(at: Coordinated) -> None:
     assert (decision.answer, decision.begun) == (Identity(99, 0), False)
 
 
-def test_only_a_commit_begins_another(at: Coordinated) -> None:
+def test_only_a_commit_can_begin_the_next_transaction(at: Coordinated) -> None:
     first = at.init()
     at.enlist(first, P0)
     decision = at.coordinator.end(at.state, at.now_ms, "x", first, False, next_participants=AGAIN)
@@ -182,7 +186,7 @@ def test_only_a_commit_begins_another(at: Coordinated) -> None:
     assert (decision.begun, at.transaction.phase) == (False, Phase.PREPARE_ABORT)
 
 
-def test_a_later_leader_has_both(at: Coordinated) -> None:
+def test_a_new_leader_knows_both_the_ended_and_the_next_transaction(at: Coordinated) -> None:
     _, second = in_a_row(at)
     kept = at.transaction
     at.move(term=4)
@@ -237,7 +241,7 @@ def word(ended: ProducerIdentity, following: ProducerIdentity) -> CommittedBefor
     return CommittedBefore(ended.epoch, following.coordinator_epoch)
 
 
-def test_records_bring_the_marker_along() -> None:
+def test_records_piggyback_the_marker_of_the_previous_transaction() -> None:
     with CoordinatedWorld(partitions=2) as world:
         first = first_of(world)
         second = end(world, first)
@@ -251,7 +255,7 @@ def test_records_bring_the_marker_along() -> None:
         assert world.read() == [b"a", b"b"]
 
 
-def test_a_marker_that_records_have_brought_along_needs_no_quorum_when_it_comes_again() -> None:
+def test_a_repeat_of_a_piggybacked_marker_needs_no_quorum() -> None:
     """Coordinators send the markers of each transaction after a while, in case nobody brings them along."""
     with CoordinatedWorld(partitions=2) as world:
         first = first_of(world)
@@ -270,7 +274,7 @@ def test_a_marker_that_records_have_brought_along_needs_no_quorum_when_it_comes_
         assert isinstance(error, ProducerFenced)
 
 
-def test_records_without_the_word_are_refused_while_the_one_before_is_open() -> None:
+def test_records_without_the_marker_are_rejected_while_the_previous_transaction_is_open() -> None:
     with CoordinatedWorld(partitions=2) as world:
         first = first_of(world)
         second = end(world, first)
@@ -280,7 +284,7 @@ def test_records_without_the_word_are_refused_while_the_one_before_is_open() -> 
             write(world, second, b"b", CommittedBefore(first.epoch + 1, second.coordinator_epoch))
 
 
-def test_where_nobody_brings_the_word_the_coordinator_sends_it() -> None:
+def test_the_coordinator_sends_markers_that_were_not_piggybacked() -> None:
     with CoordinatedWorld(partitions=2) as world:
         first = first_of(world)
         end(world, first)
@@ -288,7 +292,7 @@ def test_where_nobody_brings_the_word_the_coordinator_sends_it() -> None:
         assert world.transaction().state == "ongoing"
 
 
-def test_what_is_not_written_to_again_is_told_before_the_next_end() -> None:
+def test_a_partition_that_is_not_written_again_gets_its_marker_before_the_next_end() -> None:
     with CoordinatedWorld(partitions=2) as world:
         first = world.init()
         world.enlist(first, (0, 1))
@@ -303,7 +307,7 @@ def test_what_is_not_written_to_again_is_told_before_the_next_end() -> None:
         assert world.read(partition=1) == [b"b"]
 
 
-def test_a_late_end_does_not_speak_for_the_next_transaction() -> None:
+def test_a_late_end_request_does_not_affect_the_next_transaction() -> None:
     """The double of a commit names what that one wrote to, which says nothing about its own markers."""
     with CoordinatedWorld(partitions=2) as world:
         first = world.init()
@@ -318,7 +322,7 @@ def test_a_late_end_does_not_speak_for_the_next_transaction() -> None:
         assert world.read(partition=1) == [b"b"], "partition 1 was told of the first"
 
 
-def test_offsets_bring_the_marker_along() -> None:
+def test_offset_commits_piggyback_the_marker_of_the_previous_transaction() -> None:
     with CoordinatedWorld() as world:
         first = world.init()
         world.enlist(first, (), [GROUP])
@@ -342,7 +346,7 @@ def test_offsets_bring_the_marker_along() -> None:
 
 
 @pytest.mark.parametrize("told", [False, True])
-def test_the_next_coordinator_goes_on(told: bool) -> None:
+def test_a_chained_transaction_continues_after_coordinator_failover(told: bool) -> None:
     with CoordinatedWorld(partitions=2) as world:
         first = first_of(world)
         second = end(world, first)
@@ -360,7 +364,7 @@ def test_the_next_coordinator_goes_on(told: bool) -> None:
         assert world.read() == [b"a", b"b"]
 
 
-def test_a_transaction_that_is_overdue_and_commits_does_not_time_out_the_next(
+def test_an_overdue_transaction_that_commits_does_not_time_out_the_next_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It cannot be aborted at once: the end of the one before has not reached a partition, as far as the
@@ -414,7 +418,7 @@ def applied(world: CoordinatedWorld) -> int:
     return world.transaction_replica(leader).machine.applied_index
 
 
-def test_an_end_says_that_the_markers_of_the_one_before_are_written() -> None:
+def test_an_end_request_records_that_the_previous_markers_are_written() -> None:
     with CoordinatedWorld(partitions=2) as world:
         _, second, index = quiet_transaction(world)
         world.write(second, b"b")
@@ -423,7 +427,7 @@ def test_an_end_says_that_the_markers_of_the_one_before_are_written() -> None:
         world.until_true(lambda: world.read() == [b"a", b"b"])
 
 
-def test_if_no_end_follows_an_entry_says_that_the_markers_are_written() -> None:
+def test_written_markers_are_logged_separately_if_no_end_request_follows() -> None:
     with CoordinatedWorld(partitions=2) as world:
         _, _, index = quiet_transaction(world)
         assert world.transaction().ending is not None
@@ -431,7 +435,7 @@ def test_if_no_end_follows_an_entry_says_that_the_markers_are_written() -> None:
         assert (applied(world), world.transaction().ending) == (index + 1, None)
 
 
-def test_who_has_to_wait_for_the_markers_does_not_wait_for_that_entry() -> None:
+def test_a_request_that_waits_for_markers_does_not_wait_for_their_completion_entry() -> None:
     with CoordinatedWorld(partitions=2) as world:
         _, second, _ = quiet_transaction(world)
         begin = world.loop.time()
@@ -442,7 +446,7 @@ def test_who_has_to_wait_for_the_markers_does_not_wait_for_that_entry() -> None:
         assert world.read() == [b"a"]
 
 
-def test_the_next_coordinator_writes_markers_again_that_are_not_logged_as_written() -> None:
+def test_a_new_coordinator_resends_markers_that_are_not_logged_as_written() -> None:
     with CoordinatedWorld(partitions=2) as world:
         _, second, _ = quiet_transaction(world)
         victim = world.leader_at(world.transaction_place)

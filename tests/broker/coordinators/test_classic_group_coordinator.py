@@ -195,7 +195,7 @@ def reason(call: Any, *arguments: Any, **options: Any) -> str:
 # -- joining and syncing -------------------------------------------------------------------------------------
 
 
-def test_members_meet_and_the_leader_assigns(world: World) -> None:
+def test_members_join_and_the_leader_assigns_partitions(world: World) -> None:
     one, two = world.new_id(), world.new_id()
     assert one != two
     world.join("a", one)
@@ -236,7 +236,7 @@ def test_the_chosen_protocol_is_known_to_all_and_preferred_by_most(world: World)
     [{"protocols": {"sticky": T}}, {"protocol_type": "connect"}, {"protocols": {}}, {"protocol_type": ""}],
     ids=str,
 )
-def test_a_member_that_does_not_fit_is_refused(world: World, options: dict[str, Any]) -> None:
+def test_an_incompatible_member_is_rejected(world: World, options: dict[str, Any]) -> None:
     (one,) = world.form(1)
     assert reason(world.join, "x", **options) == "inconsistent_group_protocol"
     world.heartbeat(one)
@@ -247,7 +247,7 @@ def test_session_timeouts_have_a_range(world: World, session_timeout_ms: int) ->
     assert reason(world.join, "x", session_timeout_ms=session_timeout_ms) == "invalid_session_timeout"
 
 
-def test_a_group_has_a_greatest_size(world: World) -> None:
+def test_group_size_is_limited(world: World) -> None:
     big = {"range": bytes(GROUP_BYTES_MAX // 2)}
     one = world.new_id(protocols=big)
     world.join("a", one, protocols=big)
@@ -262,7 +262,7 @@ def test_an_old_client_joins_without_a_member_id(world: World) -> None:
     assert world.joined("a").member_id == "client-1"
 
 
-def test_a_rebalance_waits_for_everybody(world: World) -> None:
+def test_a_rebalance_waits_for_all_members(world: World) -> None:
     one, two = world.form(2)
     three = world.new_id()
     world.join("c", three)
@@ -279,7 +279,7 @@ def test_a_rebalance_waits_for_everybody(world: World) -> None:
     assert reason(world.heartbeat, one, 1) == "illegal_generation"
 
 
-def test_who_joins_again_without_news_gets_the_same_answer(world: World) -> None:
+def test_rejoining_without_changes_returns_the_same_response(world: World) -> None:
     one, two = world.form(2)
     world.join("a", two)
     assert (world.joined("a").generation, world.phase) == (1, Phase.STABLE)
@@ -299,7 +299,7 @@ def test_the_leader_causes_a_rebalance_by_joining_again(world: World) -> None:
     assert world.joined("a").members
 
 
-def test_who_waits_for_the_leader_is_told_of_a_rebalance(world: World) -> None:
+def test_a_member_waiting_for_its_assignment_is_notified_of_a_rebalance(world: World) -> None:
     one, two = world.new_id(), world.new_id()
     world.join("a", one)
     world.join("b", two)
@@ -322,7 +322,7 @@ def test_leaving_frees_the_partitions_of_a_member(world: World) -> None:
     assert [each.member_id for each in world.joined("b").members] == [two]
 
 
-def test_the_last_member_leaves_a_group_that_remembers_its_generation(world: World) -> None:
+def test_an_empty_group_keeps_its_generation(world: World) -> None:
     (one,) = world.form(1)
     world.leave(MemberName(one))
     assert (world.phase, world.generation) == (Phase.EMPTY, 2)
@@ -354,7 +354,7 @@ def test_commits_keep_a_member_alive(world: World) -> None:
     assert world.phase is Phase.STABLE
 
 
-def test_a_rebalance_goes_on_without_a_member_that_does_not_join(world: World) -> None:
+def test_a_rebalance_completes_without_a_member_that_does_not_rejoin(world: World) -> None:
     one, two = world.form(2)
     world.join("c", world.new_id())
     world.join("a", one)
@@ -381,7 +381,7 @@ def test_a_leader_that_does_not_assign_is_removed(world: World) -> None:
     assert world.joined("d").leader == two
 
 
-def test_nobody_waits_for_a_client_that_has_gone(world: World) -> None:
+def test_a_rebalance_does_not_wait_for_a_disconnected_client(world: World) -> None:
     (one,) = world.form(1)
     world.join("old", expects_member_id_first=False)
     world.carry_out(world.coordinator.withdraw(world.state, GROUP, "old", world.now_ms))
@@ -404,7 +404,7 @@ def test_a_client_that_reconnects_while_it_waits_is_still_a_member(world: World)
     assert world.joined("b").generation == world.joined("c").generation == 2
 
 
-def test_groups_leave_nothing_behind(world: World) -> None:
+def test_groups_leave_no_state_behind(world: World) -> None:
     for _ in range(3):
         members = world.form(3)
         world.leave(*map(MemberName, members))
@@ -414,7 +414,7 @@ def test_groups_leave_nothing_behind(world: World) -> None:
     assert not world.coordinator.waiters()
 
 
-def test_an_event_loop_that_stalled_removes_nobody(world: World) -> None:
+def test_an_event_loop_stall_removes_no_members(world: World) -> None:
     (one,) = world.form(1)
     world.now_ms += 5 * SESSION_MS
     world.coordinator.renew_sessions(world.now_ms)
@@ -422,7 +422,7 @@ def test_an_event_loop_that_stalled_removes_nobody(world: World) -> None:
     world.heartbeat(one)
 
 
-def test_nothing_is_due_at_once_while_nothing_can_be_logged(world: World) -> None:
+def test_timers_do_not_spin_while_the_log_cannot_be_written(world: World) -> None:
     """Otherwise the timer would fire all the time while a device is full, and each time remember more."""
     world.form(2)
     world.new_id()
@@ -528,7 +528,7 @@ def test_a_group_without_an_assignment_rebalances_after_a_failover(world: World)
     assert world.joined("a").generation == 2, "the other generation was announced already"
 
 
-def test_what_cannot_be_logged_did_not_happen(world: World) -> None:
+def test_a_change_that_cannot_be_logged_has_no_effect(world: World) -> None:
     one, two = world.form(2)
     world.join("a", one, protocols={"range": subscription("u")})
     request = JoinRequest(
@@ -616,7 +616,7 @@ class Actor:
 
 
 @pytest.mark.parametrize("seed", range(150))
-def test_whatever_happens_members_come_together_again(seed: int) -> None:
+def test_the_group_stabilizes_after_any_sequence_of_events(seed: int) -> None:
     rng = random.Random(seed)
     world = World()
     actors = [Actor(world, number, f"i{number}" if rng.random() < 0.3 else None) for number in range(4)]
@@ -660,7 +660,7 @@ def test_whatever_happens_members_come_together_again(seed: int) -> None:
 # -- commits without members ---------------------------------------------------------------------------------
 
 
-def test_clients_that_are_no_members_commit_while_there_are_none(world: World) -> None:
+def test_non_members_can_commit_while_the_group_is_empty(world: World) -> None:
     world.commit("", -1)
     (one,) = world.form(1)
     assert reason(world.commit, "", -1) == "unknown_member_id"

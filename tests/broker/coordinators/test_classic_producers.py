@@ -160,7 +160,7 @@ def test_a_late_marker_does_not_end_the_next_transaction() -> None:
         assert world.read() == [b"0", b"1"]
 
 
-def test_a_batch_with_the_numbers_of_an_aborted_one_is_not_taken_for_that() -> None:
+def test_a_batch_that_reuses_an_aborted_sequence_number_is_not_treated_as_a_duplicate() -> None:
     """It was acknowledged, and its transaction committed without it."""
     with ClassicWorld() as world:
         me = world.init()
@@ -173,7 +173,7 @@ def test_a_batch_with_the_numbers_of_an_aborted_one_is_not_taken_for_that() -> N
             world.put(me, 0, b"another record")
 
 
-def test_a_batch_that_comes_after_the_end_opens_nothing() -> None:
+def test_a_batch_that_arrives_after_the_end_opens_no_transaction() -> None:
     with ClassicWorld() as world:
         me = world.init()
         world.begin(me, 0)
@@ -189,7 +189,9 @@ def test_a_batch_that_comes_after_the_end_opens_nothing() -> None:
         assert not world.open_transactions().open
 
 
-def test_a_marker_voids_the_answer_of_the_coordinator(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_marker_invalidates_an_earlier_verification_by_the_coordinator(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The coordinator says that a transaction is open. Before its answer arrives, the transaction times out,
     and its marker finds nothing to end. If the batch were appended now, it would hang for ever."""
     real = TransactionEnlistments.find_number
@@ -233,7 +235,7 @@ def test_batches_wait_in_their_order_for_the_coordinator() -> None:
         assert world.read() == [b"0", b"1", b"2", b"3", b"4"]
 
 
-def test_who_is_fenced_or_too_slow_needs_a_new_epoch() -> None:
+def test_a_fenced_or_timed_out_producer_needs_a_new_epoch() -> None:
     with ClassicWorld() as world:
         me = world.init(timeout_ms=2_000)
         world.begin(me, 0)
@@ -262,7 +264,7 @@ def test_who_is_fenced_or_too_slow_needs_a_new_epoch() -> None:
         assert world.read() == [b"a", b"e"]
 
 
-def test_transactions_outlive_all_leaders() -> None:
+def test_transactions_survive_the_failure_of_all_leaders() -> None:
     with ClassicWorld() as world:
         me = world.init()
         for number in range(6):
@@ -281,7 +283,7 @@ def test_transactions_outlive_all_leaders() -> None:
         assert world.offsets() == {0: 5}
 
 
-def test_offsets_of_members_are_checked_and_others_are_not() -> None:
+def test_only_offset_commits_of_group_members_are_validated() -> None:
     with ClassicWorld() as world:
         me = world.init()
         world.heartbeat("member")
@@ -297,7 +299,7 @@ def test_offsets_of_members_are_checked_and_others_are_not() -> None:
         assert world.offsets() == {0: 5}
 
 
-def test_newer_clients_leave_it_to_the_broker_to_enlist() -> None:
+def test_the_broker_enlists_partitions_for_newer_clients() -> None:
     with ClassicWorld() as world:
         me = world.init()
         for number in range(3):

@@ -66,7 +66,7 @@ def test_transactions_are_numbered_within_the_epoch() -> None:
     assert at.coordinator.complete(at.state, at.now_ms, "x", me, 1) is None, "the second has been complete"
 
 
-def test_the_end_of_what_has_not_begun_is_the_last_one_again() -> None:
+def test_an_end_request_without_an_open_transaction_is_a_retry_of_the_last_one() -> None:
     at = Classic()
     me = at.init()
     assert not at.finish(me, commit=False)
@@ -94,7 +94,9 @@ def test_the_end_of_what_has_not_begun_is_the_last_one_again() -> None:
         (Cause.FENCED, ProducerFenced),
     ],
 )
-def test_if_somebody_else_ends_it_the_epoch_is_raised(cause: Cause, error: type[Exception]) -> None:
+def test_the_epoch_is_bumped_unless_the_producer_itself_ends_the_transaction(
+    cause: Cause, error: type[Exception]
+) -> None:
     at = Classic()
     me = at.init()
     at.begin(me, P0)
@@ -131,7 +133,7 @@ def test_after_a_loss_of_data_the_producer_needs_a_new_id() -> None:
     assert at.init(me).producer_id != me.producer_id
 
 
-def test_what_was_open_at_a_loss_of_data_cannot_commit() -> None:
+def test_a_transaction_that_was_open_during_data_loss_cannot_commit() -> None:
     at = Classic()
     me = at.init()
     at.begin(me, P0)
@@ -141,7 +143,7 @@ def test_what_was_open_at_a_loss_of_data_cannot_commit() -> None:
     assert at.coordinator.overdue(at.state, at.now_ms) == ["x"]
 
 
-def test_a_producer_may_change_to_an_epoch_for_each_transaction() -> None:
+def test_a_producer_may_switch_to_one_epoch_per_transaction() -> None:
     at = Classic()
     me = at.init()
     at.begin(me, P0)

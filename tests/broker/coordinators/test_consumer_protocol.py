@@ -49,7 +49,7 @@ ASSIGNMENT = written(
 )
 
 
-def test_what_kafka_writes() -> None:
+def test_messages_written_by_kafka_are_parsed() -> None:
     found = read_subscription(SUBSCRIPTION)
     assert found is not None
     assert (found.topics, found.data, found.owned) == ({"b", "é"}, b"data", OWNED)
@@ -67,7 +67,7 @@ def test_what_kafka_writes() -> None:
     cut=st.integers(0, 12),
     garbage=st.none() | st.binary(max_size=40),
 )
-def test_anything_else_is_refused_or_well_formed(
+def test_arbitrary_bytes_are_rejected_or_parse_to_a_valid_message(
     changes: list[tuple[int, int]], cut: int, garbage: bytes | None
 ) -> None:
     for sound in (SUBSCRIPTION, ASSIGNMENT):

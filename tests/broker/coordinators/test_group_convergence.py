@@ -260,7 +260,7 @@ WEIGHTS = {
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_long_histories(seed: int) -> None:
+def test_groups_converge_after_long_random_histories(seed: int) -> None:
     """The same steps in proportions that keep a group busy, 400 of them."""
     rng = random.Random(seed)
     groups = Groups()
@@ -305,7 +305,7 @@ def test_long_histories(seed: int) -> None:
 
 
 @pytest.mark.parametrize(("before", "joining"), [(1, 1), (1, 5), (5, 1), (10, 10)])
-def test_rounds_from_join_to_rest(before: int, joining: int) -> None:
+def test_a_join_stabilizes_within_a_bounded_number_of_rounds(before: int, joining: int) -> None:
     world = World(t=60)
     consumers = [world.join(f"a{number}", "t") for number in range(before)]
     world.settle(*consumers)

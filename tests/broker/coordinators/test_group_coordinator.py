@@ -40,7 +40,7 @@ def test_the_first_member_gets_everything_at_once() -> None:
     world.check_reading(a)
 
 
-def test_a_partition_changes_hands_as_the_chart_says() -> None:
+def test_a_partition_is_reassigned_as_the_state_diagram_describes() -> None:
     world = World(t=2)
     a = world.join("a", "t")
     b = world.join("b", "t")
@@ -71,7 +71,7 @@ def test_a_partition_changes_hands_as_the_chart_says() -> None:
     world.check_reading(a, b)
 
 
-def test_a_member_whose_partitions_do_not_change_only_moves_on_to_the_epoch() -> None:
+def test_a_member_whose_partitions_do_not_change_only_advances_its_epoch() -> None:
     world = World(t=2, u=1)
     a, b = world.join("a", "t"), world.join("b", "u")
     held = a.reads
@@ -84,7 +84,7 @@ def test_a_member_whose_partitions_do_not_change_only_moves_on_to_the_epoch() ->
     world.check_reading(a, b)
 
 
-def test_a_target_that_comes_back_while_its_partition_is_given_up() -> None:
+def test_a_partition_is_assigned_back_while_it_is_being_revoked() -> None:
     world = World(t=2)
     a, b = world.join("a", "t"), world.join("b", "t")
     assert world.heartbeat(a, lets_go=False)
@@ -95,7 +95,7 @@ def test_a_target_that_comes_back_while_its_partition_is_given_up() -> None:
     world.check_reading(a)
 
 
-def test_more_is_taken_from_a_member_that_still_gives_up_some() -> None:
+def test_more_partitions_are_revoked_during_an_ongoing_revocation() -> None:
     world = World(t=4)
     a, b = world.join("a", "t"), world.join("b", "t")
     assert world.heartbeat(a, lets_go=False)
@@ -111,7 +111,7 @@ def test_more_is_taken_from_a_member_that_still_gives_up_some() -> None:
     world.check_reading(a, b, c, d)
 
 
-def test_subscribing_to_something_else() -> None:
+def test_a_member_changes_its_subscription() -> None:
     world = World(t=2, u=2)
     a, b = world.join("a", "t"), world.join("b", "t", "u")
     world.settle(a, b)
@@ -126,7 +126,7 @@ def test_subscribing_to_something_else() -> None:
     assert b.reads == set()
 
 
-def test_topics_that_appear_grow_and_go() -> None:
+def test_assignments_follow_topic_creation_growth_and_deletion() -> None:
     world = World(t=1)
     a = world.join("a", "t", "u")
     assert a.reads == {(T, 0)}, "what does not exist is waited for"
@@ -142,7 +142,7 @@ def test_topics_that_appear_grow_and_go() -> None:
     assert world.settle(a) == 0
 
 
-def test_a_broker_with_old_metadata_takes_nothing_away() -> None:
+def test_a_coordinator_with_stale_metadata_revokes_nothing() -> None:
     world = World(t=1)
     old = TopicView(world.version, dict(world.topics).get)
     world.grow("t", 3)
@@ -160,7 +160,7 @@ def test_a_broker_with_old_metadata_takes_nothing_away() -> None:
     assert world.group.topics_version == world.version
 
 
-def test_a_topic_made_again_under_its_name_is_another_one() -> None:
+def test_a_recreated_topic_is_treated_as_a_different_topic() -> None:
     world = World(t=2)
     a = world.join("a", "t")
     world.version += 1
@@ -200,7 +200,7 @@ HEARTBEATS = [
 
 
 @pytest.mark.parametrize(("epoch", "revision", "result"), HEARTBEATS)
-def test_only_the_newest_epoch_and_revision_move_a_member_on(epoch: int, revision: int, result: str) -> None:
+def test_only_the_newest_epoch_and_revision_advance_a_member(epoch: int, revision: int, result: str) -> None:
     world = World(t=4)
     a = world.join("a", "t")
     world.join("b", "t")
@@ -250,7 +250,7 @@ def test_a_late_copy_of_an_old_heartbeat_releases_nothing() -> None:
     world.check_reading(a, b, c)
 
 
-def test_a_late_copy_does_not_bring_back_an_old_subscription() -> None:
+def test_a_delayed_heartbeat_does_not_restore_an_old_subscription() -> None:
     world = World(t=1, u=1)
     a = world.join("a", "t")
     late = a.request()
@@ -265,7 +265,7 @@ def test_a_late_copy_does_not_bring_back_an_old_subscription() -> None:
     assert world.member("a").topics == ("u",)
 
 
-def test_lost_answers_are_answered_again_and_cost_no_membership() -> None:
+def test_lost_responses_are_repeated_without_loss_of_membership() -> None:
     world = World(t=2)
     a = Consumer("a", ("t",))
     for _ in range(4):
@@ -282,7 +282,7 @@ def test_lost_answers_are_answered_again_and_cost_no_membership() -> None:
     world.check_reading(a, b)
 
 
-def test_an_unknown_member_is_out_until_it_joins() -> None:
+def test_an_unknown_member_is_rejected_until_it_joins() -> None:
     world = World(t=1)
     a = Consumer("a", ("t",), epoch=1, revision=1)
     with pytest.raises(StaleMember) as raised:
@@ -291,7 +291,7 @@ def test_an_unknown_member_is_out_until_it_joins() -> None:
     assert world.staged.groups == {}
 
 
-def test_a_member_that_joins_again_under_its_id_holds_what_it_held() -> None:
+def test_a_member_that_rejoins_with_its_id_keeps_its_partitions() -> None:
     world = World(t=2)
     a, b = world.join("a", "t"), world.join("b", "t")
     world.settle(a, b)
@@ -300,7 +300,7 @@ def test_a_member_that_joins_again_under_its_id_holds_what_it_held() -> None:
     assert world.settle(again, b) == 0
 
 
-def test_a_group_that_comes_again_repeats_no_epochs() -> None:
+def test_a_recreated_group_does_not_reuse_epochs() -> None:
     world = World(t=1)
     a = world.join("a", "t")
     world.leave(a)
@@ -314,7 +314,7 @@ def test_a_group_that_comes_again_repeats_no_epochs() -> None:
 # -- leaving and being removed -------------------------------------------------------------------------------
 
 
-def test_who_leaves_frees_its_partitions_at_once_and_may_say_so_twice() -> None:
+def test_leaving_frees_partitions_immediately_and_is_idempotent() -> None:
     world = World(t=2)
     a, b = world.join("a", "t"), world.join("b", "t")
     world.settle(a, b)
@@ -331,7 +331,7 @@ def test_who_leaves_frees_its_partitions_at_once_and_may_say_so_twice() -> None:
     assert "nowhere" not in world.staged.groups
 
 
-def test_a_session_ends_when_nothing_was_heard_for_its_time() -> None:
+def test_a_session_expires_without_heartbeats() -> None:
     world = World(t=2)
     a, b = world.join("a", "t"), world.join("b", "t")
     world.settle(a, b)
@@ -353,7 +353,7 @@ def test_a_session_ends_when_nothing_was_heard_for_its_time() -> None:
     assert world.coordinator.due_ms is None, "no timer is left over"
 
 
-def test_all_that_end_together_make_one_change_per_group() -> None:
+def test_sessions_that_expire_together_cause_one_change_per_group() -> None:
     world = World(t=2)
     world.join("a", "t")
     world.join("b", "t")
@@ -363,7 +363,7 @@ def test_all_that_end_together_make_one_change_per_group() -> None:
     assert again == commands, "what could not be logged comes again"
 
 
-def test_a_member_that_does_not_let_go_in_time_is_removed() -> None:
+def test_a_member_that_does_not_revoke_in_time_is_removed() -> None:
     world = World(t=2)
     a, b = world.join("a", "t"), world.join("b", "t")
     assert world.heartbeat(a, lets_go=False)
@@ -379,7 +379,7 @@ def test_a_member_that_does_not_let_go_in_time_is_removed() -> None:
     world.check_reading(b)
 
 
-def test_less_time_to_let_go_than_a_session_has() -> None:
+def test_the_rebalance_timeout_may_be_shorter_than_the_session_timeout() -> None:
     world = World(t=2)
     a = Consumer("a", ("t",))
 
@@ -395,7 +395,7 @@ def test_less_time_to_let_go_than_a_session_has() -> None:
     assert set(world.group.members) == {"b"}
 
 
-def test_letting_go_in_time_ends_that_timer() -> None:
+def test_revoking_in_time_cancels_the_rebalance_timer() -> None:
     world = World(t=2)
     a, b = world.join("a", "t"), world.join("b", "t")
     world.settle(a, b)
@@ -406,7 +406,7 @@ def test_letting_go_in_time_ends_that_timer() -> None:
     assert set(world.group.members) == {"a", "b"}
 
 
-def test_a_broken_connection_leaves_a_second_to_come_back() -> None:
+def test_a_broken_connection_leaves_one_second_to_reconnect() -> None:
     world = World(t=3)
     long = 60_000
     consumers = {name: Consumer(name, ("t",)) for name in "abc"}
@@ -433,7 +433,7 @@ def test_a_broken_connection_leaves_a_second_to_come_back() -> None:
 
 
 @pytest.mark.parametrize("through_snapshot", [True, False])
-def test_a_new_coordinator_expels_nobody_and_gives_everyone_full_time(through_snapshot: bool) -> None:
+def test_a_new_coordinator_keeps_all_members_and_restarts_their_sessions(through_snapshot: bool) -> None:
     world = World(t=2)
     a, b = world.join("a", "t"), world.join("b", "t")
     assert world.heartbeat(a, lets_go=False)
@@ -449,7 +449,7 @@ def test_a_new_coordinator_expels_nobody_and_gives_everyone_full_time(through_sn
     assert not world.group.members, "but it does time them"
 
 
-def test_a_new_coordinator_times_a_revocation_anew() -> None:
+def test_a_new_coordinator_restarts_revocation_timers() -> None:
     world = World(t=2)
     a = world.join("a", "t")
     world.join("b", "t")
@@ -465,7 +465,7 @@ def test_a_new_coordinator_times_a_revocation_anew() -> None:
 # -- answers -------------------------------------------------------------------------------------------------
 
 
-def test_an_answer_repeats_nothing_that_the_member_knows() -> None:
+def test_a_response_omits_what_the_member_already_knows() -> None:
     world = World(t=1)
     a = world.join("a", "t")
     decision = world.decide(a.request())
@@ -474,7 +474,7 @@ def test_an_answer_repeats_nothing_that_the_member_knows() -> None:
     assert decision.answer == GroupHeartbeatResponse(1, 1, None, SESSION_MS // 3)
 
 
-def test_who_waits_for_a_partition_asks_more_often() -> None:
+def test_a_member_waiting_for_a_partition_heartbeats_more_often() -> None:
     world = World(t=2)
     a = world.join("a", "t")
     decision = world.decide(Consumer("b", ("t",)).request())
@@ -486,7 +486,7 @@ def test_who_waits_for_a_partition_asks_more_often() -> None:
     assert not decision.answer.in_place
 
 
-def test_settled_tells_which_parked_heartbeats_to_decide_again() -> None:
+def test_is_up_to_date_identifies_parked_heartbeats_that_need_a_new_decision() -> None:
     world = World(t=2)
     a = world.join("a", "t")
 
@@ -503,7 +503,7 @@ def test_settled_tells_which_parked_heartbeats_to_decide_again() -> None:
     assert settled("b")
 
 
-def test_heartbeats_survive_the_wire() -> None:
+def test_heartbeats_survive_encoding_and_decoding() -> None:
     world = World(t=2, u=1)
     request = Consumer("a", ("t", "u")).request()
     cls = REQUESTS[request.api]
@@ -549,7 +549,7 @@ def test_a_group_takes_a_limited_number_of_members(monkeypatch: pytest.MonkeyPat
 # -- administration ------------------------------------------------------------------------------------------
 
 
-def test_delete_is_for_groups_without_members() -> None:
+def test_only_empty_groups_can_be_deleted() -> None:
     world = World(t=1)
     request = DeleteGroupRequest(b"", 0, GROUP)
     with pytest.raises(UnknownGroup):
@@ -561,7 +561,7 @@ def test_delete_is_for_groups_without_members() -> None:
     assert world.coordinator.delete(world.staged, request).commands == (DeleteGroup(GROUP),)
 
 
-def test_describe_shows_members_offsets_and_how_it_stands() -> None:
+def test_describe_shows_members_offsets_and_state() -> None:
     world = World(t=2)
     a, b = world.join("a", "t"), world.join("b", "t")
     world.log(PutOffsets("other", (NewOffset(T, 0, 5),)))
@@ -582,5 +582,5 @@ def test_describe_shows_members_offsets_and_how_it_stands() -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(row), type=type(row)) == row
 
 
-def test_a_request_has_the_number_of_the_catalogue() -> None:
+def test_request_numbers_match_the_rpc_catalogue() -> None:
     assert REQUESTS[40] is GroupHeartbeatRequest

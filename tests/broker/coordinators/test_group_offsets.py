@@ -87,7 +87,7 @@ def expire(world: World) -> tuple[Command, ...]:
 # -- what comes late -----------------------------------------------------------------------------------------
 
 
-def test_a_commit_that_was_overtaken_changes_nothing_and_one_that_goes_back_does() -> None:
+def test_a_stale_commit_is_ignored_but_a_newer_commit_may_rewind() -> None:
     world = World(t=2)
     a = world.join("a", "t")
     commit(world, "a", a.epoch, offsets(0, at=10), order=1)
@@ -98,7 +98,7 @@ def test_a_commit_that_was_overtaken_changes_nothing_and_one_that_goes_back_does
     assert fetched(world) == {(T, 0): 5, (T, 1): 10}
 
 
-def test_numbers_of_one_member_say_nothing_of_the_next() -> None:
+def test_commit_order_numbers_are_tracked_per_member() -> None:
     world = World(t=1)
     a = world.join("a", "t")
     commit(world, "a", a.epoch, offsets(0, at=10), order=900)
@@ -108,7 +108,7 @@ def test_numbers_of_one_member_say_nothing_of_the_next() -> None:
     assert fetched(world) == {(T, 0): 11}
 
 
-def test_of_two_requests_of_a_transaction_the_later_one_holds_whichever_comes_last() -> None:
+def test_the_newer_of_two_transactional_commits_wins_regardless_of_arrival_order() -> None:
     world = World(t=1)
     a = world.join("a", "t")
     stage(world, "a", a.epoch, offsets(0, at=2), order=1)
@@ -122,7 +122,7 @@ def test_of_two_requests_of_a_transaction_the_later_one_holds_whichever_comes_la
     assert fetched(world) == {(T, 0): 5}
 
 
-def test_a_late_commit_does_not_overtake_what_a_transaction_holds() -> None:
+def test_a_late_commit_does_not_override_offsets_pending_in_a_transaction() -> None:
     world = World(t=1)
     a = world.join("a", "t")
     stage(world, "a", a.epoch, offsets(0, at=20), order=2)
@@ -134,7 +134,7 @@ def test_a_late_commit_does_not_overtake_what_a_transaction_holds() -> None:
 # -- who may commit ------------------------------------------------------------------------------------------
 
 
-def test_a_member_commits_what_it_holds_and_anybody_may_fetch_it() -> None:
+def test_a_member_commits_its_own_partitions_and_any_client_may_fetch_them() -> None:
     world = World(t=3)
     a = world.join("a", "t")
     row = GroupOffset(T, 0, 17, 4, "note")
@@ -147,7 +147,7 @@ def test_a_member_commits_what_it_holds_and_anybody_may_fetch_it() -> None:
     assert fetched(world, group="unknown") == {}
 
 
-def test_while_it_lets_go_a_member_still_commits_and_not_after() -> None:
+def test_a_member_can_commit_during_revocation_but_not_afterwards() -> None:
     world = World(t=2)
     a, b = world.join("a", "t"), world.join("b", "t")
     assert world.heartbeat(a, lets_go=False)
@@ -202,7 +202,7 @@ def test_zombie_commits_after_a_rebalance_are_refused(
 
 
 @pytest.mark.parametrize("write", [commit, stage], ids=["commit", "stage"])
-def test_one_partition_that_is_not_held_refuses_all(write: Callable[..., None]) -> None:
+def test_one_unowned_partition_rejects_the_whole_commit(write: Callable[..., None]) -> None:
     world = World(t=2, u=1)
     a, b = world.join("a", "t"), world.join("b", "t")
     world.settle(a, b)
@@ -223,7 +223,7 @@ def test_another_epoch_is_refused(named: int) -> None:
         commit(world, "a", a.epoch + named, [])
 
 
-def test_offsets_of_a_group_without_members_are_anybodys() -> None:
+def test_any_client_may_commit_offsets_of_an_empty_group() -> None:
     world = World(t=2)
     commit_as_nobody(world, offsets(0, 1, at=3))
     assert fetched(world) == {(T, 0): 3, (T, 1): 3}
@@ -257,7 +257,7 @@ def test_bad_values_are_refused_and_the_next_commit_succeeds(group: str, rows: l
     commit_as_nobody(world, offsets(0))
 
 
-def test_nothing_to_commit_is_not_logged() -> None:
+def test_an_empty_commit_is_not_logged() -> None:
     world = World(t=1)
     commit_as_nobody(world, [])
     stage(world, NO_MEMBER, LEAVE_EPOCH, [])
@@ -284,7 +284,7 @@ def test_a_fetch_waits_out_a_pending_commit() -> None:
     assert fetched(world) == {(T, 0): 10, (T, 1): 3}
 
 
-def test_after_an_abort_the_offsets_before_it_hold() -> None:
+def test_an_abort_keeps_the_previous_offsets() -> None:
     world = World(t=1)
     a = world.join("a", "t")
     commit(world, "a", a.epoch, offsets(0, at=3))
@@ -319,7 +319,7 @@ def test_late_offsets_of_an_ended_transaction_do_not_hang() -> None:
 
 
 @pytest.mark.parametrize("commits", [True, False])
-def test_pending_offsets_come_through_a_change_of_leader(commits: bool) -> None:
+def test_pending_offsets_survive_a_leader_change(commits: bool) -> None:
     world = World(t=1)
     a = world.join("a", "t")
     stage(world, "a", a.epoch, offsets(0, at=10))
@@ -338,7 +338,7 @@ def delete(world: World, *keys: Key) -> tuple[Command, ...]:
     return group_offsets.delete(world.staged, request, world.view.find).commands
 
 
-def test_offsets_are_deleted_unless_somebody_needs_them() -> None:
+def test_offsets_can_be_deleted_unless_they_are_in_use() -> None:
     world = World(t=1, u=1)
     with pytest.raises(UnknownGroup):
         delete(world, (T, 0))
@@ -358,7 +358,7 @@ def test_offsets_are_deleted_unless_somebody_needs_them() -> None:
 # -- expiry --------------------------------------------------------------------------------------------------
 
 
-def test_offsets_expire_when_the_group_has_been_empty_for_their_time() -> None:
+def test_offsets_expire_when_the_group_has_been_empty_for_the_retention_time() -> None:
     world = World(t=1)
     a = world.join("a", "t")
     commit(world, "a", a.epoch, offsets(0))
@@ -372,7 +372,7 @@ def test_offsets_expire_when_the_group_has_been_empty_for_their_time() -> None:
     assert world.staged.groups == {}
 
 
-def test_a_late_commit_keeps_a_group_without_members() -> None:
+def test_a_recent_commit_delays_the_expiry_of_an_empty_group() -> None:
     world = World(t=2)
     commit_as_nobody(world, offsets(0, 1))
     world.now_ms += RETENTION_MS - 1
@@ -434,7 +434,7 @@ def test_ends_of_transactions_are_forgotten_in_time() -> None:
     assert expire(world) == ()
 
 
-def test_refusals_survive_as_what_they_are() -> None:
+def test_a_commit_by_a_non_member_fails_with_an_abortable_error() -> None:
     world = World(t=1)
     with pytest.raises(RaftlogError) as raised:
         commit(world, "a", 1, offsets(0))

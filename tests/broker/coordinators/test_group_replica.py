@@ -110,7 +110,7 @@ def test_members_share_the_partitions() -> None:
         assert one.assigned == ALL
 
 
-def test_news_ends_the_wait_of_a_parked_heartbeat() -> None:
+def test_a_new_assignment_wakes_a_parked_heartbeat() -> None:
     with CoordinatedWorld(partitions=4) as world:
         one, two = Member(world, "one"), Member(world, "two")
         settle(one)
@@ -144,7 +144,7 @@ def test_a_parked_heartbeat_is_answered_when_its_time_is_up_or_the_next_one_come
         assert [poll.done() for poll in polls] == [True, False]
 
 
-def test_topics_that_appear_are_news() -> None:
+def test_a_new_topic_updates_the_assignment() -> None:
     with CoordinatedWorld(partitions=1) as world:
         options = {"topics": ("later", TOPIC)}
         one = Member(world, "one", **options)
@@ -157,7 +157,7 @@ def test_topics_that_appear_are_news() -> None:
         assert answer.assigned == {world.topic_id: (0,), world.topic_id_of("later"): (0, 1)}
 
 
-def test_who_falls_silent_is_out() -> None:
+def test_a_silent_member_is_removed() -> None:
     with CoordinatedWorld(partitions=4) as world:
         one, two = Member(world, "one"), Member(world, "two", session_timeout_ms=60_000)
         settle(one, two)
@@ -174,7 +174,7 @@ def test_who_falls_silent_is_out() -> None:
             world.commit(5, "one", one.epoch)
 
 
-def test_who_is_out_for_a_coordinator_that_was_replaced_is_in() -> None:
+def test_a_member_removed_by_a_deposed_coordinator_stays_in_the_group() -> None:
     with CoordinatedWorld(partitions=4) as world:
         one = Member(world, "one")
         settle(one)
@@ -204,7 +204,7 @@ def test_a_broken_connection_shortens_the_session() -> None:
         assert [each.member_id for each in row_of(world).members] == ["two"]
 
 
-def test_who_comes_back_on_another_connection_stays() -> None:
+def test_a_member_that_reconnects_stays_in_the_group() -> None:
     with CoordinatedWorld() as world:
         one = Member(world, "one")
         settle(one)
@@ -218,7 +218,7 @@ def test_who_comes_back_on_another_connection_stays() -> None:
         assert len(row_of(world).members) == 1
 
 
-def test_who_does_not_give_up_its_partitions_in_time_is_out() -> None:
+def test_a_member_that_does_not_revoke_in_time_is_removed() -> None:
     with CoordinatedWorld(partitions=4) as world:
         slow, two = Member(world, "slow", rebalance_timeout_ms=5_000), Member(world, "two")
         settle(slow)
@@ -239,7 +239,7 @@ def test_who_does_not_give_up_its_partitions_in_time_is_out() -> None:
 
 
 @pytest.mark.parametrize("how", ["kill", "power", "cut off"])
-def test_a_new_coordinator_expels_nobody(how: str) -> None:
+def test_a_new_coordinator_removes_no_members(how: str) -> None:
     """Sessions begin anew with it, and nobody pauses."""
     with CoordinatedWorld(partitions=4) as world:
         one, two = Member(world, "one"), Member(world, "two")
@@ -270,7 +270,7 @@ def test_a_new_coordinator_expels_nobody(how: str) -> None:
         assert row_of(world).epoch == one.epoch
 
 
-def test_who_is_gone_with_the_old_coordinator_is_out_of_the_new_one_in_time() -> None:
+def test_a_member_that_died_with_the_old_coordinator_expires_on_the_new_one() -> None:
     with CoordinatedWorld(partitions=4) as world:
         one, two = Member(world, "one"), Member(world, "two")
         settle(one, two)
@@ -304,7 +304,7 @@ def test_the_coordinator_dies_while_a_member_joins(delay_ms: float) -> None:
             world.group_replica(broker).machine.check_invariants()
 
 
-def test_a_coordinator_that_was_held_up_expels_nobody() -> None:
+def test_a_coordinator_that_stalled_removes_no_members() -> None:
     """Its members were there all the while: what they sent lies unread before it."""
     with CoordinatedWorld(brokers=1, partitions=4) as world:
         one = Member(world, "one")
@@ -320,7 +320,7 @@ def test_a_coordinator_that_was_held_up_expels_nobody() -> None:
             one.beat()
 
 
-def test_a_full_disk_expels_nobody() -> None:
+def test_a_full_disk_removes_no_members() -> None:
     with CoordinatedWorld(brokers=1, partitions=4) as world:
         one = Member(world, "one")
         settle(one)
@@ -366,7 +366,7 @@ def test_fifty_members_over_five_hundred_partitions() -> None:
 # -- offsets -------------------------------------------------------------------------------------------------
 
 
-def test_offsets_are_committed_by_whoever_holds_the_partition() -> None:
+def test_offsets_are_committed_by_the_owner_of_the_partition() -> None:
     with CoordinatedWorld(partitions=2) as world:
         world.commit(3, partition=1)
         assert world.offsets() == {1: 3}
@@ -413,7 +413,7 @@ def test_a_zombie_commits_nothing_after_a_rebalance() -> None:
 
 
 @pytest.mark.parametrize("how", ["kill", "power"])
-def test_what_was_committed_survives(how: str) -> None:
+def test_committed_offsets_survive_failures(how: str) -> None:
     with CoordinatedWorld(partitions=2) as world:
         for number in range(20):
             world.commit(number)
@@ -429,7 +429,7 @@ def test_what_was_committed_survives(how: str) -> None:
         assert world.offsets() == {0: 19}
 
 
-def test_a_leader_that_was_replaced_tells_no_stale_offsets() -> None:
+def test_a_deposed_coordinator_returns_no_stale_offsets() -> None:
     with CoordinatedWorld() as world:
         world.commit(1)
         old = world.leader_at(world.group_place)
@@ -441,7 +441,7 @@ def test_a_leader_that_was_replaced_tells_no_stale_offsets() -> None:
         assert isinstance(outcome(stale), RaftlogError)
 
 
-def test_offsets_and_groups_that_nobody_needs_are_forgotten() -> None:
+def test_unused_offsets_and_groups_expire() -> None:
     with CoordinatedWorld(config=BrokerConfig(offsets_retention_ms=60_000)) as world:
         world.commit(5)
         world.pass_time(40.0)
@@ -477,7 +477,7 @@ def test_groups_are_listed_and_deleted() -> None:
 # -- the internal topics -------------------------------------------------------------------------------------
 
 
-def test_they_are_made_once_whoever_asks_first() -> None:
+def test_internal_topics_are_created_once_on_first_use() -> None:
     with World(brokers=3) as world:
         connections = [world.dial(broker_id) for broker_id in (0, 1, 2, 0, 1, 2)]
         request = MetadataRequest([GROUPS_TOPIC, TRANSACTIONS_TOPIC])
@@ -492,7 +492,7 @@ def test_they_are_made_once_whoever_asks_first() -> None:
         assert len(ids) == 1
 
 
-def test_they_are_made_while_the_metadata_has_no_leader() -> None:
+def test_internal_topics_are_created_despite_a_metadata_leader_outage() -> None:
     with World(brokers=3) as world:
         victim = world.metadata_leader()
         other = (victim + 1) % 3
@@ -506,7 +506,7 @@ def test_they_are_made_while_the_metadata_has_no_leader() -> None:
 
 
 @pytest.mark.parametrize("name", [GROUPS_TOPIC, TRANSACTIONS_TOPIC, "__metadata"])
-def test_users_do_not_make_or_delete_them(name: str) -> None:
+def test_users_cannot_create_or_delete_internal_topics(name: str) -> None:
     with World(brokers=1) as world:
         connection = world.dial(0)
         with pytest.raises(InvalidTopic):
@@ -515,7 +515,7 @@ def test_users_do_not_make_or_delete_them(name: str) -> None:
             world.call(connection, DeleteTopicRequest(name))
 
 
-def test_users_do_not_write_or_read_them() -> None:
+def test_users_cannot_write_or_read_internal_topics() -> None:
     with CoordinatedWorld() as world:
         place = world.group_place
         connection = world.connection(world.leader_at(place))
@@ -543,7 +543,7 @@ def test_a_group_has_one_coordinator() -> None:
 
 
 @pytest.mark.slow
-def test_their_size_stays_bounded_under_endless_commits() -> None:
+def test_the_groups_topic_stays_bounded_under_endless_commits() -> None:
     segment = 64 << 10
     config = BrokerConfig(internal_partitions=1, internal_segment_bytes=segment)
     with CoordinatedWorld(config=config) as world:
@@ -584,7 +584,7 @@ def test_their_size_stays_bounded_under_endless_commits() -> None:
         world.until(lambda: world.group_replica(victim).machine.offsets != {})
 
 
-def test_a_broker_that_missed_most_of_it_gets_a_snapshot() -> None:
+def test_a_broker_that_is_far_behind_gets_a_snapshot() -> None:
     config = BrokerConfig(internal_partitions=1, internal_segment_bytes=64 << 10)
     with CoordinatedWorld(config=config) as world:
         away = next(broker for broker in range(3) if broker != world.leader_at(world.group_place))

@@ -170,7 +170,7 @@ def test_a_static_member_comes_back_without_a_rebalance() -> None:
     assert "static one" not in world.staged.static.get(GROUP, {})
 
 
-def test_an_absent_static_member_does_not_hold_up_a_rebalance() -> None:
+def test_an_absent_static_member_does_not_block_a_rebalance() -> None:
     world, one, two = static_group()
     one.restart()
     three = KafkaConsumer(world, "three", ("t",))

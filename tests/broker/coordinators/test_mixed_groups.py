@@ -199,7 +199,7 @@ def test_a_group_changes_its_protocol_and_back(assignor: str) -> None:
         assert world.offsets() == {0: 19}
 
 
-def test_a_guest_commits_offsets_of_its_generation_only() -> None:
+def test_a_classic_member_commits_offsets_only_for_its_generation() -> None:
     with ClassicWorld(partitions=PARTITIONS) as world:
         one, native = Classic(world), Native(world)
         native.beat()
@@ -226,7 +226,7 @@ def test_classic_members_that_wait_are_told_to_join_again() -> None:
         settle(one, two, native)
 
 
-def test_a_classic_member_that_has_left_does_not_become_a_guest() -> None:
+def test_a_classic_member_that_has_left_is_not_carried_into_the_converted_group() -> None:
     with ClassicWorld(partitions=2) as world:
         one, two = world.form()
         world.get(lambda classic: classic.leave(GROUP, [MemberName(one.member_id)]))
@@ -250,7 +250,7 @@ def test_the_group_is_classic_when_the_last_other_member_has_expired() -> None:
             native.beat()
 
 
-def test_a_guest_that_does_not_join_again_is_removed() -> None:
+def test_a_classic_member_that_does_not_rejoin_is_removed() -> None:
     with ClassicWorld(partitions=PARTITIONS) as world:
         one, native = Classic(world), Native(world)
         one.join()
@@ -281,7 +281,7 @@ def test_a_mixed_group_survives_its_coordinator() -> None:
         assert not one.is_guest
 
 
-def test_new_partitions_reach_guests() -> None:
+def test_new_partitions_are_assigned_to_classic_members() -> None:
     with ClassicWorld(partitions=PARTITIONS) as world:
         one, native = Classic(world), Native(world)
         native.beat()
@@ -314,7 +314,7 @@ def test_a_static_member_changes_its_protocol() -> None:
             static_heartbeat(world, "newer", "a", first.member_epoch)
 
 
-def test_a_static_guest_restarts() -> None:
+def test_a_static_classic_member_restarts() -> None:
     with ClassicWorld(partitions=PARTITIONS) as world:
         one, native = Classic(world, instance_id="a"), Native(world)
         one.join()
@@ -326,7 +326,7 @@ def test_a_static_guest_restarts() -> None:
         settle(restarted, native)
 
 
-def test_members_that_assign_more_than_partitions_keep_their_group() -> None:
+def test_a_group_whose_assignments_carry_more_than_partitions_is_not_converted() -> None:
     with ClassicWorld(partitions=PARTITIONS) as world:
         one = Classic(world, "stream")
         joined = world.result(one.ask_to_join())

@@ -46,7 +46,7 @@ def test_each_member_gets_all_partitions() -> None:
     assert made.hear("ann", 3) == (3, None)
 
 
-def test_members_of_large_topics_get_parts_that_cover_them() -> None:
+def test_members_of_large_topics_get_subsets_that_cover_all_partitions() -> None:
     made = Coordinator()
     made.hear("ann", 0, "few")
     for member in ("bob", "cid", "dan"):
@@ -73,7 +73,7 @@ def test_epochs_and_sessions() -> None:
     assert made.groups.names(made.now_ms) == []
 
 
-def test_a_group_has_a_limit() -> None:
+def test_group_size_is_limited() -> None:
     made = Coordinator()
     for number in range(MEMBERS_MAX):
         made.hear(f"{number}", 0, "few")

@@ -156,7 +156,7 @@ TestMachine = pytest.mark.slow(Machine.TestCase)
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_long_walks(seed: int) -> None:
+def test_transactions_converge_in_long_random_walks(seed: int) -> None:
     """Thousands of steps that Hypothesis would not take: transactions in dozens, messages that are late by
     several of them."""
     random_ = random.Random(seed)

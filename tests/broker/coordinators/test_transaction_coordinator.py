@@ -131,7 +131,7 @@ def test_mistake_15_finished_transactions_forgotten_so_that_the_retry_of_an_end_
     assert at.end(identity, commit) == following
 
 
-def test_an_end_where_nothing_began_makes_sure_that_nothing_will(at: Coordinated) -> None:
+def test_ending_an_unstarted_transaction_prevents_it_from_starting_later(at: Coordinated) -> None:
     """Its enlistment may be on its way still. To commit nothing, on the other hand, is a mistake: something
     was enlisted, as the producer believes, and it is not there."""
     identity = at.init()
@@ -161,7 +161,7 @@ def test_a_transaction_is_overdue_after_its_timeout_and_no_earlier(at: Coordinat
     assert at.coordinator.overdue(at.state, at.now_ms + 4000) == []
 
 
-def test_a_new_leader_gives_the_whole_timeout_again(at: Coordinated) -> None:
+def test_a_new_leader_restarts_the_transaction_timeout(at: Coordinated) -> None:
     """Its clock may be an hour ahead of the old one's."""
     identity = at.init(timeout_ms=1000)
     at.enlist(identity, P0)
@@ -202,7 +202,7 @@ def test_commit_before_timeout_gives_a_commit(at: Coordinated) -> None:
     assert at.end(identity, commit=True) == following
 
 
-def test_ids_that_nobody_uses_expire_and_open_transactions_do_not(at: Coordinated) -> None:
+def test_unused_transactional_ids_expire_and_open_transactions_do_not(at: Coordinated) -> None:
     identity = at.init()
     at.enlist(identity, P0)
     at.now_ms += 8 * DAY_MS
@@ -233,7 +233,7 @@ def at_the_last_epoch(at: Coordinated) -> Identity:
     return last
 
 
-def test_after_the_last_epoch_comes_another_producer_id(at: Coordinated) -> None:
+def test_exhausting_the_epochs_assigns_a_new_producer_id(at: Coordinated) -> None:
     last = at_the_last_epoch(at)
     with pytest.raises(NeedsProducerId):
         at.coordinator.end(at.state, at.now_ms, "x", last, True)
@@ -257,7 +257,7 @@ def test_a_fence_above_the_last_epoch_still_fits_an_int16(at: Coordinated) -> No
     assert at.init() == Identity(8, 0)
 
 
-def test_in_a_new_history_another_producer_id_comes_next(at: Coordinated) -> None:
+def test_a_new_timeline_assigns_a_new_producer_id(at: Coordinated) -> None:
     """A majority was lost for good: what this survivor does not know of, partitions may. With the next epoch
     of the same producer id, they would take new batches for old ones, acknowledge them and write nothing."""
     at.init()
@@ -275,7 +275,7 @@ def test_in_a_new_history_another_producer_id_comes_next(at: Coordinated) -> Non
     assert at.init() == Identity(9, 1)
 
 
-def test_who_was_ending_when_a_new_history_began_gets_another_producer_id(at: Coordinated) -> None:
+def test_a_producer_that_was_ending_when_a_new_timeline_began_gets_a_new_id(at: Coordinated) -> None:
     """What the new leader writes of the end is of the new history; the producer id is not."""
     first = at.init()
     at.enlist(first, P0)
@@ -285,7 +285,7 @@ def test_who_was_ending_when_a_new_history_began_gets_another_producer_id(at: Co
     assert at.init() == Identity(8, 0)
 
 
-def test_what_was_open_when_data_was_lost_is_only_aborted(at: Coordinated) -> None:
+def test_a_transaction_that_was_open_during_data_loss_can_only_be_aborted(at: Coordinated) -> None:
     """Its producer may live, and does not know that records are gone that were acknowledged."""
     first = at.init()
     at.enlist(first, P0)
@@ -304,7 +304,7 @@ def test_what_was_open_when_data_was_lost_is_only_aborted(at: Coordinated) -> No
     assert at.end(second, commit=True)
 
 
-def test_a_producer_that_recovers_is_not_let_in_after_its_successor(at: Coordinated) -> None:
+def test_a_recovering_producer_is_fenced_by_its_successor(at: Coordinated) -> None:
     first = at.init()
     at.enlist(first, P0)
     with pytest.raises(ConcurrentTransactions):
@@ -338,7 +338,7 @@ def test_settings_are_checked_before_anything_else(at: Coordinated) -> None:
 # -- operators -----------------------------------------------------------------------------------------------
 
 
-def test_an_operator_aborts_what_is_open_and_its_producer_goes_on(at: Coordinated) -> None:
+def test_an_operator_aborts_an_open_transaction_and_its_producer_continues(at: Coordinated) -> None:
     identity = at.init()
     at.enlist(identity, P0)
     at.abort(Cause.OPERATOR)
@@ -381,7 +381,7 @@ def test_a_hanging_transaction_is_aborted_by_an_operator_and_one_in_use_is_not(a
     assert hanging(at.state, "", Identity(99, 3), P0) == Marker(99, 3, 1, False, ANY_TRANSACTION_NUMBER)
 
 
-def test_what_answers_settle_a_marker() -> None:
+def test_which_responses_complete_a_marker() -> None:
     assert is_marker_done(None)
     for error in (ProducerFenced("later"), InvalidTransaction("the other way")):
         assert is_marker_done(error)
@@ -389,7 +389,7 @@ def test_what_answers_settle_a_marker() -> None:
         assert not is_marker_done(error)
 
 
-def test_a_coordinator_that_comes_late_completes_nothing(at: Coordinated) -> None:
+def test_a_stale_coordinator_completes_nothing(at: Coordinated) -> None:
     first = at.init()
     at.enlist(first, P0)
     second = at.end(first, commit=True)

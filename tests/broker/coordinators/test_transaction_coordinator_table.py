@@ -147,7 +147,7 @@ def test_the_end_is_idempotent_and_the_opposite_refused_in_every_state(
 
 @pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
 @pytest.mark.parametrize("scenario", ["empty", "complete commit", "complete abort"])
-def test_of_an_id_that_has_expired_nothing_is_known(scenario: str, commit: bool) -> None:
+def test_an_expired_transactional_id_is_unknown(scenario: str, commit: bool) -> None:
     """The state Dead: who comes back is told, and gets an identity that nobody has had."""
     at, ended = play(scenario)
     present = at.transaction.identity

@@ -100,7 +100,7 @@ class Story:
 
 
 @pytest.mark.parametrize("in_a_row", [False, True])
-def test_the_story_without_a_crash(in_a_row: bool) -> None:
+def test_the_scenario_completes_without_a_crash(in_a_row: bool) -> None:
     story = Story(in_a_row)
     writes = story.run(lambda _: None)
     assert writes > 25

@@ -54,7 +54,7 @@ def test_a_transaction_that_takes_too_long_is_aborted() -> None:
         world.until_true(lambda: world.read() == [b"b"])
 
 
-def test_a_new_coordinator_gives_the_whole_time_again() -> None:
+def test_a_new_coordinator_restarts_the_transaction_timeout() -> None:
     with CoordinatedWorld() as world:
         me = world.init(timeout_ms=15_000)
         world.enlist(me)
@@ -80,7 +80,7 @@ def test_groups_and_transactions_of_topics_with_five_replicas_survive_the_loss_o
         check_committed(world, b"a")
 
 
-def test_an_id_that_nobody_uses_is_forgotten() -> None:
+def test_an_unused_transactional_id_expires() -> None:
     with CoordinatedWorld(config=BrokerConfig(transactional_id_expiry_ms=20_000)) as world:
         world.init()
         place = world.transaction_place
@@ -117,7 +117,7 @@ def test_a_hanging_transaction_is_seen_and_aborted() -> None:
         assert world.read() == [b"behind"]
 
 
-def test_what_hangs_of_a_known_id_is_aborted_once_it_is_over() -> None:
+def test_a_hanging_transaction_of_a_known_id_is_aborted_once_it_has_ended() -> None:
     with CoordinatedWorld() as world:
         me = world.init()
         world.write(me, b"stray")
@@ -150,7 +150,7 @@ def test_a_coordinator_that_cannot_confirm_that_it_leads_aborts_nothing() -> Non
         assert len(world.open_transactions().open) == 1
 
 
-def test_an_operator_hears_when_the_coordinator_is_replaced() -> None:
+def test_an_operator_gets_an_error_when_the_coordinator_is_replaced() -> None:
     with CoordinatedWorld() as world:
         stray = world.call(world.connection(0), InitProducerRequest())[0]
         world.write(ProducerIdentity(stray.producer_id, 0), b"stray")
@@ -172,7 +172,7 @@ def _busy(marker: Marker, done: object) -> None:
     raise Busy("not now")
 
 
-def test_a_topic_that_is_deleted_holds_up_no_transaction() -> None:
+def test_a_deleted_topic_does_not_block_a_transaction() -> None:
     with CoordinatedWorld(partitions=2) as world:
         world.create("doomed")
         me = begun(world)
@@ -196,7 +196,7 @@ def test_a_transaction_is_begun_only_when_the_one_before_has_ended(monkeypatch: 
                 world.answer(world.ask_leader(place, early))
 
 
-def test_transactions_of_many_end_together() -> None:
+def test_transactions_of_many_producers_end_together() -> None:
     with CoordinatedWorld(partitions=2) as world:
         who = {f"id-{number}": world.init(f"id-{number}") for number in range(20)}
         for name, me in who.items():
@@ -229,7 +229,7 @@ def test_the_next_transaction_waits_for_the_end_of_the_one_before() -> None:
         assert world.read() == [b"a"]
 
 
-def test_who_waits_for_an_end_hears_of_the_next_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_waiting_for_an_end_is_told_of_a_leader_change(monkeypatch: pytest.MonkeyPatch) -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
         with monkeypatch.context() as patched:
@@ -248,7 +248,7 @@ def test_who_waits_for_an_end_hears_of_the_next_leader(monkeypatch: pytest.Monke
         check_committed(world, b"a")
 
 
-def test_an_operator_aborts_what_hangs_of_an_id_that_is_forgotten() -> None:
+def test_an_operator_aborts_a_hanging_transaction_of_an_expired_id() -> None:
     """Whoever is asked may be of a lower term than the one that ended the producer's transactions there."""
     with CoordinatedWorld(config=BrokerConfig(transactional_id_expiry_ms=20_000)) as world:
         me = world.init()

@@ -9,7 +9,7 @@ from raftlog.broker.coordinators.transaction_markers import TransactionMarkers
 from raftlog.net.rpc_transactions import MarkerRow, WriteMarkersResponse
 
 
-def test_markers_of_one_turn_share_a_request_for_each_partition_up_to_a_limit():
+def test_markers_of_one_loop_iteration_share_a_request_per_partition_up_to_a_limit():
     requests, written, tasks = [], [], []
 
     async def send_to_broker(broker_id, request, *, timeout):

@@ -66,7 +66,9 @@ def committed_offsets(world: CoordinatedWorld) -> dict[int, int]:
 
 
 @pytest.mark.parametrize("commit", [True, False], ids=["committed", "aborted"])
-def test_what_has_ended_is_below_the_end(world: CoordinatedWorld, commit: bool) -> None:
+def test_the_end_offset_includes_committed_transactions_without_markers(
+    world: CoordinatedWorld, commit: bool
+) -> None:
     me = begun(world)
     assert end(world) == 0
     world.end(me, commit)
@@ -78,7 +80,7 @@ def test_what_has_ended_is_below_the_end(world: CoordinatedWorld, commit: bool) 
     assert [world.read(0), world.read(1)] == ([[b"a"], [b"a"]] if commit else [[], []])
 
 
-def test_what_is_open_is_not(world: CoordinatedWorld) -> None:
+def test_the_end_offset_excludes_open_transactions(world: CoordinatedWorld) -> None:
     """Nor is what was committed behind it, as a reader could not have that."""
     slow, quick = world.init("slow"), world.init("quick")
     for who, name in ((slow, "slow"), (quick, "quick")):
@@ -94,7 +96,7 @@ def test_what_is_open_is_not(world: CoordinatedWorld) -> None:
     assert world.read() == [b"slow", b"quick"]
 
 
-def test_of_many_transactions_all_are_looked_at(
+def test_the_outcomes_of_all_pending_transactions_are_checked(
     world: CoordinatedWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transaction_outcomes, "_TRANSACTIONS_MAX", 2)
@@ -106,7 +108,9 @@ def test_of_many_transactions_all_are_looked_at(
     assert end(world) == 10
 
 
-def test_a_hanging_transaction_holds_up_the_end_and_not_the_answer(world: CoordinatedWorld) -> None:
+def test_a_hanging_transaction_limits_the_end_offset_but_does_not_block_the_response(
+    world: CoordinatedWorld,
+) -> None:
     """All coordinators are certain that it is none of theirs."""
     orphan = batch(b"whose?", producer=77_777, epoch=3, sequence=0, transactional=True)
     world.seek((world.topic_id, 0), ProduceRequest([ProducePartition(world.topic_id, 0)]), (orphan,))
@@ -115,7 +119,7 @@ def test_a_hanging_transaction_holds_up_the_end_and_not_the_answer(world: Coordi
     assert world.loop.time() - began < AT_ONCE_S
 
 
-def test_the_next_coordinator_knows_it_too(world: CoordinatedWorld) -> None:
+def test_a_new_coordinator_also_reports_the_outcome(world: CoordinatedWorld) -> None:
     me = begun(world)
     world.end(me)
     coordinator = world.leader_at(world.transaction_place)
@@ -125,7 +129,7 @@ def test_the_next_coordinator_knows_it_too(world: CoordinatedWorld) -> None:
     assert end(world, 1) == 2
 
 
-def test_a_coordinator_that_is_not_certain_is_asked_again_for_some_seconds(
+def test_an_unconfirmed_coordinator_is_retried_for_a_few_seconds(
     world: CoordinatedWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another one may have led on and committed: nobody is told a wrong end."""
@@ -147,7 +151,7 @@ def test_a_coordinator_that_is_not_certain_is_asked_again_for_some_seconds(
         assert end(world) == 2, "what is decided is certain, whoever says so"
 
 
-def test_brokers_of_an_older_release_cannot_say(
+def test_brokers_of_an_older_release_cannot_report_outcomes(
     world: CoordinatedWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Until they are upgraded the end is where the markers are."""
@@ -163,7 +167,7 @@ def test_brokers_of_an_older_release_cannot_say(
     assert world.loop.time() - began < AT_ONCE_S
 
 
-def test_where_nothing_is_open_nobody_is_asked(
+def test_no_coordinator_is_queried_if_no_transaction_is_open(
     world: CoordinatedWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(TransactionOutcomes, "_fetch_outcomes", None)
@@ -172,7 +176,7 @@ def test_where_nothing_is_open_nobody_is_asked(
     assert end(world) == 1
 
 
-def test_clients_have_no_business_with_that(world: CoordinatedWorld) -> None:
+def test_clients_may_not_send_outcome_requests(world: CoordinatedWorld) -> None:
     request = OutcomesRequest(world.topic_id, 0, [(7, 0)])
     with pytest.raises(RaftlogError, match="a client may not send"):
         world.call(world.dial(0), request)

@@ -162,7 +162,7 @@ def test_leaders_of_partitions_die_while_markers_are_due() -> None:
         check_committed(world, b"a")
 
 
-def test_all_brokers_lose_power_with_a_decision_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_brokers_lose_power_while_a_decision_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
         with monkeypatch.context() as patched:
@@ -201,7 +201,7 @@ def test_a_marker_of_a_replaced_coordinator_is_refused() -> None:
         assert len(world.open_transactions(0).open) == 1, "the next transaction goes on"
 
 
-def test_a_coordinator_that_is_cut_off_decides_nothing() -> None:
+def test_an_isolated_coordinator_decides_nothing() -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
         old = world.leader_at(world.transaction_place)
@@ -231,7 +231,7 @@ def test_mistake_12_enlistment_only_in_memory() -> None:
         assert isinstance(outcome(forgotten), LeadershipLost)
 
 
-def test_a_retry_is_not_answered_with_what_is_only_staged() -> None:
+def test_a_retry_is_not_answered_from_uncommitted_state() -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
         old = world.leader_at(world.transaction_place)
@@ -254,7 +254,7 @@ def test_a_retry_is_not_answered_with_what_is_only_staged() -> None:
 
 
 @pytest.mark.parametrize("where", ["records", "offsets"])
-def test_a_marker_is_not_refused_with_what_is_only_staged(where: str) -> None:
+def test_a_marker_is_not_rejected_based_on_uncommitted_state(where: str) -> None:
     """Whoever sent it takes that for its end, and does not send it to the next leader. The abort that comes
     next ended the committed transaction there, too: positions went back, and records were processed twice."""
     with CoordinatedWorld(partitions=2) as world:
@@ -343,7 +343,7 @@ def test_no_producer_id_is_given_twice() -> None:
         assert len(set(found)) == len(found)
 
 
-def test_many_open_the_same_id_at_once() -> None:
+def test_many_producers_initialize_the_same_transactional_id_at_once() -> None:
     """Each gets an identity of its own, or is told to ask again."""
     with CoordinatedWorld() as world:
         world.init()
@@ -374,7 +374,7 @@ def test_a_reader_waits_for_the_marker() -> None:
         assert (response.partitions[0].last_stable, response.partitions[0].committed) == (3, 3)
 
 
-def test_a_reader_ahead_of_the_last_stable_offset_waits_until_that_has_come_by() -> None:
+def test_a_reader_ahead_of_the_last_stable_offset_waits_for_it_to_catch_up() -> None:
     with CoordinatedWorld() as world:
         me, other = world.init(), world.init("other")
         world.enlist(me)
@@ -450,7 +450,9 @@ def test_the_last_stable_offset_survives_elections_and_replay(how: str) -> None:
 # -- offsets of a group --------------------------------------------------------------------------------------
 
 
-def test_offsets_are_told_as_decided_though_no_marker_has_come(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_offset_fetches_reflect_the_decision_before_the_marker_arrives(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     send = TransactionMarkers.send
     held: list[Callable[[], None]] = []
     with CoordinatedWorld(partitions=2) as world:
@@ -487,7 +489,7 @@ def test_offsets_of_an_aborted_transaction_are_forgotten() -> None:
         assert world.offsets() == {0: 3}
 
 
-def test_what_retention_drops_while_it_is_read_does_not_show_what_was_aborted(
+def test_retention_during_a_read_does_not_expose_aborted_records(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     config = {"segment_bytes": 64 << 10, "retention_ms": 15_000}
@@ -530,7 +532,7 @@ def test_what_retention_drops_while_it_is_read_does_not_show_what_was_aborted(
 
 
 @pytest.mark.slow
-def test_what_coordinators_write_down_stays_bounded_under_endless_transactions() -> None:
+def test_coordinator_logs_stay_bounded_under_endless_transactions() -> None:
     segment = 64 << 10
     config = BrokerConfig(internal_partitions=1, internal_segment_bytes=segment)
     with CoordinatedWorld(config=config) as world:

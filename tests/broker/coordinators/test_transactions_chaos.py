@@ -176,7 +176,7 @@ def check(world: CoordinatedWorld, producers: list[Producer]) -> int:
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2, 24])
-def test_all_or_nothing(seed: int) -> None:
+def test_transactions_are_atomic_under_random_faults(seed: int) -> None:
     rng = random.Random(seed)
     with CoordinatedWorld(partitions=2, seed=seed) as world:
         producers = [Producer(world, f"p{number}", (60_000, 3_000)[number % 2]) for number in range(4)]

@@ -70,7 +70,7 @@ def test_after_each_change_the_assignments_are_those_of_the_metadata() -> None:
         }
 
 
-def test_a_new_topic_costs_nothing_for_the_replicas_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_topic_causes_no_work_for_the_replicas_of_other_topics(monkeypatch: pytest.MonkeyPatch) -> None:
     configured: list[str] = []
     with World(3, partitions=6) as world:
         monkeypatch.setattr(
@@ -80,7 +80,7 @@ def test_a_new_topic_costs_nothing_for_the_replicas_of_others(monkeypatch: pytes
     assert set(configured) <= {"another"}
 
 
-def test_a_new_group_is_led_as_soon_as_its_replicas_are_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_group_elects_a_leader_as_soon_as_its_replicas_exist(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first voter has asked for their votes before."""
     create = ReplicaManager._create
 

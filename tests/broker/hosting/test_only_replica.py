@@ -75,7 +75,7 @@ def check(host: Host, *, least: int) -> None:
 
 
 @pytest.mark.parametrize("is_running", [True, False], ids=["found by a reader", "found at the start"])
-def test_it_is_read_and_written_around_the_damage(is_running: bool) -> None:
+def test_the_partition_is_read_and_written_around_the_damage(is_running: bool) -> None:
     host = filled(21, brokers=1)
     evict(host, 0)
     damage(host, 0, 0.3, 0.8)
@@ -100,7 +100,7 @@ def test_it_is_read_and_written_around_the_damage(is_running: bool) -> None:
 
 @pytest.mark.parametrize("which", [0, 2, -1], ids=["first", "middle", "last"])
 @pytest.mark.parametrize("what", ["file", "header", "end", "all but the header"])
-def test_a_segment_that_is_lost_does_not_take_the_others_along(which: int, what: str) -> None:
+def test_a_lost_segment_does_not_affect_the_other_segments(which: int, what: str) -> None:
     host = filled(22, brokers=1)
     path = paths_of(host, 0)[which]
     host.cluster.kill_broker(0)
@@ -121,7 +121,7 @@ def test_a_segment_that_is_lost_does_not_take_the_others_along(which: int, what:
     host.close()
 
 
-def test_raftlog_recover_keeps_what_is_damaged() -> None:
+def test_raftlog_recover_keeps_a_damaged_replica() -> None:
     """Of three replicas two are lost, and the third is damaged. The first recovery leaves it alone, and after
     the next start it is a replica like any other."""
     host = filled(23)

@@ -152,7 +152,7 @@ def test_two_of_three_are_damaged_at_different_places_and_the_third_is_down() ->
     check_all(host)
 
 
-def test_it_waits_for_a_peer_and_says_for_what() -> None:
+def test_a_damaged_replica_waits_for_a_peer_and_reports_what_it_needs() -> None:
     host = filled(3)
     victim, *others = host.cluster.brokers
     damage(host, victim, 0.5)
@@ -175,7 +175,7 @@ def test_it_waits_for_a_peer_and_says_for_what() -> None:
 # -- rot that is found while the replica runs ----------------------------------------------------------------
 
 
-def test_rot_under_a_consumer_is_repaired_and_never_served() -> None:
+def test_corruption_found_by_a_consumer_is_repaired_and_never_served() -> None:
     host = filled(4)
     leader = host.leader_id
     assert leader is not None
@@ -227,7 +227,7 @@ async def _lend_nothing(request: LogFramesRequest) -> tuple[LogFramesResponse, b
 
 
 @pytest.mark.slow
-def test_what_nobody_has_any_more_does_not_end_the_rest() -> None:
+def test_an_entry_damaged_on_all_replicas_does_not_stop_the_partition() -> None:
     """The same entry is damaged on every replica: one of them leads all the same."""
     host = filled(9)
     old = host.leader_id
@@ -260,7 +260,7 @@ async def _read(replica: PartitionReplica) -> None:
         index = (await log.entries(index, log.last_index + 1, 1 << 16))[-1].index + 1
 
 
-def test_a_follower_far_behind_makes_a_leader_find_its_rot() -> None:
+def test_a_leader_finds_its_corruption_when_it_serves_a_lagging_follower() -> None:
     host = filled(6, cache_bytes_max=0)
     leader = host.leader_id
     assert leader is not None
@@ -280,7 +280,7 @@ def test_a_follower_far_behind_makes_a_leader_find_its_rot() -> None:
     host.close()
 
 
-def test_rot_that_replaying_finds_at_the_start_keeps_the_rest_of_the_broker_going() -> None:
+def test_corruption_found_during_startup_replay_does_not_stop_the_broker() -> None:
     """Recovery trusts the index files; reading the state back finds the damage."""
     host = filled(7)
     victim = host.followers()[0]
@@ -333,7 +333,7 @@ def test_a_leader_with_a_damaged_border_snapshot_gets_it_from_a_peer() -> None:
     host.close()
 
 
-def test_a_border_snapshot_that_nobody_has_is_missed_until_retention_passes_it() -> None:
+def test_a_boundary_snapshot_that_no_replica_has_stays_missing_until_retention_passes_it() -> None:
     """Records below a newer one do not go for its sake (simulator, seed 60048: they went)."""
     host, leader, other, behind = fall_behind(10)
     for broker_id in (leader, other):
@@ -361,7 +361,7 @@ async def _command(leader: PartitionReplica, command: SetLogStart) -> None:
 # -- what cannot be repaired ---------------------------------------------------------------------------------
 
 
-def test_a_replica_whose_missing_entries_are_nowhere_any_more_is_replaced() -> None:
+def test_a_replica_is_replaced_if_no_peer_has_its_missing_entries() -> None:
     host = Host(11)
     host.produce(60)
     host.wait(host.is_equal)
@@ -384,7 +384,7 @@ def test_a_replica_whose_missing_entries_are_nowhere_any_more_is_replaced() -> N
     host.close()
 
 
-def test_a_snapshot_that_does_not_come_is_asked_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_snapshot_request_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     """The others have dropped what the replica lacks. One request that failed was the end of it."""
     lost: list[int] = []
     ask = ReplicaRepair._snapshot_of
@@ -431,7 +431,7 @@ def test_a_crash_in_the_middle_of_a_repair_is_only_a_delay() -> None:
     check_all(host)
 
 
-def test_a_repair_whose_sync_failed_is_done_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_repair_completes_although_its_sync_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The bytes stand there when it is tried again, and nothing is left to do but to open the replica
     (simulator, seed 700400)."""
     host = filled(15)
@@ -476,7 +476,7 @@ def test_a_damaged_replica_of_the_metadata_group_is_repaired_first() -> None:
     check_all(host)
 
 
-def test_a_broker_with_damaged_metadata_and_nobody_to_help_does_not_start() -> None:
+def test_a_broker_with_damaged_metadata_and_no_peers_does_not_start() -> None:
     host = filled(13)
     victim, *others = host.cluster.brokers
     path = host.cluster.brokers[victim].metadata.replica.log.segments[0].path

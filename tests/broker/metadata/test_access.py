@@ -8,7 +8,7 @@ from raftlog.security.users import ANONYMOUS, Client
 from raftlog.state.metadata import MetadataState
 
 
-def test_settings_of_a_newer_release_leave_the_others_in_force() -> None:
+def test_unknown_settings_of_a_newer_release_do_not_disable_the_known_ones() -> None:
     """In a rolling upgrade."""
     image = MetadataState()
     access = AccessControl(lambda: image)

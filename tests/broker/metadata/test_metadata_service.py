@@ -103,7 +103,7 @@ def test_a_topic_that_exists_is_refused_or_accepted_as_it_is(world: World) -> No
     assert (response.created, len(response.topic.partitions)) == (False, 1)
 
 
-def test_of_two_that_create_one_topic_at_once_one_succeeds(world: World) -> None:
+def test_one_of_two_concurrent_creations_of_a_topic_succeeds(world: World) -> None:
     leader = world.metadata_leader()
     tasks = [world.ask(world.dial(leader), create_request("new", 1, 3)) for _ in range(2)]
     world.until(lambda: all(task.done() for task in tasks))
@@ -132,7 +132,7 @@ def test_a_topic_is_not_said_to_exist_before_its_creation_is_committed(world: Wo
     assert [type(outcome(task)) for task in tasks] == [LeadershipLost] * 3
 
 
-def test_a_late_deletion_does_not_take_the_next_topic_of_that_name(world: World) -> None:
+def test_a_late_deletion_does_not_delete_a_recreated_topic(world: World) -> None:
     """Its first attempt was given up on one connection, and arrives when all is over."""
     connection = world.dial(world.metadata_leader())
     topic: CreateTopicResponse = world.call(connection, create_request("again", 1, 1))[0]
@@ -143,7 +143,7 @@ def test_a_late_deletion_does_not_take_the_next_topic_of_that_name(world: World)
         world.call(connection, deletion)
 
 
-def test_a_topic_deleted_and_made_again_is_another_and_empty(world: World) -> None:
+def test_a_recreated_topic_is_a_new_and_empty_topic(world: World) -> None:
     connection = world.dial(world.metadata_leader())
     world.written(world.dial(world.leader()), batch(b"old"))
     before = world.topic_id
@@ -206,7 +206,7 @@ def test_replicas_of_absent_brokers_catch_up(world: World) -> None:
     world.until(lambda: found.leader_broker is not None)
 
 
-def test_a_creation_under_way_when_the_leader_is_cut_off_is_indeterminate(world: World) -> None:
+def test_a_creation_in_flight_when_the_leader_is_isolated_is_indeterminate(world: World) -> None:
     leader = world.metadata_leader()
     connection = world.dial(leader)
     world.isolate(leader)
@@ -244,7 +244,7 @@ def peer(world: World) -> Any:
 
 
 @pytest.mark.parametrize("case", UNKNOWN_COMMANDS)
-def test_a_command_that_nobody_knows_is_a_typed_error(world: World, case: str) -> None:
+def test_an_unknown_command_raises_a_typed_error(world: World, case: str) -> None:
     """And nothing of it reaches the log, where it would halt every replica."""
     connection = peer(world)
     replica = world.broker(world.metadata_leader()).metadata.replica
@@ -295,7 +295,7 @@ def test_a_command_that_cannot_be_carried_out_changes_nothing(world: World, case
     world.until(lambda: all("valid" in each.metadata.image.topics for each in world.cluster.brokers.values()))
 
 
-def test_clients_have_no_commands(world: World) -> None:
+def test_clients_may_not_send_metadata_commands(world: World) -> None:
     connection = world.dial(world.metadata_leader())
     with pytest.raises(ProtocolError, match="a client may not send"):
         world.call(connection, MetadataCommandRequest(), (CODEC.encode(TakeControl()),))
@@ -333,7 +333,7 @@ def test_producer_ids_are_unique_over_brokers_and_restarts(world: World) -> None
     assert len(set(given)) == len(given)
 
 
-def test_a_producer_id_waits_for_nobody_else_and_fails_typed_without_a_leader(world: World) -> None:
+def test_producer_id_requests_are_independent_and_raise_a_typed_error_without_a_leader(world: World) -> None:
     leader = world.metadata_leader()
     follower = (leader + 1) % 3
     connection = world.dial(follower)
@@ -357,7 +357,7 @@ def test_a_transactional_id_is_refused_as_long_as_there_are_no_transactions(worl
 # -- brokers -------------------------------------------------------------------------------------------------
 
 
-def test_the_sixth_broker_learns_and_does_not_vote() -> None:
+def test_the_sixth_broker_is_a_learner_and_does_not_vote() -> None:
     members = [(broker, broker + 1) for broker in range(METADATA_VOTERS_MAX + 2)]
     spec = metadata_spec(members, 7)
     assert (spec.replica_id, spec.conf.voters, spec.conf.learners) == (7, (1, 2, 3, 4, 5), (6, 7))
@@ -369,7 +369,7 @@ def test_the_sixth_broker_learns_and_does_not_vote() -> None:
         assert world.call(world.dial(learner), InitProducerRequest())[0].producer_id >= 0
 
 
-def test_who_only_learns_does_not_forget_a_leader_that_rests() -> None:
+def test_a_learner_does_not_forget_a_quiesced_leader() -> None:
     """It asks for no votes, so nothing woke that leader; and without one its broker had no producer ids."""
     with World(brokers=METADATA_VOTERS_MAX + 1) as world:
         brokers, leader, learner = world.cluster.brokers, world.metadata_leader(), METADATA_VOTERS_MAX
@@ -379,7 +379,7 @@ def test_who_only_learns_does_not_forget_a_leader_that_rests() -> None:
         assert world.call(world.dial(learner), InitProducerRequest())[0].producer_id >= 0
 
 
-def test_who_only_learns_and_is_cut_off_does_not_deny_a_topic() -> None:
+def test_an_isolated_learner_does_not_report_a_topic_as_unknown() -> None:
     """Clients take the word of a broker that knows the metadata's leader: it may not have heard of it."""
     with World(brokers=METADATA_VOTERS_MAX + 1) as world:
         world.isolate(METADATA_VOTERS_MAX)
@@ -387,7 +387,7 @@ def test_who_only_learns_and_is_cut_off_does_not_deny_a_topic() -> None:
         assert metadata(world, METADATA_VOTERS_MAX).metadata_leader == -1
 
 
-def test_a_broker_that_is_gone_is_lost_and_comes_back_alive(world: World) -> None:
+def test_a_broker_is_reported_lost_while_down_and_alive_when_it_returns(world: World) -> None:
     def states(broker: int) -> dict[int, str]:
         return {each.id: each.state for each in broker_rows(world.broker(broker))}
 
@@ -418,7 +418,7 @@ def test_the_status_of_a_broker_shows_its_replicas(world: World) -> None:
     assert status.replicas[0].lagging == [lagging]
 
 
-def test_errors_at_once_do_not_make_a_broker_wait_longer_for_an_answer(
+def test_immediate_errors_do_not_increase_a_brokers_request_timeout(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While there is no leader, the question fails at once, again and again. Then the first leader falls, and

@@ -96,7 +96,7 @@ def test_replicas_and_leaders_are_balanced_within_one(count: int, partitions: in
 
 @settings(max_examples=100, deadline=None)
 @given(brokers=brokers_strategy, partitions=st.integers(1, 20), factor=st.integers(1, 9))
-def test_no_leadership_could_be_handed_over_to_even_it_out(
+def test_no_leadership_transfer_could_improve_the_balance(
     brokers: list[BrokerInfo], partitions: int, factor: int
 ) -> None:
     placement = place_replicas(partitions, min(factor, len(brokers)), brokers)
@@ -158,7 +158,7 @@ def test_replication_factor_above_the_number_of_brokers(factor: int) -> None:
     assert place_replicas(1, 3, one_per_node(3)) == [[1, 2, 3]], "the next valid request succeeds"
 
 
-def test_no_partitions_no_brokers() -> None:
+def test_placement_without_partitions_or_brokers_is_rejected() -> None:
     with pytest.raises(ConfigError, match="at least 1 partition"):
         place_replicas(0, 1, one_per_node(3))
     with pytest.raises(InvalidReplicationFactor, match="1 to 0"):

@@ -33,7 +33,7 @@ def test_a_broker_that_restarts_is_preferred_to_those_that_have_left() -> None:
     assert holders(6, drained=[3, 4, 5], down=[2, 3, 4, 5]) == {0, 1, 2}
 
 
-def test_one_that_drains_and_runs_is_preferred_to_one_that_has_left() -> None:
+def test_a_running_draining_broker_is_preferred_to_one_that_has_left() -> None:
     assert holders(5, drained=[2, 3, 4], down=[3, 4]) == {0, 1, 2}
 
 
@@ -42,6 +42,8 @@ def test_a_minority_may_be_on_a_broker_that_was_drained_for_a_repair() -> None:
 
 
 @pytest.mark.parametrize(("usable", "factor"), [(1, 3), (1, 2), (0, 1), (3, 7), (3, 3), (3, 0)])
-def test_nobody_stands_in_if_half_would_have_left_or_it_is_of_no_use(usable: int, factor: int) -> None:
+def test_no_fallback_broker_is_chosen_if_half_would_have_left_or_it_would_not_help(
+    usable: int, factor: int
+) -> None:
     gone = [BrokerInfo(each, f"node-{each}") for each in (7, 8, 9)]
     assert choose_fallback_brokers(gone, usable, factor, alive=(), draining=(7, 8, 9)) == []

@@ -68,7 +68,7 @@ def test_a_topic_whose_policy_was_stored_under_kafkas_name_changes_as_others_do(
         ({"min.insync.replicas": 3}, "2 of 3 replicas"),
     ],
 )
-def test_what_cannot_change_is_refused_with_the_reason(config: dict[str, Any], reason: str) -> None:
+def test_immutable_settings_are_rejected_with_the_reason(config: dict[str, Any], reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
         changed_config(topic(), config)
 
@@ -127,7 +127,7 @@ def limits(host: Host) -> set[int]:
     return {host.replica(each).batch_bytes_max for each in host.cluster.brokers}
 
 
-def test_replicas_that_run_and_those_that_start_again_take_over_new_settings(host: Host) -> None:
+def test_running_and_restarted_replicas_apply_new_settings(host: Host) -> None:
     host.produce(100)
     assert alter(host, {"max_message_bytes": 2000, "retention_bytes": SEGMENT_BYTES}) == {
         "max_message_bytes": 2000,
@@ -215,7 +215,7 @@ def test_an_open_producer_is_told_when_a_topic_needs_keys(host: Host) -> None:
     assert [record.key for record in host.consume()] == [None, b"k", b"k", None]
 
 
-def test_who_may_not_know_the_newest_settings_removes_nothing(
+def test_a_broker_whose_settings_may_be_stale_applies_no_retention(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The topic may have got a longer retention while this broker was cut off from the metadata group."""
@@ -248,7 +248,7 @@ def test_internal_and_unknown_topics_are_refused(host: Host) -> None:
         ask(host, lambda admin: admin.alter_topic(TOPIC, {}, 30.0))
 
 
-def test_a_cluster_that_is_not_upgraded_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cluster_that_is_not_upgraded_rejects_changes_and_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
     """Brokers of the first release would not run a topic whose settings they do not know."""
     monkeypatch.setattr(MetadataState, "level_max", 1)
     host = Host()
@@ -267,7 +267,7 @@ def test_a_cluster_that_is_not_upgraded_says_so(monkeypatch: pytest.MonkeyPatch)
     host.close()
 
 
-def test_every_setting_says_from_which_level_on_topics_may_have_it() -> None:
+def test_every_setting_declares_its_minimum_feature_level() -> None:
     """A broker does not run a topic with a setting that it does not know. So none can be added to the levels
     at which released brokers run: a new setting has the level that its own release brings."""
     surface = json.loads((ARCHIVES / "surface-176b72e.json").read_text())

@@ -49,7 +49,7 @@ async def told() -> Told:
     return Told()
 
 
-def test_only_partitions_with_news_are_looked_at_again() -> None:
+def test_only_changed_partitions_are_recomputed() -> None:
     """Clients ask for thousands of partitions while they are elected, the oftener the longer it takes."""
     broker = asyncio.run(told())
     expected = [(-1, 0)] * COUNT
@@ -73,7 +73,7 @@ def test_each_change_since_the_last_answer_counts_once() -> None:
     assert broker.asked == 2 * 3
 
 
-def test_a_leader_that_is_lost_is_not_told_any_more() -> None:
+def test_a_lost_leader_is_no_longer_reported() -> None:
     broker = asyncio.run(told())
     broker.elect(7, 1, 1)
     assert broker.rows()[7] == (1, 1)

@@ -26,11 +26,11 @@ def settled(sites, leader=0):
         voters, steps = chosen, steps + 1
 
 
-def test_voters_stay_among_their_equals():
+def test_voters_are_not_replaced_by_equally_good_brokers():
     assert settled([site(each) for each in range(9)]) == ([0, 1, 2, 3, 4], 0)
 
 
-def test_missing_voters_come_from_nodes_that_last_and_from_other_zones():
+def test_new_voters_come_from_stable_nodes_and_other_zones():
     others = [
         site(1, transient=True, zone="b"),
         *(site(each, zone="a") for each in range(2, 7)),
@@ -39,7 +39,7 @@ def test_missing_voters_come_from_nodes_that_last_and_from_other_zones():
     assert choose_voters([site(0, zone="a")], others, 0) == [0, 7, 2, 3, 4]
 
 
-def test_a_voter_that_is_absent_is_worse_than_one_that_may_be_taken_away():
+def test_an_absent_voter_ranks_below_one_on_a_preemptible_node():
     sites = [site(0), site(1, absent=True), site(2), site(3), site(4), site(5, transient=True)]
     assert sorted(settled(sites)[0]) == [0, 2, 3, 4, 5]
 
@@ -50,7 +50,7 @@ def test_two_brokers_of_one_node_do_not_both_vote_and_the_leader_stays():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_among_a_hundred_the_voters_last_and_no_zone_has_a_majority(seed):
+def test_among_a_hundred_brokers_voters_are_on_stable_nodes_and_no_zone_has_a_majority(seed):
     rng = random.Random(seed)
     sites = [site(each, transient=rng.random() < 0.7, zone=rng.choice("abc")) for each in range(100)]
     voters, steps = settled(sites)

@@ -69,7 +69,7 @@ def stall(world: World, broker_id: int, seconds: float) -> None:
     world.cluster.run(begin(), node=broker_name(broker_id))
 
 
-def test_what_goes_in_and_out_is_counted_by_topic() -> None:
+def test_incoming_and_outgoing_traffic_is_counted_by_topic() -> None:
     with World(3) as world:
         leader = world.leader()
         watched = Watched(world, leader)
@@ -91,7 +91,7 @@ def test_what_goes_in_and_out_is_counted_by_topic() -> None:
         assert follower.value(c.PRODUCED_RECORDS, TOPIC) == 0
 
 
-def test_memory_is_that_of_the_process_and_of_the_entries_in_it() -> None:
+def test_memory_metrics_cover_the_process_and_its_cached_entries() -> None:
     with World(1) as world:
         watched, connection = Watched(world, 0), world.dial(0)
         before = watched.value(c.MEMORY, "entries")
@@ -129,7 +129,7 @@ def test_latency_is_from_append_to_commit() -> None:
         assert [each.values for each in watched.samples() if each.metric is c.PRODUCE_SECONDS] == [[]]
 
 
-def test_a_batch_that_is_timed_when_the_leader_goes_is_forgotten() -> None:
+def test_a_latency_sample_is_dropped_when_leadership_is_lost() -> None:
     with World(3) as world:
         leader = world.leader()
         world.isolate(leader)
@@ -143,7 +143,7 @@ def test_a_batch_that_is_timed_when_the_leader_goes_is_forgotten() -> None:
         world.until(lambda: world.committed(leader) == world.committed((leader + 1) % 3))
 
 
-def test_replicas_and_leaders_and_those_that_change() -> None:
+def test_replicas_leaders_and_leader_changes_are_counted() -> None:
     with World(3, partitions=4) as world:
         for partition in range(4):
             world.leader(partition)
@@ -177,7 +177,7 @@ def test_a_drained_broker_has_a_replica_as_long_as_it_votes_on_the_metadata() ->
         assert drained[0] not in world.broker(drained[0]).metadata.replica.voting_brokers
 
 
-def test_under_replicated_and_without_a_leader() -> None:
+def test_under_replicated_and_leaderless_partitions_are_counted() -> None:
     with World(3) as world:
         leader = world.leader()
         connection = world.dial(leader)
@@ -199,7 +199,7 @@ def test_under_replicated_and_without_a_leader() -> None:
         assert survivor.value(c.OUT_OF_SERVICE) == 0
 
 
-def test_a_follower_that_does_not_get_on_is_missing_though_it_is_up() -> None:
+def test_a_stalled_follower_counts_as_missing_although_it_is_up() -> None:
     with World(3) as world:
         leader = world.leader()
         connection, watched = world.dial(leader), Watched(world, leader)
@@ -211,7 +211,7 @@ def test_a_follower_that_does_not_get_on_is_missing_though_it_is_up() -> None:
         assert watched.value(c.UNDER_REPLICATED) == 0
 
 
-def test_what_waits_is_seen_while_it_waits() -> None:
+def test_pending_work_is_visible_while_it_waits() -> None:
     with World(1) as world:
         watched, connection = Watched(world, 0), world.dial(0)
         assert watched.value(c.JOURNAL_AGE) == 0
@@ -232,7 +232,7 @@ def test_what_waits_is_seen_while_it_waits() -> None:
         assert watched.value(c.JOURNAL_BYTES) == watched.value(c.REQUEST_BYTES) == 0
 
 
-def test_a_disk_that_hangs_does_not_hold_up_the_metrics() -> None:
+def test_a_hanging_disk_does_not_block_metrics() -> None:
     with World(1) as world:
         watched, connection = Watched(world, 0), world.dial(0)
         stall(world, 0, 20)
@@ -276,7 +276,7 @@ def test_a_new_coordinator_counts_nothing_twice() -> None:
         assert watched.value(c.TRANSACTIONS, "committed") == 1
 
 
-def test_lag_is_the_end_less_what_is_committed() -> None:
+def test_lag_is_the_end_offset_minus_the_committed_offset() -> None:
     with CoordinatedWorld(partitions=2) as world:
         for partition in range(2):
             leader = world.dial(world.leader(partition))
@@ -294,7 +294,7 @@ def test_lag_is_the_end_less_what_is_committed() -> None:
         assert other.values(c.GROUP_LAG, refresh=True) == {}, "only the coordinator says so"
 
 
-def test_a_group_is_behind_where_it_has_committed_nothing() -> None:
+def test_lag_includes_partitions_without_a_committed_offset() -> None:
     with CoordinatedWorld(partitions=2) as world:
         for partition in range(2):
             world.written(world.dial(world.leader(partition)), batch(*[b"x"] * 10), partition)
@@ -306,7 +306,7 @@ def test_a_group_is_behind_where_it_has_committed_nothing() -> None:
         assert Sample(c.CONSUMED_RECORDS, (1,), (GROUP, TOPIC)) in watched.samples(refresh=True)
 
 
-def test_lag_of_partitions_that_are_elsewhere_is_asked_for() -> None:
+def test_lag_of_partitions_on_other_brokers_is_fetched_from_them() -> None:
     """Five brokers, partitions on one of them: the group's coordinator has no replica of some."""
     with CoordinatedWorld(5, partitions=5, replication=1) as world:
         for partition in range(5):
@@ -323,7 +323,7 @@ def test_lag_of_partitions_that_are_elsewhere_is_asked_for() -> None:
         wait(world, lambda: len(watched.values(c.GROUP_LAG, refresh=True)) == 5 - len(gone))
 
 
-def test_too_many_series_are_added_up() -> None:
+def test_series_above_the_limit_are_aggregated() -> None:
     with CoordinatedWorld(partitions=4) as world:
         for partition in range(4):
             world.written(world.dial(world.leader(partition)), batch(b"x", b"y"), partition)
@@ -381,7 +381,7 @@ def test_every_metric_of_the_catalogue_is_sampled_and_no_other() -> None:
         assert found == set(BROKER_METRICS)
 
 
-def test_a_broker_tells_its_totals_with_its_status() -> None:
+def test_a_broker_reports_its_totals_in_its_status() -> None:
     with World(1) as world:
         connection = world.dial(0)
         world.written(connection, batch(b"a", b"b"))
@@ -391,7 +391,7 @@ def test_a_broker_tells_its_totals_with_its_status() -> None:
         world.call(connection, MetadataRequest())
 
 
-def test_what_is_worth_waking_for_is_logged_with_its_fields(caplog: pytest.LogCaptureFixture) -> None:
+def test_alert_worthy_events_are_logged_with_their_fields(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO, "raftlog"), World(3) as world:
         leader = world.leader()
         world.isolate(leader)

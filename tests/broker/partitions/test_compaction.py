@@ -112,7 +112,7 @@ def test_removed_records_do_not_count_again_until_the_log_is_dropped() -> None:
 
 
 @pytest.mark.slow
-def test_a_quiet_partition_is_compacted_when_a_record_is_old_enough() -> None:
+def test_an_idle_partition_is_compacted_when_a_record_is_old_enough() -> None:
     """Its only segment ends by age, on all replicas, and no record comes after."""
     host = Compacted(11, max_compaction_lag_ms=120_000, delete_retention_ms=0)
     host.put(5, keys=2)
@@ -129,7 +129,7 @@ def test_a_quiet_partition_is_compacted_when_a_record_is_old_enough() -> None:
 
 
 @pytest.mark.slow
-def test_a_follower_too_far_behind_gets_volumes_before_its_log_begins_behind_them() -> None:
+def test_a_lagging_follower_gets_volumes_before_its_log_start_moves_past_them() -> None:
     host = Compacted(2)
     host.put(10)
     victim = host.followers()[0]
@@ -202,7 +202,7 @@ async def never(*_: object) -> bool:
 
 
 @pytest.mark.slow
-def test_tombstones_stay_until_every_reader_has_got_through() -> None:
+def test_tombstones_stay_until_every_reader_has_passed_them() -> None:
     host = Compacted(4, delete_retention_ms=60_000)
     host.put(5)
     host.send([(b"3", None), (b"4", None)])
@@ -222,7 +222,7 @@ def test_tombstones_stay_until_every_reader_has_got_through() -> None:
 
 
 @pytest.mark.slow
-def test_volumes_that_were_replaced_before_a_follower_read_them_leave_its_disk() -> None:
+def test_volumes_replaced_before_a_follower_read_them_are_removed_from_its_disk() -> None:
     host = Compacted(9)
     follower = host.replica(host.followers()[0])
     replace = follower.log.volumes.replace
@@ -363,7 +363,7 @@ def test_a_new_replica_gets_volumes_and_damaged_ones_are_restored() -> None:
 
 
 @pytest.mark.slow
-def test_a_time_leads_to_a_record_in_a_volume() -> None:
+def test_a_timestamp_lookup_finds_a_record_in_a_volume() -> None:
     host = Compacted(7)
     host.put(10)
     host.loop.run_for(100.0)
@@ -378,7 +378,7 @@ def test_a_time_leads_to_a_record_in_a_volume() -> None:
 
 
 @pytest.mark.slow
-def test_a_damaged_log_that_the_others_have_compacted() -> None:
+def test_a_damaged_log_is_restored_from_peers_that_have_compacted_it() -> None:
     """The frames that it lacks are nowhere any more. It begins behind a peer's snapshot, and gets volumes."""
     host = Compacted(8)
     host.put(5)

@@ -57,25 +57,27 @@ THREE = ((0, 100, 1000), (10, 100, 2000), (20, 50, 3000))
         (10**9, 50, 2001, 20),
     ],
 )
-def test_what_may_go(ms: int | None, size: int | None, now: int, start: int | None) -> None:
+def test_retention_selects_the_expired_segments(
+    ms: int | None, size: int | None, now: int, start: int | None
+) -> None:
     old = None if ms is None else now - ms
     assert Retention(ms, size).start_offset(segments(*THREE), old) == start
 
 
-def test_what_is_not_sealed_stays_and_all_behind_it() -> None:
+def test_an_unsealed_segment_and_all_later_ones_are_kept() -> None:
     rows = segments(*THREE)
     rows[0].sealed = False
     assert Retention(0, 0).start_offset(rows, 1 << 50) is None
     assert Retention(0, 0).start_offset(rows[:1], 1 << 50) is None
 
 
-def test_segments_below_an_offset() -> None:
+def test_segments_below_an_offset_can_be_dropped() -> None:
     rows = segments(*THREE)
     assert [last_index_below(rows, offset) for offset in (0, 9, 10, 19, 20, 99)] == [0, 0, 10, 10, 20, 20]
     assert Retention.of(TopicConfig(retention_ms=-1, retention_bytes=5)) == Retention(None, 5)
 
 
-def test_by_size_on_every_replica() -> None:
+def test_retention_by_size_applies_on_every_replica() -> None:
     host = Host(3, topic={"retention_bytes": 2 * SEGMENT_BYTES})
     host.produce(100)
     host.loop.run_for(30.0)
@@ -107,7 +109,7 @@ def test_by_size_on_every_replica() -> None:
 
 
 @pytest.mark.slow
-def test_by_age_in_leader_time_never_by_the_records_own() -> None:
+def test_retention_by_age_uses_log_time_and_not_record_timestamps() -> None:
     host = Host(4, topic={"retention_ms": int(MINUTE_S * 1000)})
 
     async def produce_ancient() -> None:
@@ -143,7 +145,7 @@ def test_by_age_in_leader_time_never_by_the_records_own() -> None:
 
 
 @pytest.mark.slow
-def test_a_segment_ends_by_the_age_of_its_first_record() -> None:
+def test_a_segment_is_rolled_by_the_age_of_its_first_record() -> None:
     host = Host(11, topic={"segment_ms": int(10 * MINUTE_S * 1000), "retention_bytes": 1 << 30})
     for _ in range(3):
         host.produce(1)
@@ -161,7 +163,7 @@ def test_a_segment_ends_by_the_age_of_its_first_record() -> None:
     host.close()
 
 
-def test_a_follower_that_slept_through_it_gets_a_snapshot() -> None:
+def test_a_follower_that_was_down_during_retention_gets_a_snapshot() -> None:
     host = Host(5, topic={"retention_bytes": SEGMENT_BYTES})
     host.produce(30)
     victim = host.followers()[0]

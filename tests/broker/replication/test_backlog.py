@@ -25,11 +25,11 @@ def busy() -> Busy:
     return Busy()
 
 
-def test_a_broker_with_nothing_to_do_has_dealt_with_everything(busy: Busy) -> None:
+def test_an_idle_broker_reports_no_backlog(busy: Busy) -> None:
     assert [busy.backlog.handled_until_ms(now) for now in (100, 200, 5000)] == [100, 200, 5000]
 
 
-def test_a_moment_is_over_when_its_replicas_were_processed_and_synced_and_their_answers_sent(
+def test_messages_count_as_handled_once_processed_synced_and_answered(
     busy: Busy,
 ) -> None:
     assert busy.backlog.handled_until_ms(100) == 100

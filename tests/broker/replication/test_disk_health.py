@@ -33,7 +33,7 @@ def write(host: Host, *, size: int = 0) -> list[RaftlogError | None]:
     return outcomes
 
 
-def test_a_leader_whose_disk_stalls_hands_over_and_does_not_come_back_while_it_stalls() -> None:
+def test_a_leader_with_a_stalled_disk_transfers_leadership_until_the_stall_ends() -> None:
     host = Host(11)
     host.produce(3)
     old = host.leader_id
@@ -80,7 +80,7 @@ def test_a_short_stall_changes_nothing() -> None:
     host.close()
 
 
-def test_a_leader_alone_stays_however_long_its_disk_stalls() -> None:
+def test_a_sole_replica_stays_leader_however_long_its_disk_stalls() -> None:
     host = Host(13, brokers=1)
     host.produce(3)
     term = host.leader.node.term
@@ -95,7 +95,7 @@ def test_a_leader_alone_stays_however_long_its_disk_stalls() -> None:
     host.close()
 
 
-def test_full_disks_are_no_stall_reads_go_on() -> None:
+def test_a_full_disk_is_not_a_stall_and_reads_continue() -> None:
     host = Host(14)
     host.produce(3)
     old, term = host.leader_id, host.leader.node.term
@@ -158,7 +158,7 @@ def check_out_of_service(host: Host, victim: int, what: str) -> None:
     assert host.find(victim) is None
 
 
-def test_a_damaged_replica_that_nobody_can_repair_is_shown_and_never_votes(
+def test_an_unrepairable_replica_is_reported_and_never_votes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ReplicaRepair, "serve_log_frames", lend_nothing)

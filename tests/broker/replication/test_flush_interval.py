@@ -143,7 +143,7 @@ def crash_and_cut(
         (notice_lost_file_system, False),
     ],
 )
-def test_after_a_crash_it_does_not_vote_until_a_leader_has_cured_it(
+def test_a_crashed_replica_does_not_vote_until_it_has_caught_up_with_a_leader(
     crash: Callable[[Host, int], None], unclean: bool
 ) -> None:
     host = loose_host(4, unclean_leader_election=unclean)
@@ -169,7 +169,7 @@ def test_after_a_crash_it_does_not_vote_until_a_leader_has_cured_it(
     host.close()
 
 
-def test_without_the_flag_records_would_be_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_would_be_lost_without_the_amnesiac_flag(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftlog.raft.amnesia.is_amnesiac", lambda *_: False)
     host = loose_host(4)
     with pytest.raises(Violation, match="leader completeness"):
@@ -177,7 +177,7 @@ def test_without_the_flag_records_would_be_lost(monkeypatch: pytest.MonkeyPatch)
     host.close()
 
 
-def test_killed_before_it_was_cured_it_still_does_not_vote() -> None:
+def test_an_amnesiac_replica_killed_before_it_caught_up_still_does_not_vote() -> None:
     host = loose_host(5)
     _, forgetful, _ = crash_and_cut(host)
     host.loop.run_for(1.0)
@@ -202,7 +202,7 @@ def blackout(host: Host) -> None:
         host.cluster.start_broker(broker_id)
 
 
-def test_after_a_blackout_nobody_leads() -> None:
+def test_no_leader_is_elected_after_a_blackout() -> None:
     host = loose_host(6)
     host.produce(5)
     blackout(host)
@@ -213,7 +213,7 @@ def test_after_a_blackout_nobody_leads() -> None:
     host.close()
 
 
-def test_after_a_blackout_nobody_leads_even_if_nothing_was_lost() -> None:
+def test_no_leader_is_elected_after_a_blackout_even_if_nothing_was_lost() -> None:
     """A replica knows that the machine went down, not what that took. Who had the topic made said that it
     shall wait then."""
     host = loose_host(9)
@@ -227,7 +227,7 @@ def test_after_a_blackout_nobody_leads_even_if_nothing_was_lost() -> None:
     host.close()
 
 
-def test_unless_the_topic_says_that_it_may_lose_its_last_interval() -> None:
+def test_a_leader_is_elected_after_a_blackout_if_the_topic_allows_data_loss() -> None:
     host = loose_host(6, unclean_leader_election=True)
     host.produce(5)
     expect_losses(host)
@@ -253,7 +253,7 @@ def test_what_was_synced_survives_a_blackout() -> None:
 
 
 @pytest.mark.parametrize("brokers", [1, 2])
-def test_few_replicas_go_on_by_themselves(brokers: int) -> None:
+def test_groups_of_one_or_two_replicas_recover_automatically(brokers: int) -> None:
     host = loose_host(8, brokers=brokers)
     host.produce(3)
     leader = host.leader_id
@@ -269,7 +269,7 @@ def test_few_replicas_go_on_by_themselves(brokers: int) -> None:
     host.close()
 
 
-def test_a_leader_takes_back_what_the_former_incarnation_acknowledged(
+def test_a_leader_discards_acknowledgements_of_a_followers_former_incarnation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     calls: list[tuple[int, bool]] = []
@@ -323,7 +323,7 @@ def test_an_internal_topic_is_always_synced() -> None:
     assert check_topic("t", 1, {"flush": "interval"}) == {"flush": "interval"}
 
 
-def test_a_cured_replica_that_leads_before_it_has_applied_anything_leaves_no_gap() -> None:
+def test_a_caught_up_replica_that_leads_before_applying_anything_leaves_no_offset_gap() -> None:
     """Nothing was lost, and the offsets jumped by 2**37."""
     host = loose_host(4)
     _, forgetful, _ = crash_and_cut(host)

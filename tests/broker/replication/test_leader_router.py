@@ -84,12 +84,12 @@ def brokers():
 
 
 @pytest.mark.parametrize("leader", [0, 2])
-def test_the_known_leader_is_asked_here_or_elsewhere(brokers, leader):
+def test_requests_go_to_the_known_leader_locally_or_remotely(brokers, leader):
     brokers.leaders.learn(*LOG, 1, leader)
     assert brokers.send_to_leader() == [leader]
 
 
-def test_a_named_leader_is_asked_at_once_and_remembered(brokers):
+def test_a_leader_hint_is_followed_immediately_and_cached(brokers):
     brokers.errors[1] = not_leader(3)
     began = brokers.loop.time()
     assert brokers.send_to_leader(retry_for_s=0) == [1, 3]
@@ -97,7 +97,7 @@ def test_a_named_leader_is_asked_at_once_and_remembered(brokers):
     assert brokers.send_to_leader() == [3]
 
 
-def test_members_are_tried_in_turn_and_who_answers_is_asked_first_from_then_on(brokers):
+def test_members_are_tried_in_order_and_the_one_that_responds_is_cached(brokers):
     brokers.leaders.learn(*LOG, 1, 2)
     brokers.errors = {2: ConnectionLost("down"), 3: not_leader()}
     assert brokers.send_to_leader() == [2, 3, 1]
@@ -106,7 +106,7 @@ def test_members_are_tried_in_turn_and_who_answers_is_asked_first_from_then_on(b
 
 
 @pytest.mark.parametrize(("term", "first"), [(1, 3), (2, 2), (3, 2)])
-def test_news_of_a_leader_end_the_search_unless_they_are_old(brokers, term, first):
+def test_a_leader_update_ends_the_search_unless_it_is_stale(brokers, term, first):
     brokers.leaders.learn(*LOG, 2, 2)
     brokers.router.report_failure(LOG, 2, ConnectionLost("down"))
     brokers.leaders.learn(*LOG, term, 2)
@@ -119,7 +119,7 @@ def test_a_late_failure_does_not_hide_the_next_leader(brokers):
     assert brokers.send_to_leader() == [1, 3]
 
 
-def test_brokers_that_name_each_other_are_asked_with_pauses_until_the_deadline(brokers):
+def test_circular_leader_hints_are_retried_with_backoff_until_the_deadline(brokers):
     brokers.errors = {1: not_leader(2), 2: not_leader(1)}
     with pytest.raises(NotLeader):
         brokers.send_to_leader(retry_for_s=1.0, backoff_s=0.3)
@@ -134,7 +134,7 @@ def test_a_busy_leader_is_asked_again(brokers):
 
 
 @pytest.mark.parametrize("error", [LeadershipLost("perhaps done"), ConfigError("never")])
-def test_what_may_have_happened_or_is_refused_is_not_repeated(brokers, error):
+def test_indeterminate_or_rejected_requests_are_not_retried(brokers, error):
     brokers.errors[1] = error
     with pytest.raises(type(error)):
         brokers.send_to_leader()
@@ -146,13 +146,13 @@ def test_a_caller_may_allow_that_its_request_is_carried_out_twice(brokers):
     assert brokers.send_to_leader(should_retry=is_retriable) == [1, 2]
 
 
-def test_the_own_replica_is_asked_who_leads_the_metadata(brokers):
+def test_the_local_replica_is_used_to_find_the_metadata_leader(brokers):
     brokers.leaders.learn(*METADATA_LOG, 1, 1)
     brokers.errors = {1: ConnectionLost("down"), 0: not_leader(3)}
     assert brokers.send_to_leader(METADATA_LOG) == [1, 0, 3]
 
 
-def test_nobody_is_asked_for_a_deleted_log(brokers):
+def test_no_request_is_sent_for_a_deleted_log(brokers):
     brokers.leaders.forget_deleted([LOG[0]])
     brokers.router.report_failure(LOG, 1, not_leader(2))
     brokers.topics.clear()
@@ -195,7 +195,7 @@ def test_connecting_and_calling_share_one_timeout(brokers):
     assert brokers.loop.time() - began == pytest.approx(1.0, abs=0.05)
 
 
-def test_a_replica_that_has_lost_its_leader_is_asked_itself_until_it_knows_one():
+def test_a_local_replica_without_a_leader_is_polled_until_it_knows_one():
     """The former leader may be silent, and a request would wait there for its whole timeout."""
     with World(3) as world:
         leader = world.leader()

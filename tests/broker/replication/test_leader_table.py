@@ -13,7 +13,7 @@ from tests.broker.broker_kit import World
 ONE, TWO = b"1" * 16, b"2" * 16
 
 
-def test_news_are_collected_and_told_once() -> None:
+def test_leader_changes_are_batched_and_sent_once() -> None:
     loop, sent = SimLoop(1), list[Addresses]()
 
     async def lead() -> None:

@@ -95,7 +95,7 @@ def led_by(world: World, broker_id: int) -> set[str]:
 # -- what rest costs -----------------------------------------------------------------------------------------
 
 
-def test_idle_partitions_send_nothing_and_brokers_only_beat(
+def test_idle_partitions_send_nothing_and_only_brokers_heartbeat(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = terms(world)
@@ -119,14 +119,14 @@ def test_idle_partitions_need_no_housekeeping(world: World, monkeypatch: pytest.
     assert kept == []
 
 
-def test_with_quiet_switched_off_every_group_speaks_for_itself() -> None:
+def test_without_quiescence_every_group_sends_its_own_heartbeats() -> None:
     with World(3, partitions=2, replication=3, config=BrokerConfig(quiet_after_ms=0)) as world:
         world.leader()
         world.loop.run_for(5.0)
         assert [broker.liveness.awake for broker in world.cluster.brokers.values()] == [3, 3, 3]
 
 
-def test_a_record_to_a_quiet_partition_is_not_kept_waiting(world: World) -> None:
+def test_a_write_to_a_quiesced_partition_is_not_delayed(world: World) -> None:
     world.loop.run_for(20.0)
     leader = world.leader()
     connection = world.dial(leader)
@@ -153,9 +153,7 @@ def test_a_killed_leader_is_replaced_at_once(world: World) -> None:
 
 
 @pytest.mark.parametrize("how", ["power", "isolated", "paused"])
-def test_a_leader_gone_without_a_word_is_replaced_within_two_election_timeouts(
-    world: World, how: str
-) -> None:
+def test_a_silently_failed_leader_is_replaced_within_two_election_timeouts(world: World, how: str) -> None:
     world.loop.run_for(10.0)
     dead = world.leader()
     names = led_by(world, dead)
@@ -178,7 +176,7 @@ def test_a_leader_gone_without_a_word_is_replaced_within_two_election_timeouts(
     assert len(leaders(world)) == PARTITIONS + 1
 
 
-def test_brokers_that_were_held_up_disturb_nobody(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_brokers_that_stalled_cause_no_elections(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """What the others said meanwhile lies unread before them."""
     before = terms(world)
     sent = count_sent(world, monkeypatch)
@@ -192,7 +190,7 @@ def test_brokers_that_were_held_up_disturb_nobody(world: World, monkeypatch: pyt
     assert not sent["RaftMessages"], "nobody woke"
 
 
-def test_who_hears_nothing_is_not_waited_for(world: World) -> None:
+def test_a_broker_that_receives_nothing_is_not_waited_for(world: World) -> None:
     """Its heartbeats come, and it is not busy: it will never answer. A replica there that cannot campaign
     would be waited for without end."""
     deaf, other = broker_name(0), world.broker(1)
@@ -203,7 +201,7 @@ def test_who_hears_nothing_is_not_waited_for(world: World) -> None:
     assert other.liveness.answered_ms(0) >= other.now_ms() - 2 * other.config.election_timeout_ms
 
 
-def test_who_is_busy_is_waited_for(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_busy_broker_is_waited_for(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """It has not yet dealt with what came, and says so."""
     busy, other = world.broker(0), world.broker(1)
     handled_until_ms = busy.now_ms()
@@ -258,7 +256,7 @@ def test_a_deleted_replica_is_not_out_of_service(world: World) -> None:
     world.until(lambda: not broker.retired)
 
 
-def test_a_leader_that_comes_back_before_it_was_missed_is_not_believed_in(
+def test_a_leader_that_restarts_before_a_timeout_is_no_longer_treated_as_leader(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody notices that the connections broke; only its new incarnation is heard."""
@@ -279,7 +277,9 @@ def test_a_leader_that_comes_back_before_it_was_missed_is_not_believed_in(
     rest(world)
 
 
-def test_no_leader_rests_whose_follower_was_never_heard(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_leader_does_not_quiesce_if_a_followers_broker_never_sent_heartbeats(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A broker of an older release does not beat: groups with members there go on as they always did."""
     tell = Peers.tell
 
@@ -310,7 +310,7 @@ def test_no_leader_rests_whose_follower_was_never_heard(monkeypatch: pytest.Monk
 # -- what is heard -------------------------------------------------------------------------------------------
 
 
-def test_a_client_cannot_beat_for_a_broker(world: World) -> None:
+def test_a_client_cannot_send_heartbeats_for_a_broker(world: World) -> None:
     connection = world.dial(0)
     world.tell(connection, BrokerHeartbeat([1, 2, 3]))
     world.until(lambda: connection.closed)
@@ -319,7 +319,7 @@ def test_a_client_cannot_beat_for_a_broker(world: World) -> None:
     assert terms(world) == before
 
 
-def test_the_word_of_an_older_incarnation_counts_no_more(world: World) -> None:
+def test_heartbeats_of_an_older_incarnation_are_ignored(world: World) -> None:
     pulse = world.broker(0).liveness
 
     async def hear() -> None:
@@ -334,7 +334,7 @@ def test_the_word_of_an_older_incarnation_counts_no_more(world: World) -> None:
     assert world.broker(0).now_ms() - heard.at_ms >= 499
 
 
-def test_a_broker_beats_before_all_its_replicas_are_open(
+def test_a_broker_sends_heartbeats_before_all_its_replicas_are_open(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first ones may lead by then, and their followers would campaign (found by seed 9000106)."""
@@ -353,7 +353,7 @@ def test_a_broker_beats_before_all_its_replicas_are_open(
     assert heard == [True]
 
 
-def test_a_closed_broker_beats_no_more(world: World) -> None:
+def test_a_closed_broker_sends_no_heartbeats(world: World) -> None:
     broker = world.broker(2)
     world.cluster.run(broker.close(), node=broker_name(2))
     assert broker.liveness._timer is not None

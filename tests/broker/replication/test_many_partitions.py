@@ -53,7 +53,7 @@ class Wide(Host):
         return len(level) == self.partitions
 
 
-def test_what_many_partitions_have_for_it_comes_in_frames_that_it_takes(
+def test_catch_up_traffic_of_many_partitions_respects_the_frame_size_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """All in one, it took the frame for garbage, closed the connection, and got it again."""
@@ -66,7 +66,7 @@ def test_what_many_partitions_have_for_it_comes_in_frames_that_it_takes(
     host.close()
 
 
-def test_what_is_on_its_way_is_not_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entries_in_flight_are_not_resent(monkeypatch: pytest.MonkeyPatch) -> None:
     """It was with every heartbeat: over a slow link the leader's memory filled up."""
     monkeypatch.setattr(network, "WINDOWS", (64 << 10,))
     most = 0

@@ -74,13 +74,13 @@ def as_plain(message: t.Message) -> Any:
     return message
 
 
-def test_the_strategies_know_every_message() -> None:
+def test_the_hypothesis_strategies_cover_every_message_type() -> None:
     made = {strategy.wrapped_strategy.target for strategy in FLAT}
     assert made | {t.AppendRequest} == set(t.Message.__args__)
 
 
 @given(st.lists(MESSAGES, max_size=6))
-def test_what_is_sent_is_what_arrives(messages: list[t.Message]) -> None:
+def test_messages_round_trip(messages: list[t.Message]) -> None:
     header, payload = travel(messages)
     found = decode_messages(header, memoryview(payload))
     assert list(map(as_plain, found)) == list(map(as_plain, messages))
@@ -110,7 +110,7 @@ def test_large_entries_arrive_as_views_of_what_was_received(size: int) -> None:
         )
 
 
-def test_a_small_entry_does_not_keep_in_memory_what_came_with_it() -> None:
+def test_a_small_entry_does_not_keep_its_receive_buffer_alive() -> None:
     small, large = (
         t.AppendRequest(2, 1, 1, 0, 0, 0, 0, (t.Entry.create(0, FrameKind.BATCH, 1, 1, 0, bytes(size)),))
         for size in (100, 1 << 20)
@@ -154,7 +154,7 @@ anything = st.sampled_from([*NUMBERS, None, False, True, "", "é", b"", b"x", []
     announced=st.sampled_from([0, 0, 0, 0, 1, -1, 2**63]),
     damage=st.lists(st.tuples(st.integers(0, 200), st.integers(0, 255)), max_size=2),
 )
-def test_rubbish_is_refused_or_well_formed(
+def test_corrupted_messages_are_rejected_or_decode_to_valid_ones(
     chosen: list[t.Message],
     changes: list[tuple[int, int, list[Any]]],
     announced: int,
@@ -241,7 +241,7 @@ def test_hostile_input_is_a_protocol_error(case: str) -> None:
         decode_messages(RaftMessages(messages, lengths), memoryview(payload))
 
 
-def test_fields_of_a_later_release_are_passed_over() -> None:
+def test_fields_of_a_later_release_are_ignored() -> None:
     """New fields are added at the end: a rolling upgrade sends them to this release."""
     sent = t.Heartbeat(1, 2, 3, 4, 5)
     row = [*msgspec.to_builtins(sent), "new", 7]

@@ -132,7 +132,7 @@ async def send(member: Member, *messages: Any, to: int = 1) -> None:
     member.peers.flush()
 
 
-def test_one_that_is_told_introduces_itself_and_both_sides_connect(links: Links) -> None:
+def test_a_broker_that_learns_of_a_peer_introduces_itself_and_both_sides_connect(links: Links) -> None:
     zero, one = links.members[0], links.members[1]
     links.loop.run_until(links.both_up, 5.0)
     assert (zero.heard, one.heard) == (["up 1"], ["up 0"])
@@ -151,7 +151,7 @@ def test_the_newest_incarnation_wins(links: Links) -> None:
     assert links.members[0].learned == learned
 
 
-def test_a_stranger_is_connected_for_a_request_and_left_when_none_has_followed(links):
+def test_an_on_demand_connection_is_opened_for_a_request_and_closed_when_idle(links):
     zero, stranger = links.members[0], links.add(2)
     links.loop.run_until(links.both_up, 5.0)
     zero.keeps_all = stranger.keeps_all = False
@@ -174,7 +174,7 @@ def test_a_stranger_is_connected_for_a_request_and_left_when_none_has_followed(l
     assert zero.heard == ["up 1", "up 2"], "a contact stays, and to leave a stranger is no failure"
 
 
-def test_only_the_first_request_waits_for_a_stranger_that_is_gone(links):
+def test_only_the_first_request_waits_for_an_unreachable_on_demand_peer(links):
     zero = links.members[0]
     zero.keeps_all = False
     links.add(2)
@@ -190,7 +190,7 @@ def test_only_the_first_request_waits_for_a_stranger_that_is_gone(links):
     assert zero.peers.is_down(2)
 
 
-def test_messages_for_very_many_brokers_leave_in_several_turns_and_before_later_ones(links, monkeypatch):
+def test_messages_to_many_brokers_are_sent_over_several_iterations_and_stay_in_order(links, monkeypatch):
     monkeypatch.setattr("raftlog.broker.replication.peers._LINKS_PER_FLUSH", 2)
     zero, others = links.members[0], range(2, 9)
     for each in others:
@@ -213,12 +213,12 @@ def test_messages_for_very_many_brokers_leave_in_several_turns_and_before_later_
     assert got == [[RaftMessages]] * 6 + [[RaftMessages, Addresses]]
 
 
-def test_nobody_tells_a_broker_where_it_is(links: Links) -> None:
+def test_a_broker_ignores_updates_to_its_own_address(links: Links) -> None:
     links.learn(0, {0: (99, "elsewhere", 1)})
     assert links.members[0].peers.addresses[0] == (1, "b0", PORT)
 
 
-def test_the_urgent_and_the_bulky_take_different_connections_one_frame_each(links: Links) -> None:
+def test_urgent_and_bulk_messages_use_separate_connections_with_one_frame_each(links: Links) -> None:
     links.loop.run_until(links.both_up, 5.0)
     zero, one = links.members[0], links.members[1]
     one.received.clear()
@@ -230,7 +230,7 @@ def test_the_urgent_and_the_bulky_take_different_connections_one_frame_each(link
     assert isinstance(by_purpose["bulk"], RaftMessages)
 
 
-def test_messages_for_one_that_is_not_connected_are_dropped(links: Links) -> None:
+def test_messages_to_a_disconnected_peer_are_dropped(links: Links) -> None:
     zero, one = links.members[0], links.members[1]
     links.run(send(zero, heartbeat(1)), "b0")
     links.run(send(zero, heartbeat(1), to=9), "b0")
@@ -239,7 +239,7 @@ def test_messages_for_one_that_is_not_connected_are_dropped(links: Links) -> Non
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_link_that_breaks_is_reported_once_and_made_again(seed: int) -> None:
+def test_a_broken_link_is_reported_once_and_reconnected(seed: int) -> None:
     with Links.of_two(seed) as links:
         links.loop.run_until(links.both_up, 5.0)
         zero = links.members[0]
@@ -276,7 +276,7 @@ def test_sending_into_a_connection_that_has_just_broken_is_dropped_like_any_othe
     links.loop.run_until(lambda: zero.heard[-1] == "up 1" and "down 1" in zero.heard, 5.0)
 
 
-def test_a_first_connection_that_breaks_while_the_second_is_made_is_no_link(
+def test_a_link_is_not_up_if_its_first_connection_breaks_while_the_second_opens(
     links: Links, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It must not count as up, nor end the dialling for good."""
@@ -307,7 +307,7 @@ async def _turn() -> None:
 @pytest.mark.parametrize(
     "address", [(5, "b1", 70_000), (5, "b1", -1), (5, "x" * 300, PORT), (5, "a\0b", PORT)]
 )
-def test_an_address_that_cannot_be_is_survived(
+def test_an_invalid_address_does_not_crash_the_broker(
     links: Links, address: Address, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The real network raises other errors for those than for one that does not answer."""
@@ -331,7 +331,7 @@ def test_an_address_that_cannot_be_is_survived(
     links.loop.run_until(lambda: zero.peers.is_up(1), 5.0)
 
 
-def test_an_address_at_which_another_broker_is_now_is_not_taken_for_the_right_one(links: Links) -> None:
+def test_a_different_broker_at_a_peers_address_is_not_mistaken_for_the_peer(links: Links) -> None:
     links.loop.run_until(links.both_up, 5.0)
     links.learn(0, {7: (1, "b1", PORT)})
     links.loop.run_for(3.0)
@@ -341,7 +341,7 @@ def test_an_address_at_which_another_broker_is_now_is_not_taken_for_the_right_on
     links.loop.run_until(lambda: links.members[0].peers.is_up(7), 5.0)
 
 
-def test_hurry_cuts_the_wait_for_the_next_attempt_short(links: Links) -> None:
+def test_hurry_skips_the_reconnect_backoff(links: Links) -> None:
     zero = links.members[0]
     links.network.for_node("b2", "b2")  # a host on which nobody listens yet
     links.learn(0, {2: (1, "b2", PORT)})
@@ -368,7 +368,7 @@ def test_closing_at_any_moment_leaves_no_connection_behind(steps: int) -> None:
         assert not mine, "the other side still sees it"
 
 
-def test_a_broker_of_another_secret_is_never_up(links: Links) -> None:
+def test_a_broker_with_a_different_secret_is_never_up(links: Links) -> None:
     zero = links.members[0]
     stranger = links.add(2)
     stranger.server.secret = b"other" * 6
@@ -380,7 +380,7 @@ def test_a_broker_of_another_secret_is_never_up(links: Links) -> None:
     assert AuthenticationFailed.retriable is False
 
 
-def test_one_whose_successor_is_known_is_told_and_gives_up(links: Links) -> None:
+def test_a_superseded_incarnation_is_notified_and_stops_connecting(links: Links) -> None:
     """Two processes run as one broker: the older hears of it from its peers and dials no more."""
     links.loop.run_until(links.both_up, 5)
     links.members[1].server.note_incarnation(0, 2)

@@ -102,13 +102,13 @@ def test_a_leaders_entries_and_answers_leave_before_its_own_sync() -> None:
     assert did[5] == "sync"
 
 
-def test_all_that_is_marked_in_a_turn_shares_a_frame_and_a_sync() -> None:
+def test_replicas_marked_in_one_iteration_share_a_frame_and_a_sync() -> None:
     did = carried_out(True, False, False)
     assert did[:4] == ["leader sends", "follower sends", "follower sends", "flush"]
     assert did.count("sync") == 1
 
 
-def test_parts_of_answers_leave_before_the_sync_or_without_one() -> None:
+def test_partial_responses_are_sent_before_the_sync_or_without_one() -> None:
     async def main() -> list[str]:
         spy = Spy()
         spy.scheduler.settle(Answer(spy).send)
@@ -124,7 +124,7 @@ def test_parts_of_answers_leave_before_the_sync_or_without_one() -> None:
     assert did.index("a part leaves") < did.index("sync")
 
 
-def test_a_turn_that_fails_counts_as_processed() -> None:
+def test_a_failed_iteration_counts_as_processed() -> None:
     """Otherwise the broker would never again say that it has dealt with what it received."""
 
     async def main() -> None:

@@ -8,7 +8,7 @@ from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import World, batch
 
 
-def test_entries_leave_rafts_log_with_the_cache_of_storage() -> None:
+def test_entries_evicted_from_the_storage_cache_are_dropped_from_the_raft_log() -> None:
     storage = StorageConfig(cache_bytes=20_000, flush_bytes=20_000, reserve_bytes=0)
     with World(3, storage=storage, config=BrokerConfig(quiet_after_ms=0)) as world:
         leader = world.leader()

@@ -124,7 +124,7 @@ class Chaos:
             assert replica.log.start_offset <= start, "nothing that may be read is missing"
 
 
-def test_under_faults_and_retention(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acknowledged_records_survive_faults_and_retention(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(housekeeping, "_INTERVAL_S", 0.2)
     monkeypatch.setattr(snapshot_transfer, "CHUNK_BYTES", 150)
     counts: Counter[str] = Counter()

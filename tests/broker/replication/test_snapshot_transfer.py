@@ -135,7 +135,7 @@ MOMENTS: dict[str, Callable[[Replica[Any]], bool]] = {
 
 @pytest.mark.parametrize("power", [False, True])
 @pytest.mark.parametrize("moment", MOMENTS)
-def test_a_follower_that_dies_in_the_middle_of_it_comes_back_whole(
+def test_a_follower_that_dies_during_a_snapshot_transfer_recovers(
     moment: str, power: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "CHUNK_BYTES", 60)
@@ -163,7 +163,7 @@ def test_a_follower_that_dies_in_the_middle_of_it_comes_back_whole(
     host.close()
 
 
-def test_a_deposed_leader_gives_up_its_own_end_of_the_log(host: Host) -> None:
+def test_a_snapshot_replaces_the_uncommitted_entries_of_a_deposed_leader(host: Host) -> None:
     """It wrote on while it was cut off, past the index of the snapshot that then replaces it all."""
     host.produce(20)
     old = host.leader_id
@@ -193,7 +193,9 @@ def test_a_deposed_leader_gives_up_its_own_end_of_the_log(host: Host) -> None:
     host.wait(host.is_equal)
 
 
-def test_a_leader_of_a_release_without_volumes(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_snapshot_from_a_release_without_volumes_is_accepted(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delitem(server._REQUEST_DECODERS, VolumesRequest.api)
     victim = fall_behind(host)
     host.cluster.start_broker(victim)

@@ -18,7 +18,7 @@ from tests.broker.host_kit import TOPIC, Host
 
 
 @pytest.mark.parametrize("fresh", [1, 30], ids=["its log is longer", "it is shorter"])
-def test_who_has_kept_more_than_the_next_leader_is_replaced(fresh: int) -> None:
+def test_a_replica_that_kept_more_entries_than_the_new_leader_is_replaced(fresh: int) -> None:
     """It took the leader's entries for those that it has as committed, and acknowledged more than there were:
     one leader after another halted."""
     topic = {"flush": "interval", "flush_interval_ms": 2_000, "unclean_leader_election": True}
@@ -46,7 +46,7 @@ def test_who_has_kept_more_than_the_next_leader_is_replaced(fresh: int) -> None:
     host.close()
 
 
-def test_it_can_be_allowed_when_a_partition_has_no_leader_already() -> None:
+def test_unclean_election_can_be_enabled_on_a_leaderless_partition() -> None:
     host = Host(25, topic={"flush": "interval", "flush_interval_ms": 2_000})
     host.produce(3)
     host.loop.run_for(2.5)

@@ -71,7 +71,9 @@ def at_rest(world: CoordinatedWorld) -> None:
 @pytest.mark.parametrize(
     "happens", [wrong_for_a_moment, behind_since_the_start, set_right_while_nothing_ran, at_rest]
 )
-def test_what_is_minutes_old_stays(happens: Callable[[CoordinatedWorld], None]) -> None:
+def test_recent_data_does_not_expire_because_of_a_wrong_clock(
+    happens: Callable[[CoordinatedWorld], None],
+) -> None:
     with CoordinatedWorld(partitions=2, topic_config={"retention_ms": 7 * DAY_MS}, config=SMALL) as world:
         place = (world.topic_id, 0)
         request = ProduceRequest([ProducePartition(*place)])
@@ -88,7 +90,7 @@ def test_what_is_minutes_old_stays(happens: Callable[[CoordinatedWorld], None]) 
         assert world.transaction().state == "empty"
 
 
-def test_time_goes_on_when_a_clock_is_set_back() -> None:
+def test_log_time_advances_when_a_clock_is_set_back() -> None:
     with CoordinatedWorld(1, topic_config={"retention_ms": 20_000}, config=SMALL) as world:
         world.seek((world.topic_id, 0), ProduceRequest([ProducePartition(world.topic_id, 0)]), (batch(b"a"),))
         shift(world, -1)
@@ -98,7 +100,7 @@ def test_time_goes_on_when_a_clock_is_set_back() -> None:
         assert world.replica(world.leader()).machine.log_start == 1
 
 
-def test_retention_ends_although_everything_is_restarted_again_and_again(
+def test_records_expire_despite_repeated_restarts_of_all_brokers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Nobody writes anything, so brokers know of the time only what leaders have logged of it."""

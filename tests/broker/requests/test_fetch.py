@@ -99,7 +99,7 @@ def test_a_long_poll_ends_with_nothing_after_its_time(world: World) -> None:
     assert not world.replica(leader).readers_waiting, "nobody is left waiting"
 
 
-def test_nobody_waits_for_ever_whatever_was_asked_for(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_wait_time_of_a_fetch_is_capped(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetch, "WAIT_MS_MAX", 3_000)
     leader = world.leader()
     reader = world.dial(leader)
@@ -113,7 +113,7 @@ async def send_and_forget(connection: RpcConnection, request: FetchRequest) -> N
 
 
 @pytest.mark.parametrize("wait_ms", [0, -1])
-def test_without_waiting_the_answer_comes_at_once(world: World, wait_ms: int) -> None:
+def test_a_fetch_without_a_wait_time_returns_immediately(world: World, wait_ms: int) -> None:
     reader = world.dial(world.leader())
     before = world.loop.time()
     response, _ = world.call(reader, world.fetch_request(0, wait_ms=wait_ms))
@@ -121,7 +121,7 @@ def test_without_waiting_the_answer_comes_at_once(world: World, wait_ms: int) ->
     assert world.loop.time() - before < 0.1
 
 
-def test_what_is_there_is_answered_at_once_however_long_one_would_wait(world: World) -> None:
+def test_available_records_are_returned_immediately_regardless_of_the_wait_time(world: World) -> None:
     connection = world.dial(world.leader())
     world.written(connection, batch(b"there"))
     before = world.loop.time()
@@ -201,7 +201,7 @@ def test_bytes_max_is_shared_by_the_partitions() -> None:
         assert response.partitions[1].committed == 4, "it says that there is more"
 
 
-def test_a_leader_that_loses_office_answers_its_long_polls(world: World) -> None:
+def test_a_leader_that_steps_down_completes_its_long_polls(world: World) -> None:
     leader = world.leader()
     reader = world.dial(leader)
     poll = world.ask(reader, world.fetch_request(0, wait_ms=25_000))
@@ -224,7 +224,7 @@ def test_a_deleted_topic_answers_its_long_polls(world: World) -> None:
     assert world.loop.time() - before < 5.0
 
 
-def test_a_poll_whose_connection_broke_is_no_burden(world: World) -> None:
+def test_a_long_poll_is_cleaned_up_when_its_connection_breaks(world: World) -> None:
     leader = world.leader()
     reader, writer = world.dial(leader), world.dial(leader)
     poll = world.ask(reader, world.fetch_request(0, wait_ms=25_000))
@@ -260,7 +260,7 @@ def value_at(number: int) -> bytes:
     return b"%d-" % number + b"v" * 2_000
 
 
-def test_what_stands_in_segments_only_is_read_whatever_the_limit() -> None:
+def test_records_that_are_only_on_disk_are_read_with_any_size_limit() -> None:
     with cold_world() as world:
         assert world.replica(0).log.try_read(0, 10, 1 << 20) is None, "not in memory"
         connection = world.dial(0)
@@ -313,7 +313,7 @@ def test_offsets_by_position_and_by_time() -> None:
         assert error_of(unknown.error) == "UnknownReplica"
 
 
-def test_an_answer_is_never_above_what_a_frame_carries(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_response_never_exceeds_the_frame_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """A consumer that asks for more than there is room for gets as much as there is room for."""
     assert fetch.FETCH_BYTES_MAX + BATCH_BYTES_LIMIT < FRAME_BYTES_MAX
     monkeypatch.setattr(fetch, "FETCH_BYTES_MAX", 5_000)

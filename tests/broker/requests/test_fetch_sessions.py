@@ -72,7 +72,7 @@ def remembered(world: World) -> int:
     return budget.taken
 
 
-def test_quiet_partitions_are_asked_for_once_and_never_mentioned(world: World) -> None:
+def test_idle_partitions_are_requested_once_and_omitted_from_responses(world: World) -> None:
     reader, writer = Reader(world), world.dial(0)
     response, payload = world.answer(reader.ask((0, 0), (1, 0), (2, 0), (3, 0), wait_ms=100))
     assert (response.partitions, response.numbers, len(payload)) == ([], [], 0)
@@ -93,7 +93,7 @@ def test_quiet_partitions_are_asked_for_once_and_never_mentioned(world: World) -
     assert values_of(payload) == [b"not asked for"]
 
 
-def test_a_request_ends_the_wait_of_the_one_before(world: World) -> None:
+def test_a_new_request_completes_the_previous_long_poll(world: World) -> None:
     reader = Reader(world)
     world.written(world.dial(0), batch(b"there"), 1)
     first = reader.ask((0, 0))
@@ -107,7 +107,7 @@ def test_a_request_ends_the_wait_of_the_one_before(world: World) -> None:
     assert world.answer(second)[0].numbers == [0]
 
 
-def test_what_is_forgotten_is_not_answered(world: World) -> None:
+def test_forgotten_partitions_are_omitted_from_responses(world: World) -> None:
     reader = Reader(world)
     world.answer(reader.ask((0, 0), (1, 0), wait_ms=10))
     poll = reader.ask(forget=[0], wait_ms=500)
@@ -119,7 +119,7 @@ def test_what_is_forgotten_is_not_answered(world: World) -> None:
     assert remembered(world) == 0
 
 
-def test_an_answer_that_is_full_leaves_the_rest_for_the_next(world: World) -> None:
+def test_a_full_response_leaves_the_remaining_partitions_for_the_next_one(world: World) -> None:
     reader, writer = Reader(world), world.dial(0)
     for partition in range(PARTITIONS):
         world.written(writer, batch(b"x" * 1_000), partition)
@@ -176,7 +176,7 @@ def test_past_the_limit_partitions_are_answered_at_once(
     assert caplog.text.count("more partitions than fetch sessions can remember") == 1
 
 
-def test_a_leader_that_loses_office_says_so_once() -> None:
+def test_lost_leadership_is_reported_once() -> None:
     with World(brokers=3) as world:
         leader = world.leader()
         reader = Reader(world, leader)
@@ -191,7 +191,7 @@ def test_a_leader_that_loses_office_says_so_once() -> None:
         assert world.answer(reader.ask(wait_ms=10))[0].numbers == []
 
 
-def test_a_deleted_topic_is_news(world: World) -> None:
+def test_a_deleted_topic_is_reported(world: World) -> None:
     reader = Reader(world)
     world.answer(reader.ask((0, 0), (1, 0), wait_ms=10))
     world.call(world.dial(0), DeleteTopicRequest("orders"))
@@ -213,7 +213,7 @@ def test_a_request_without_a_session_leaves_nothing_behind(world: World) -> None
     assert remembered(world) == 0
 
 
-def test_a_leader_that_never_came_to_serve_says_so_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lost_leadership_is_reported_even_if_the_leader_never_served(monkeypatch: pytest.MonkeyPatch) -> None:
     """It leads and has applied everything, so a consumer waits there, and then it loses its office."""
     with World(brokers=3) as world:
         leader = world.leader()
@@ -228,7 +228,7 @@ def test_a_leader_that_never_came_to_serve_says_so_too(monkeypatch: pytest.Monke
         assert world.answer(reader.ask())[0].numbers == [0]
 
 
-def test_a_log_start_above_an_open_transaction_is_news() -> None:
+def test_a_log_start_that_passes_an_open_transaction_is_reported() -> None:
     """Retention has removed what the consumer of committed records waits for."""
     with World(brokers=1, topic_config={"retention_ms": 1_000}) as world:
         reader, writer = Reader(world), world.dial(0)
@@ -244,7 +244,7 @@ def test_a_log_start_above_an_open_transaction_is_news() -> None:
         assert row.error.name == "OffsetOutOfRange"
 
 
-def test_deleted_records_are_news_to_readers_of_committed_ones(world: World) -> None:
+def test_deleted_records_are_reported_to_read_committed_consumers(world: World) -> None:
     """Although a reader of all records waits at the same partition, for whom there is nothing new."""
     writer = world.dial(0)
     world.written(writer, batch(b"open", producer=7, sequence=0, transactional=True))

@@ -11,7 +11,7 @@ from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World
 
 
-def test_a_broker_names_topics_only_if_something_has_changed() -> None:
+def test_a_broker_returns_topics_only_if_something_has_changed() -> None:
     with World(brokers=3) as world:
         leader = world.leader()
         follower = next(each for each in range(3) if each != leader)
@@ -28,7 +28,7 @@ def test_a_broker_names_topics_only_if_something_has_changed() -> None:
         assert news.topics[0].partitions[0].leader == new
 
 
-def test_a_leader_that_is_found_again_is_news() -> None:
+def test_a_rediscovered_leader_counts_as_a_change() -> None:
     """A client that asked meanwhile was told that there is none."""
     with World(brokers=3) as world:
         leader = world.leader()
@@ -43,7 +43,7 @@ def test_a_leader_that_is_found_again_is_news() -> None:
         assert after.topics[0].partitions[0].leader == leader
 
 
-def test_a_leader_that_the_metadata_name_late_is_news() -> None:
+def test_a_leader_whose_broker_is_learned_late_counts_as_a_change() -> None:
     """A replica knows its leader before it knows on which broker that is."""
     with World(brokers=3) as world:
         leader = world.leader()

@@ -33,7 +33,9 @@ def found(world: World, connection: Any, *times: int) -> list[tuple[int, int]]:
 
 @pytest.mark.parametrize("kind", [Compression.NONE, Compression.LZ4, Compression.ZSTD])
 @pytest.mark.parametrize("is_flushed", [False, True])
-def test_a_time_leads_to_the_first_record_that_has_reached_it(kind: Compression, is_flushed: bool) -> None:
+def test_a_lookup_returns_the_first_record_at_or_after_the_timestamp(
+    kind: Compression, is_flushed: bool
+) -> None:
     with World(brokers=1) as world:
         connection = world.dial(0)
         world.written(connection, batch(b"before", timestamp_ms=900))
@@ -62,7 +64,7 @@ def test_records_that_were_removed_are_not_found() -> None:
             assert found(world, connection, 1_001, 4_000) == expected
 
 
-def test_batches_of_other_clients() -> None:
+def test_lookups_work_in_batches_written_by_other_clients() -> None:
     for name in ("gzip", "snappy, framed"):
         assert find_time(foreign(name), 1_000) == (0, 1_000)
         assert find_time(foreign(name), 1_000, start=7) == (7, 1_000)

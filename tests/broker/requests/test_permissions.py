@@ -67,7 +67,7 @@ def test_batches_for_permitted_topics_are_written(world: World, ann: RpcConnecti
     assert end_of(world, secret) == 0
 
 
-def test_unacknowledged_batches_are_dropped(world: World, ann: RpcConnection) -> None:
+def test_unauthorized_batches_without_acks_are_dropped(world: World, ann: RpcConnection) -> None:
     orders, secret = ids(world)
     before, data = end_of(world, orders), batch(b"a")
     to = [rpc.ProducePartition(each, 0) for each in (secret, orders)]
@@ -93,7 +93,7 @@ def test_a_refused_fetch_counts_once(world: World, ann: RpcConnection, session: 
     trusted.close()
 
 
-def test_a_waiting_fetch_ends_where_the_permission_ends(world: World, ann: RpcConnection) -> None:
+def test_a_waiting_fetch_ends_when_its_permission_is_revoked(world: World, ann: RpcConnection) -> None:
     """The session began when it could read the topic."""
     orders, _ = ids(world)
     trusted = world.dial(0)
@@ -107,7 +107,7 @@ def test_a_waiting_fetch_ends_where_the_permission_ends(world: World, ann: RpcCo
     trusted.close()
 
 
-def test_nobody_learns_what_exists(world: World, ann: RpcConnection) -> None:
+def test_errors_do_not_reveal_which_resources_exist(world: World, ann: RpcConnection) -> None:
     answer, errors = outcome(world, ann, rpc.MetadataRequest([TOPIC, SECRET, "unknown"]))
     assert [row.name for row in answer.topics] == [TOPIC]
     assert answer.unknown_topics == []
@@ -117,13 +117,13 @@ def test_nobody_learns_what_exists(world: World, ann: RpcConnection) -> None:
         assert refusals(errors) == [(Operation.DELETE, Resource.TOPIC, name)]
 
 
-def test_an_id_does_not_lead_to_a_name(world: World, ann: RpcConnection) -> None:
+def test_a_topic_id_does_not_reveal_the_topic_name(world: World, ann: RpcConnection) -> None:
     for topic_id in (ids(world)[1], b"?" * 16):
         _, (error,) = outcome(world, ann, rpc.DescribeGroupsRequest(topic_id, 0))
         assert str(error) == f"this broker knows no topic with id {topic_id.hex()}"
 
 
-def test_settings_are_shown_to_whom_may_see_them(world: World, ann: RpcConnection) -> None:
+def test_settings_are_shown_only_to_authorized_users(world: World, ann: RpcConnection) -> None:
     world.create("set", config={"max_message_bytes": 5_000_000, "retention_ms": 1 << 40})
     set_acls(world.cluster, acl(Operation.DESCRIBE, Resource.TOPIC, "set"))
     answer, _ = outcome(world, ann, rpc.MetadataRequest(["set"]))
@@ -133,7 +133,7 @@ def test_settings_are_shown_to_whom_may_see_them(world: World, ann: RpcConnectio
     assert "retention_ms" in answer.topics[0].config
 
 
-def test_the_first_user_of_groups_needs_a_permission(world: World, ann: RpcConnection) -> None:
+def test_creating_the_groups_topic_on_first_use_needs_a_permission(world: World, ann: RpcConnection) -> None:
     """Who asks for the coordinators' topic creates it."""
     _, errors = outcome(world, ann, rpc.MetadataRequest(["__groups"]))
     assert refusals(errors) == [(Operation.DESCRIBE, Resource.GROUP, "*")]
@@ -154,7 +154,7 @@ async def _drop_all_acls(world: World) -> None:
     await metadata.call(ChangeAcls((), tuple(metadata.image.acls)))
 
 
-def test_a_pattern_stands_for_the_topics_that_the_member_may_see() -> None:
+def test_a_pattern_matches_only_the_topics_that_the_member_may_see() -> None:
     names = ["a1", "a2", "a3", "b"]
     pattern = pattern_of("a[0-9]:?")
     (restricted,) = restrict([pattern], names, lambda name: name != "a2")
@@ -166,7 +166,7 @@ def test_a_pattern_stands_for_the_topics_that_the_member_may_see() -> None:
     assert restrict([restricted, "b"], names, None) == ("b", pattern)
 
 
-def test_the_end_of_a_transaction_begins_no_forbidden_one(world: World, ann: RpcConnection) -> None:
+def test_a_chained_commit_cannot_begin_an_unauthorized_transaction(world: World, ann: RpcConnection) -> None:
     """A commit may begin the next transaction with the same partitions and groups."""
     orders, secret = ids(world)
     user = UserAccess(world.broker(0).access, world.broker(0).image, Client(ANN, "raw"))

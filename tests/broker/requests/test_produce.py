@@ -114,7 +114,7 @@ def test_each_of_the_last_five_batches_sent_again_is_answered_with_its_first_off
     assert world.fetched(connection) == [b"%d" % sequence for sequence in range(8)]
 
 
-def test_the_last_five_are_known_after_a_restart_from_a_snapshot() -> None:
+def test_duplicates_are_detected_after_a_restart_from_a_snapshot() -> None:
     with World(topic_config={"segment_bytes": 64 << 10}) as world:
         connection = world.dial(world.leader())
         for sequence in range(7):
@@ -132,7 +132,7 @@ def test_the_last_five_are_known_after_a_restart_from_a_snapshot() -> None:
         assert world.written(connection, numbered(7)) == 7
 
 
-def test_the_last_five_are_known_to_a_leader_that_had_to_take_more_back(world: World) -> None:
+def test_duplicates_are_detected_after_uncommitted_batches_are_truncated(world: World) -> None:
     """Two batches that were never committed go from its log, and from what it knows of the producer."""
     old = world.leader()
     connection = world.dial(old)
@@ -171,7 +171,7 @@ def test_a_duplicate_of_a_batch_in_flight_waits_for_the_original(world: World) -
     assert world.fetched(world.dial(world.leader())) == [b"once", b"twice"]
 
 
-def test_a_leader_that_loses_office_calls_what_is_in_flight_indeterminate(world: World) -> None:
+def test_a_leader_that_steps_down_reports_in_flight_batches_as_indeterminate(world: World) -> None:
     """The original and the duplicate that waits on it; a batch that comes afterwards was certainly not
     written."""
     leader = world.leader()
@@ -196,7 +196,7 @@ def test_a_leader_that_loses_office_calls_what_is_in_flight_indeterminate(world:
     assert world.fetched(world.dial(following)) == [b"doubtful"]
 
 
-def test_a_partition_of_nobody_here_is_refused(world: World) -> None:
+def test_a_batch_for_a_partition_without_a_local_replica_is_rejected(world: World) -> None:
     connection = world.dial(world.leader())
     for topic_id, partition in ((b"?" * 16, 0), (world.topic_id, 1), (world.topic_id, -1)):
         with pytest.raises(UnknownReplica):
@@ -215,7 +215,7 @@ def test_a_batch_above_the_topics_limit_is_refused() -> None:
         assert world.written(connection, batch(b"x" * 1_900)) == 0
 
 
-def test_what_a_later_leader_commits_is_not_taken_for_what_was_lost(world: World) -> None:
+def test_an_entry_of_a_later_leader_does_not_acknowledge_the_batch_it_replaced(world: World) -> None:
     """The first word that the old leader hears of the new one may be an entry that is committed, in the place
     of what was in flight."""
     old = world.leader()
@@ -233,7 +233,7 @@ def test_what_a_later_leader_commits_is_not_taken_for_what_was_lost(world: World
     assert world.fetched(world.dial(world.leader(but=old))) == []
 
 
-def test_a_leader_may_hear_of_its_successor_and_of_its_entries_at_once(world: World) -> None:
+def test_a_leader_may_learn_of_its_successor_and_receive_its_entries_at_once(world: World) -> None:
     """Nothing comes in between, so it still has the state of a leader when it takes over the entries."""
     old = world.leader()
     connection = world.dial(old)
@@ -276,7 +276,7 @@ def test_a_leader_may_hear_of_its_successor_and_of_its_entries_at_once(world: Wo
     assert world.fetched(world.dial(world.leader())) == [b"both have this", b"in its place", b"and after"]
 
 
-def test_too_much_in_flight_is_busy_and_over_when_it_is_committed() -> None:
+def test_too_many_bytes_in_flight_raise_busy_until_they_are_committed() -> None:
     with World(config=BrokerConfig(uncommitted_bytes_max=1 << 20)) as world:
         leader = world.leader()
         connection = world.dial(leader)
@@ -303,7 +303,7 @@ def test_a_batch_without_acknowledgement_is_written_or_dropped_in_silence(world:
     assert world.fetched(connection) == [b"kept", b"after"]
 
 
-def test_a_killed_leader_breaks_the_connection_and_the_outcome_is_open(world: World) -> None:
+def test_a_killed_leader_breaks_the_connection_and_the_outcome_is_indeterminate(world: World) -> None:
     leader = world.leader()
     connection = world.dial(leader)
     world.isolate(leader)

@@ -97,7 +97,7 @@ def test_batches_of_one_partition_are_taken_in_order(world: World) -> None:
     assert world.fetched(connection, partition=1) == [b"0", b"1", b"2"]
 
 
-def test_what_is_refused_is_refused_alone(world: World) -> None:
+def test_a_rejected_batch_does_not_affect_the_others(world: World) -> None:
     connection = world.dial(0)
     rubbish = bytearray(batch(b"rubbish"))
     rubbish[-1] ^= 1
@@ -116,12 +116,12 @@ def test_what_is_refused_is_refused_alone(world: World) -> None:
     assert world.broker(0).server.in_flight_bytes == 0
 
 
-def test_a_request_of_one_batch_is_refused_as_such(world: World) -> None:
+def test_a_single_batch_request_fails_as_a_whole(world: World) -> None:
     with pytest.raises(UnknownReplica):
         world.written(world.dial(0), batch(b"?"), 9)
 
 
-def test_a_partition_without_a_quorum_does_not_keep_the_news_of_others() -> None:
+def test_a_partition_without_a_quorum_does_not_delay_the_results_of_others() -> None:
     with World(3, partitions=PARTITIONS) as world:
         leader = world.leader(0)
         led = [n for n in range(PARTITIONS) if world.leader(n) == leader]
@@ -167,7 +167,7 @@ def test_unacknowledged_batches_are_written_each_by_itself(world: World) -> None
     assert [world.replica(0, n).committed_offset for n in range(PARTITIONS)] == [1, 0, 1, 0]
 
 
-def test_a_bug_that_one_batch_meets_is_not_told_of_the_others(
+def test_an_internal_error_in_one_batch_does_not_affect_the_others(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connection = world.dial(0)
@@ -185,7 +185,7 @@ def test_a_bug_that_one_batch_meets_is_not_told_of_the_others(
 
 
 @pytest.mark.parametrize("step", ["send_messages", "persist_entries", "apply_committed"])
-def test_a_bug_in_the_cycle_ends_the_replica_that_met_it_and_no_other(
+def test_an_internal_error_in_the_replica_cycle_stops_only_that_replica(
     world: World, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     connection = world.dial(0)

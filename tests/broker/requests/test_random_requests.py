@@ -400,7 +400,7 @@ def real(request: Any, topic_id: bytes) -> Any:
     return request
 
 
-def test_every_request_has_its_strategy() -> None:
+def test_every_request_type_has_a_hypothesis_strategy() -> None:
     assert set(STRATEGIES) == set(REQUESTS.values())
 
 
@@ -411,7 +411,7 @@ def test_every_request_has_its_strategy() -> None:
 )
 @pytest.mark.parametrize("kind", list(STRATEGIES), ids=lambda kind: kind.__name__)
 @given(data=st.data())
-def test_nonsense_is_answered(world: World, kind: type[Any], data: st.DataObject) -> None:
+def test_nonsensical_requests_get_a_response(world: World, kind: type[Any], data: st.DataObject) -> None:
     """With a response or with a typed error of its own; and the connection stands. What a bug in a handler
     raises would end the simulation."""
     role = data.draw(st.sampled_from(["client", "controller"]))

@@ -92,7 +92,7 @@ def test_changes_are_shown_and_are_on_every_broker(world: World) -> None:
         assert "secret" not in repr(user) + repr(broker.image.snapshot())
 
 
-def test_passwords_of_single_mechanisms(world: World) -> None:
+def test_passwords_can_be_changed_per_mechanism(world: World) -> None:
     """As Kafka's admin clients change them."""
     connection, verifiers = dial(world), make_verifiers("secret")
     one: dict[str, Verifier | None] = {SHA_256: verifiers[SHA_256]}
@@ -111,7 +111,7 @@ def test_passwords_of_single_mechanisms(world: World) -> None:
     refuse(world, connection, AlterUserRequest("ann", {SHA_256: None}), UnknownUser, "no user 'ann'")
 
 
-def test_what_nobody_can_set(world: World) -> None:
+def test_invalid_security_changes_are_rejected(world: World) -> None:
     connection, verifier = dial(world), make_verifiers("secret")[SHA_256]
     weak = Verifier(1, verifier.salt, verifier.stored_key, verifier.server_key)
     acl = acls("ann", "read", "topics")[0]
@@ -133,7 +133,7 @@ def test_what_nobody_can_set(world: World) -> None:
     assert (found.config, found.users, found.acls, found.quotas) == ({}, [], [], [])
 
 
-def test_filters_say_what_they_have_removed(world: World) -> None:
+def test_acl_deletion_returns_what_each_filter_removed(world: World) -> None:
     connection = dial(world)
     both = acls("ann", "read,write", "topic", "orders")
     world.call(connection, AlterAclsRequest(both))
@@ -143,7 +143,7 @@ def test_filters_say_what_they_have_removed(world: World) -> None:
     assert world.call(connection, DescribeSecurityRequest())[0].acls == [both[1]]
 
 
-def test_thousands_of_acls_hold_up_nobody(world: World) -> None:
+def test_thousands_of_acls_do_not_stall_the_broker(world: World) -> None:
     connection = dial(world)
     many = tuple(acls("ann", "read", "topic", f"topic-{number}")[0] for number in range(3_000))
     world.call(connection, AlterAclsRequest(many))
@@ -178,7 +178,7 @@ def test_users_need_permission_except_for_their_own_password(world: World) -> No
     world.call(ann, AlterQuotaRequest("ann", None, {"producer_byte_rate": 1e12}))
 
 
-def test_an_older_feature_level_says_what_to_do(world: World) -> None:
+def test_an_older_feature_level_gives_an_error_with_the_remedy(world: World) -> None:
     leader = world.broker(world.metadata_leader())
     connection, level = dial(world), leader.image.feature_level
     states = [leader.metadata.replica.staged, leader.image]

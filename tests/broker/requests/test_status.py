@@ -6,7 +6,7 @@ from raftlog.broker.requests.status import is_behind
 from raftlog.raft.progress import Progress
 
 
-def test_a_follower_is_not_behind_while_its_entries_are_on_their_way() -> None:
+def test_a_follower_is_not_reported_as_behind_while_its_entries_are_in_flight() -> None:
     follower = Progress(2, next_index=1, now_ms=0)
     assert is_behind(follower, 3), "nothing was sent yet"
     follower.become_replicate()

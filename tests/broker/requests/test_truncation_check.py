@@ -89,7 +89,9 @@ def rename(host: Host, count: int) -> None:
 
 @pytest.mark.parametrize("reset", ["earliest", "latest"])
 @pytest.mark.parametrize("fresh", [1, 20], ids=["the log is shorter", "the log has grown again"])
-def test_it_goes_on_where_the_two_agree(reset: str, fresh: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_consumer_resumes_at_the_point_of_divergence(
+    reset: str, fresh: int, caplog: pytest.LogCaptureFixture
+) -> None:
     host, reader = shortened(reset)
     rename(host, fresh)
     with caplog.at_level(logging.WARNING, "raftlog"):
@@ -103,7 +105,7 @@ def test_it_goes_on_where_the_two_agree(reset: str, fresh: int, caplog: pytest.L
 
 
 @pytest.mark.parametrize("fresh", [1, 20], ids=["the log is shorter", "the log has grown again"])
-def test_with_none_it_is_raised_until_somebody_seeks(fresh: int) -> None:
+def test_with_reset_policy_none_log_truncated_is_raised_until_a_seek(fresh: int) -> None:
     host, reader = shortened("none")
     rename(host, fresh)
     for _ in range(2):
@@ -116,7 +118,7 @@ def test_with_none_it_is_raised_until_somebody_seeks(fresh: int) -> None:
     host.close()
 
 
-def test_who_waits_at_an_end_that_is_gone_is_told_at_once() -> None:
+def test_a_consumer_waiting_at_a_truncated_end_is_notified_immediately() -> None:
     host, reader = shortened("none")
     with pytest.raises(LogTruncated):
         reader.read(1)
@@ -124,7 +126,7 @@ def test_who_waits_at_an_end_that_is_gone_is_told_at_once() -> None:
     host.close()
 
 
-def test_a_stored_offset_of_a_lost_record_misses_none_of_the_next_ones() -> None:
+def test_resuming_from_the_offset_of_a_lost_record_skips_no_new_records() -> None:
     """As programs do that keep their positions in a database, without terms."""
     host, reader = shortened("none")
     reader.seek(8)
@@ -155,7 +157,7 @@ def check(host: Host, offset: int, term: int) -> int | None:
     return found
 
 
-def test_every_offset_and_term_in_memory_and_in_segments() -> None:
+def test_divergence_is_found_for_every_offset_and_term_in_memory_and_on_disk() -> None:
     """Records of two terms in small segments, compared with all that a consumer can have read."""
     settings = {"flush": "interval", "flush_interval_ms": INTERVAL_MS, "unclean_leader_election": True}
     host = Host(22, topic=settings)
@@ -189,7 +191,7 @@ def test_every_offset_and_term_in_memory_and_in_segments() -> None:
     host.close()
 
 
-def test_topics_that_sync_first_are_not_compared() -> None:
+def test_topics_that_sync_before_acknowledging_skip_the_check() -> None:
     host = Host(23)
     host.produce(3)
     assert check(host, 3, 77) is None

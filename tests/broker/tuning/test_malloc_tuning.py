@@ -25,7 +25,7 @@ print(burst(), burst())
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other libraries have other rules")
-def test_the_system_gives_a_second_burst_no_more_memory() -> None:
+def test_a_second_burst_of_allocations_reuses_freed_memory() -> None:
     found = subprocess.run([sys.executable, "-c", PROGRAM], check=True, capture_output=True, text=True)
     first, second = map(int, found.stdout.split())
     assert second <= first // 10

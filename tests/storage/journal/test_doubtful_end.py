@@ -35,7 +35,7 @@ async def synced(random: Random | None = None) -> tuple[SimDisk, str, int, int]:
 
 
 @pytest.mark.parametrize("how", ["killed", "power cut"])
-def test_one_flipped_bit_leaves_no_replica_certain(how: str) -> None:
+def test_one_flipped_bit_leaves_every_replica_in_doubt(how: str) -> None:
     async def scenario() -> None:
         disk, path, start, end = await synced()
         for at in range(start, end, 7):

@@ -41,7 +41,7 @@ def test_journal_files_are_released_and_used_again() -> None:
     run(main())
 
 
-def test_a_quiet_uncommitted_group_does_not_hold_the_journal() -> None:
+def test_an_idle_group_with_uncommitted_entries_does_not_pin_journal_files() -> None:
     """Entries that nobody commits are copied to the journal's head, so that old files can go."""
 
     async def main() -> None:
@@ -76,7 +76,7 @@ def durable_part(disk: SimDisk) -> SimDisk:
     return made
 
 
-def test_a_file_stays_until_what_was_copied_from_it_is_durable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_is_kept_until_its_copied_entries_are_durable(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         disk = SimDisk()
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
@@ -129,7 +129,7 @@ def test_one_append_larger_than_a_journal_file() -> None:
     run(main())
 
 
-def test_entries_that_are_said_again_replace_no_more_than_themselves() -> None:
+def test_rewritten_entries_do_not_truncate_the_entries_after_them() -> None:
     """The journal repeats what only its oldest file holds. The power may go when one entry of that is written
     whole: those behind it are still in the old file, and were acknowledged."""
 

@@ -96,7 +96,7 @@ def test_damage_is_repaired_to_the_same_bytes(name: str, indexed: bool) -> None:
     run(main())
 
 
-def test_each_repair_of_a_long_log_takes_as_long_as_one_of_a_short_log() -> None:
+def test_repair_time_does_not_depend_on_log_length() -> None:
     """Whatever is whole before the damage and behind it, it is not read for each patch."""
 
     async def opens_per_patch(count: int) -> float:
@@ -167,7 +167,7 @@ def test_running_replicas_repair_each_other_frame_by_frame() -> None:
     run(main())
 
 
-def test_what_only_the_journal_of_a_damaged_replica_has_helps_others() -> None:
+def test_entries_only_in_a_damaged_replicas_journal_can_repair_other_replicas() -> None:
     async def main() -> None:
         disk, other = SimDisk(), SimDisk()
         store = await filled(disk, count=60)
@@ -242,7 +242,7 @@ def test_repair_on_a_real_disk(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_what_a_killed_process_had_written_outlives_the_sleep_of_its_replica() -> None:
+def test_unsynced_writes_of_a_killed_process_survive_while_the_replica_is_damaged() -> None:
     """A large frame was written and not synced. Its replica is damaged elsewhere, so it sleeps when the
     journal's mark next says that all is synced; then the power goes. Nobody else has that entry."""
 
@@ -310,7 +310,7 @@ def test_a_branch_that_was_never_committed_is_refused() -> None:
     run(main())
 
 
-def test_a_frame_inside_of_a_record_is_no_anchor_that_blocks() -> None:
+def test_a_frame_embedded_in_a_record_does_not_block_repair() -> None:
     """Somebody keeps frames as values: one that checks, with a plausible index, stands in the middle of a
     damaged range."""
 
@@ -344,7 +344,7 @@ def test_a_frame_inside_of_a_record_is_no_anchor_that_blocks() -> None:
     run(main())
 
 
-def test_frames_of_another_log_that_a_misdirected_write_put_here_block_nothing() -> None:
+def test_misdirected_frames_of_another_log_do_not_block_repair() -> None:
     """The peer has what they stand upon, and not the last entries: these are behind them in our own file."""
 
     async def main() -> None:
@@ -373,7 +373,7 @@ def disk_sectors(disk: SimDisk, path: str, count: int) -> bytes:
     return bytes(disk.content(path)[: count * 512])
 
 
-def test_what_does_not_follow_is_refused() -> None:
+def test_frames_that_do_not_continue_the_log_are_rejected() -> None:
     async def main() -> None:
         disk, other = SimDisk(), SimDisk()
         peer, store = await filled(other), await filled(disk)
@@ -445,7 +445,7 @@ def test_a_crash_in_the_middle_of_a_repair_is_harmless(name: str) -> None:
 # -- a sleeping replica in the journal -----------------------------------------------------------------------
 
 
-def test_the_journal_carries_a_damaged_replica_along() -> None:
+def test_the_journal_preserves_a_damaged_replicas_state_across_files() -> None:
     """Other replicas write on for many journal files; its term, vote and entries are still there, and no old
     file is held back for it."""
 
@@ -487,7 +487,7 @@ def test_the_journal_carries_a_damaged_replica_along() -> None:
 
 
 @pytest.mark.parametrize("damaged", ["first", "last"])
-def test_a_large_frame_that_was_synced_is_not_torn_in_a_journal_that_only_repeats_it(damaged: str) -> None:
+def test_a_synced_large_frame_is_not_treated_as_torn_when_the_journal_repeats_it(damaged: str) -> None:
     """Found by seed 3000026: the journal file that a start begins has all entries of a damaged replica once
     more, above the floor. Killed before the next mark, a broker cut them off at the next start."""
 
@@ -521,7 +521,7 @@ def test_a_large_frame_that_was_synced_is_not_torn_in_a_journal_that_only_repeat
     run(main())
 
 
-def test_a_sleeper_can_be_removed() -> None:
+def test_a_damaged_replica_can_be_removed() -> None:
     async def main() -> None:
         disk = SimDisk()
         await (await filled(disk)).close()

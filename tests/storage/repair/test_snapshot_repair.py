@@ -110,7 +110,7 @@ def test_first_segment_and_snapshot_are_missing() -> None:
     run(main())
 
 
-def test_a_border_snapshot_that_rots_is_noticed_when_it_is_sent() -> None:
+def test_a_corrupted_boundary_snapshot_is_detected_when_it_is_sent() -> None:
     async def main() -> None:
         disk, other = SimDisk(), SimDisk()
         peer, store = await compacted(other), await compacted(disk)
@@ -137,7 +137,7 @@ def test_a_border_snapshot_that_rots_is_noticed_when_it_is_sent() -> None:
 # -- what the operator is told -------------------------------------------------------------------------------
 
 
-def test_verify_tells_what_peers_repair_from_what_stops_the_broker() -> None:
+def test_verify_distinguishes_repairable_from_fatal_damage() -> None:
     async def main() -> None:
         base = SimDisk()
         store = await compacted(base)
@@ -161,7 +161,7 @@ def test_verify_tells_what_peers_repair_from_what_stops_the_broker() -> None:
     run(main())
 
 
-def test_a_sleeper_begins_where_the_others_do_if_its_log_goes_on_from_there() -> None:
+def test_a_damaged_replica_adopts_its_peers_log_start_if_its_log_continues_from_there() -> None:
     """The others dropped what it lacks before it could be repaired. It keeps term, vote and what follows; a
     crash on the way is harmless."""
 
@@ -197,7 +197,7 @@ def test_a_sleeper_begins_where_the_others_do_if_its_log_goes_on_from_there() ->
     run(main())
 
 
-def test_a_sleeper_whose_log_does_not_go_on_from_there_waits() -> None:
+def test_a_damaged_replica_waits_if_its_log_does_not_continue_from_its_peers_log_start() -> None:
     async def main() -> None:
         disk, other = SimDisk(), SimDisk()
         store, peer = await uncompacted(disk), await uncompacted(other, term=2)

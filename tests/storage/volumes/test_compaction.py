@@ -128,7 +128,7 @@ def unfinished(partition: Partition[SimDisk]) -> list[str]:
     return [path for path in partition.disk.paths() if is_volume_name(path) and path not in named]
 
 
-def test_a_full_device_ends_it_and_nothing_is_left_behind() -> None:
+def test_a_full_disk_aborts_compaction_and_leaves_no_files() -> None:
     async def main() -> None:
         partition = await Partition.create(SimDisk(random.Random(1)))
         for number in range(100):
@@ -168,7 +168,7 @@ def test_a_compaction_can_be_cancelled_at_any_time() -> None:
     run(main())
 
 
-def test_a_large_volume_from_which_nothing_goes_is_kept_as_it_is() -> None:
+def test_a_large_volume_with_nothing_to_remove_is_not_rewritten() -> None:
     async def main() -> None:
         partition = await Partition.create(SimDisk(random.Random(1)))
         for number in range(60):
@@ -187,7 +187,7 @@ def test_a_large_volume_from_which_nothing_goes_is_kept_as_it_is() -> None:
     run(main())
 
 
-def test_the_journal_never_waits_for_much_of_a_volume() -> None:
+def test_compaction_delays_journal_syncs_only_briefly() -> None:
     """While a device writes out megabytes for one sync, the journal's syncs take as long."""
 
     async def main() -> None:
@@ -205,7 +205,7 @@ def test_the_journal_never_waits_for_much_of_a_volume() -> None:
     run(main())
 
 
-def test_it_runs_in_a_process_of_its_own_on_a_real_disk(tmp_path: Path) -> None:
+def test_compaction_runs_in_a_child_process_on_a_real_disk(tmp_path: Path) -> None:
     async def main() -> None:
         config = replace(CONFIG, reserve_bytes=0)
         partition = await Partition.create(RealDisk(tmp_path), config)

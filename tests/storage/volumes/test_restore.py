@@ -79,7 +79,7 @@ def test_only_what_is_damaged_is_transferred() -> None:
     run(main())
 
 
-def test_without_anybody_who_has_a_part_the_file_stays_as_it_is() -> None:
+def test_the_file_is_unchanged_if_no_replica_has_a_missing_part() -> None:
     async def main() -> None:
         volume, content = await some_volume()
         for change in (damaged(content, 700), damaged(content, 700, len(content) - 1), b"", None):

@@ -48,7 +48,7 @@ def test_a_volume_is_copied_and_survives_a_power_cut() -> None:
     run(main())
 
 
-def test_other_bytes_are_refused_and_the_transfer_can_begin_again() -> None:
+def test_wrong_bytes_are_rejected_and_the_transfer_can_restart() -> None:
     async def main() -> None:
         source, target = disk(), disk()
         source.put(volume_path(1, VOLUME), CONTENT[:-1] + b"?")
@@ -63,7 +63,7 @@ def test_other_bytes_are_refused_and_the_transfer_can_begin_again() -> None:
     run(main())
 
 
-def test_the_journal_never_waits_for_much_of_a_transfer() -> None:
+def test_a_transfer_delays_journal_syncs_only_briefly() -> None:
     async def main() -> None:
         content = random.Random(1).randbytes(20 << 20)
         volume = Volume(0, 100, 40, 2, 7, len(content), sha256(content).digest(), 0, 90, 1, 5)

@@ -67,7 +67,7 @@ def test_frames_before_the_damage_are_read() -> None:
     run(main())
 
 
-def test_another_volume_in_its_place_is_damage_and_so_is_none() -> None:
+def test_a_swapped_or_missing_volume_counts_as_damage() -> None:
     async def main() -> None:
         partition = await compacted()
         first, second = partition.volumes[:2]
@@ -84,7 +84,7 @@ def test_another_volume_in_its_place_is_damage_and_so_is_none() -> None:
     run(main())
 
 
-def test_a_time_leads_to_the_first_batch_that_reaches_it() -> None:
+def test_a_timestamp_lookup_finds_the_first_batch_at_or_after_it() -> None:
     async def main() -> None:
         partition = await Partition.create(SimDisk(random.Random(1)))
         rng = random.Random(2)
