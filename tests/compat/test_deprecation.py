@@ -18,7 +18,10 @@ def test_the_warning_names_the_line_of_the_user() -> None:
     exec("def old(): warn('`old`', since='1.2', instead='`new`')\ndef older(): old()", inside)
     with pytest.warns(FutureWarning) as caught:
         inside["older"]()
-    assert str(caught[0].message) == "raftlog: `old` is deprecated since 1.2, and may go in 2.0: use `new`"
+    assert (
+        str(caught[0].message)
+        == "raftlog: `old` is deprecated since 1.2, and may be removed in 2.0: use `new`"
+    )
     assert caught[0].filename == __file__
 
 
@@ -33,4 +36,4 @@ def test_also_for_a_setting() -> None:
 def test_there_is_no_other_way() -> None:
     other = re.compile(r"warn\([^)]*(Deprecation|Future)Warning|@[\w.]*deprecated|deprecated=True")
     sources = Path(raftlog.__file__).parent.rglob("*.py")
-    assert [path.name for path in sources if other.search(path.read_text())] == ["compat/deprecation.py"]
+    assert [path.name for path in sources if other.search(path.read_text())] == ["deprecation.py"]

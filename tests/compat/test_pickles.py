@@ -15,6 +15,7 @@ from raftlog.testing import LocalCluster
 from tools.release.earlier import LAST_RELEASE
 
 OPEN = "import pickle, sys; print(*(type(each).__name__ for each in pickle.load(sys.stdin.buffer)))"
+RESEND = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
 
 
 def test_answers_and_descriptions_with_fields_that_it_lacks(tmp_path):
@@ -39,3 +40,28 @@ def test_answers_and_descriptions_with_fields_that_it_lacks(tmp_path):
     )
     assert opened.stdout.decode().split() == [type(each).__name__ for each in answers], opened.stderr
     assert len(answers) == 5
+
+
+def test_table_and_queue_pickle_under_their_original_module_paths(tmp_path):
+    """Both modules have moved since 1.0.0, and an earlier release can import only the original paths."""
+    environment = {**os.environ, "PYTHONPATH": str(code_of(LAST_RELEASE, tmp_path))}
+    with LocalCluster(brokers=1) as cluster:
+        log = cluster.log
+        log.create_topic("t", partitions=1)
+        with log.producer() as producer:
+            producer.send("t", b"value", key=b"key").result()
+        with log.table("t") as table, log.queue("t") as queue:
+            assert b"raftlog.client.sync.table" in pickle.dumps(table)
+            assert b"raftlog.client.queue.blocking" in pickle.dumps(queue)
+            pickled = pickle.dumps([table, queue])
+        # Unpickling a queue connects to the cluster, so the cluster must still be running.
+        resent = subprocess.run(
+            [sys.executable, "-c", RESEND], input=pickled, capture_output=True, cwd=tmp_path, env=environment
+        )
+        assert resent.returncode == 0, resent.stderr
+        table_copy, queue_copy = pickle.loads(resent.stdout)
+        with table_copy, queue_copy:
+            assert (type(table_copy), type(queue_copy)) == (type(table), type(queue))
+            assert table_copy[b"key"] == b"value"
+            assert [task.value for task in queue_copy.take(timeout=600)] == [b"value"]
+        table_copy._log.close()  # unpickling created this Log, which both copies share

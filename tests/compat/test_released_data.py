@@ -66,7 +66,7 @@ def verify(data_dir: Path) -> None:
     """``raftlog verify`` finds nothing."""
     result = CliRunner().invoke(app, ["verify", str(data_dir)])
     assert result.exit_code == 0, result.output
-    assert result.stdout.count("every byte checks") == 3
+    assert result.stdout.count("no damage found") == 3
 
 
 def check_stream(log: raftlog.Log, acknowledged: Path) -> None:

@@ -79,8 +79,8 @@ def _upgrade(upgrade: Upgrade, archive: str) -> None:
     upgrade.nodes.kill(0)
     upgrade.start(0, new)
     until("the metadata actor is back", lambda: of(old).run("raftlog", "rebalance").returncode == 0)
-    for release in (old, new):
-        assert "runs already" in of(release).raftlog("start", *DATA)
+    for release, message in ((old, "runs already"), (new, "already running")):
+        assert message in of(release).raftlog("start", *DATA)
         upgrade.write(release)
     for node in WORKERS:
         assert of(new).run("raftlog", "upgrade").stdout.count(f"level {FEATURE_LEVEL_MAX}") == 0

@@ -101,7 +101,9 @@ def test_a_topic_that_is_read_and_written_is_a_copy(log: raftlog.Log, semantics:
 
     assert len(content(name)) == 500
     assert content(copied) == content(name)
-    with pytest.raises(InvalidRecord, match="column 'value' holds binary, and headers are lists"):
+    with pytest.raises(
+        InvalidRecord, match="column 'value' holds binary, but headers must be maps, or lists"
+    ):
         raftlog.write_topic(ds, copied, value="value", headers="value", log=log)
 
 
@@ -129,7 +131,7 @@ def test_an_error_leaves_nothing_behind(log: raftlog.Log) -> None:
     failing.context.max_errored_blocks = -1  # Ray would leave them out
     with pytest.raises(Exception, match="seventy-seven"):
         copy(failing, "failing-out", log, "failures")
-    with pytest.raises(InvalidRecord, match="value is bytes"):
+    with pytest.raises(InvalidRecord, match="value must be bytes"):
         raftlog.write_topic(ds, "failing-out", value="offset", log=log)
     assert numbers(log, "failing-out", isolation="read_uncommitted") == []
     assert positions(log, "failures", [("failing", 0)]) == {}

@@ -27,7 +27,7 @@ def test_each_step_needs_its_permission_and_no_more():
         with raftlog.connect(servers=cluster.servers, user="ann", password="ann") as log:
             task = log.describe_task("videos", task_id)
             assert (task.state, task.value, task.letter, log.tasks("videos")) == ("failed", b"cat", None, [])
-            with pytest.raises(UnknownTask, match="not to be seen"):
+            with pytest.raises(UnknownTask, match="not visible"):
                 log.retry_task("videos", task_id)
             allow("read topic videos.dead", "read group videos.revive")
             for right in ("write transactional-id videos.revive- --prefix", "write topic videos"):

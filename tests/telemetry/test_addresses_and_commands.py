@@ -51,7 +51,7 @@ def test_the_advice_for_a_queue_names_this_queue(topic, group) -> None:
 @pytest.mark.parametrize("keeps", [True, False])
 def test_health_says_that_retention_spares_tasks_only_if_it_does(keeps) -> None:
     (problem,) = _queues([QueueDescription("orders", "ann", 30, 0, 0, 0, 9e5, {}, 9e5, False, [], keeps)])
-    assert ("retention spares" in str(problem)) == keeps
+    assert ("retention does not delete unfinished tasks" in str(problem)) == keeps
 
 
 def test_the_words_of_a_command() -> None:

@@ -144,7 +144,7 @@ def test_readers_need_few_manifests(path: str, monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_what_is_no_folder() -> None:
-    with pytest.raises(ConfigError, match="folder='ftp://x/y' should be like"):
+    with pytest.raises(ConfigError, match="folder='ftp://x/y' is not a supported archive URL"):
         ParquetFolder("ftp://x/y")
 
 
