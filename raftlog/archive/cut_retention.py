@@ -37,14 +37,16 @@ _CONCURRENT_READS: Final = 32
 class _CutInfo:
     """What the leader remembers about a cut (cluster snapshot).
 
-    The defaults describe a damaged cut. It cannot be read, so it references nothing, but it is kept because
-    it may be a takeover.
+    The defaults describe a damaged cut. Such a cut cannot be read, so it references nothing. It is kept
+    anyway, because it may record that a cluster took over the archive.
     """
 
     cluster_id: str = ""
     is_permanent: bool = True
     takeover: Cut | None = None
-    """The full cut, if it is a takeover that still references log segments (tails)."""
+    """The full cut (cluster snapshot), if it records a cluster's takeover of the archive and still references
+    log segments (tails). Otherwise None.
+    """
     created_s: float | None = None
     """When this leader created the cut, by the event loop's clock, or None if another leader created it."""
 
@@ -129,10 +131,11 @@ class KeptCuts:
             await asyncio.gather(*map(read, numbers[start : start + _CONCURRENT_READS]))
 
     def _find_oldest(self, listed: Sequence[ListedObject]) -> int:
-        """Return the number of the first cut (cluster snapshot) whose successor is less than an hour old.
+        """Return the number of the oldest cut (cluster snapshot) to keep.
 
-        Cut numbers give the order of creation. If a timestamp is later than that of a following cut, the
-        store's clock must have been ahead, so the timestamp is lowered to match.
+        A cut is kept until its successor is an hour old. Cut numbers give the order of creation. If a
+        timestamp is later than that of a following cut, the store's clock must have been ahead, so the
+        timestamp is lowered to match.
         """
         if not listed:
             return 0

@@ -96,8 +96,10 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
         return self.first_index <= self.index + 1
 
     def replaces(self, earlier: Piece) -> bool:
-        """Return whether this piece makes an earlier piece of the same group obsolete, by covering its
-        entries with a snapshot or by repeating them.
+        """Return whether this piece of an archived log makes an earlier piece of the same Raft group
+        obsolete.
+
+        That is the case if this piece covers the earlier one's entries with a snapshot, or repeats them.
         """
         return self.is_self_contained or earlier.end <= self.index or earlier.first_index >= self.first_index
 
@@ -140,19 +142,26 @@ class Cut(msgspec.Struct, frozen=True, array_like=True):
     archived data.
     """
     follows_stop: bool = False
-    """True for a takeover whose preceding cut (cluster snapshot) was a clean stop, so that no records are
-    lost.
+    """True if this cut (cluster snapshot) records that a cluster took over the archive after a clean stop, so
+    that no records were lost.
     """
     gaps: int = 0
-    """For a takeover from an older or damaged cut (cluster snapshot): the maximum number of offset gaps in
-    the abandoned data. A partition with fewer gaps first catches up to this number, and then adds the gaps
-    for this restore, so that no offset is reused.
+    """The maximum number of offset gaps (skipped offset ranges) in the data that a restore has abandoned.
+
+    This is set only when a cluster takes over the archive from an older or damaged cut (cluster snapshot). A
+    partition with fewer gaps first catches up to this number, and then adds the gaps for this restore, so
+    that no offset is reused.
     """
     missing: tuple[str, ...] = ()
-    """For a takeover: human-readable descriptions of the data that the archive had lost."""
+    """Descriptions, for users, of the data that the archive had lost when a cluster took it over. Set only in
+    the cut (cluster snapshot) that records the takeover.
+    """
     ends: tuple[tuple[bytes, int, int], ...] | None = None
-    """For a takeover: (topic id, partition, end offset) of the records that the new cluster started with. The
-    value is None if the cluster started from its own disks, or did not record this.
+    """The (topic id, partition, end offset) with which each partition started when a new cluster took over
+    the archive.
+
+    Set only in the cut (cluster snapshot) that records the takeover. The value is None if the cluster started
+    from its own disks, or did not record these offsets.
     """
     moved_to: str = ""
     """If not empty, the cluster has stopped using this folder. The value is its new archive URL, or
@@ -474,8 +483,10 @@ class CutIndex:
         return max((piece.index for _, piece in self._chains.get((topic_id, partition), ())), default=0)
 
     def without(self, tails: Collection[Tail]) -> CutIndex:
-        """Return a view without the given log segments (tails), which must be the newest ones. A Raft group
-        that would lose the beginning of its log is left out entirely.
+        """Return an index of the archive as it was before the given log segments (tails) were written.
+
+        The given segments must be the newest ones. A Raft group that would lose the beginning of its log is
+        left out entirely.
         """
         older = type(self)(self._bucket)
         for group, chain in self._chains.items():

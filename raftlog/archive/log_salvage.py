@@ -59,8 +59,10 @@ async def read_spare(bucket: Bucket) -> SpareMetadata | None:
 
 
 def cut_lineage(cut: Cut, cuts: Mapping[int, Cut | None]) -> list[Cut]:
-    """Return the cut (cluster snapshot) and its predecessors, newest first. The list ends at a takeover that
-    did not start from the cut directly before it.
+    """Return the cut (cluster snapshot) and the earlier cuts that it descends from, newest first.
+
+    The list ends where a cluster was restored from an older cut than the newest one, because the cuts in
+    between hold abandoned data.
     """
     found = [cut]
     for number, each in reversed(list(cuts.items())):

@@ -174,7 +174,8 @@ class ObjectStoreBucket:
         except Exception as error:  # Catch every class. Anything but a request for a checksum is re-raised.
             if not is_checksum_required_error(error) or _CHECKSUM.keys() <= settings.keys():
                 raise
-            if settings is self._settings:  # Otherwise a concurrent upload has already enabled checksums.
+            # If the settings have changed, a concurrent upload has already enabled checksums.
+            if settings is self._settings:
                 self._open(settings | _CHECKSUM)
             await self._upload(name, size, send)
             return

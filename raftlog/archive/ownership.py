@@ -178,8 +178,10 @@ async def check_owner(bucket: Bucket, cluster_id: str) -> None:
 async def take(
     bucket: Bucket, cluster_id: str, begun_from: Cut | None, now_ms: int, *, take_over: bool = False
 ) -> Cut | None:
-    """Claim the archive by creating a takeover cut (cluster snapshot), unless the newest cut already shows
-    this cluster as running.
+    """Claim the archive for this cluster by creating a *takeover cut*, a cluster snapshot that names the new
+    owner.
+
+    Nothing is written if the newest cut already shows this cluster as running.
 
     Args:
         begun_from: The cut that :func:`find_cut` returned, or a replacement for it.
@@ -205,14 +207,16 @@ async def take(
             take_over and found.kind == RUNNING and newest and found.cluster_id == newest.cluster_id
         ):
             raise ArchiveInUse(f"cluster {found.cluster_id} uses the archive {bucket.url}")
-        # If a cut was found, the previous cluster is still alive, so try the next number.
+        # If this number was already taken, the previous cluster is still alive and creating cuts (cluster
+        # snapshots). Try the next number.
         newest = found or cut
     return None if begun_from is None else newest
 
 
 def takeover(before: Cut, cluster_id: str, now_ms: int) -> Cut:
-    """Return the takeover cut that follows ``before``. It records that ``cluster_id`` starts from the same
-    data.
+    """Build the cut (cluster snapshot) with which the cluster ``cluster_id`` takes over the archive.
+
+    The new cut follows ``before``, and lists the same data.
     """
     return msgspec.structs.replace(
         before,
@@ -242,7 +246,8 @@ async def record_archive_move(bucket: Bucket, cluster_id: str, moved_to: str, no
             takeover(newest, cluster_id, now_ms), moved_to=moved_to, follows_stop=False, ends=None
         )
         if await try_create_cut(bucket, last) is None:
-            return  # Otherwise an in-flight cut took this number first, so retry.
+            # Done. If an in-flight cut has taken this number first, the loop retries with the next one.
+            return
     raise ArchiveUnavailable(
         f"{bucket.url}: cannot create a cut, because other cuts keep taking the next number"
     )
@@ -260,7 +265,8 @@ async def count_restores(bucket: Bucket, cut: Cut, cluster_id: str) -> int:
         begun.add(cut.cluster_id)
         try:
             cut = await read_cut(bucket, cut_name(cut.number - 1))
-        # Stopping is safe: takeover cuts are never removed, and ``gaps`` already accounts for damaged cuts.
+        # A missing or damaged cut (cluster snapshot) ends the search. That is safe: cuts that record a
+        # takeover are never removed, and ``gaps`` already accounts for damaged cuts.
         except (FileNotFoundError, DamagedData):
             break
     return len(begun)
@@ -280,18 +286,19 @@ async def save(bucket: Bucket, cluster_id: str, level: int, tails: Sequence[Tail
         number = 1 if newest is None else newest.number + 1
         cut = Cut(number, token_bytes(16), cluster_id, level, CLEAN_STOP, now_ms, tuple(tails))
         if await try_create_cut(bucket, cut) is None:
-            return  # Otherwise an in-flight cut took this number first, so retry.
+            # Done. If an in-flight cut has taken this number first, the loop retries with the next one.
+            return
     raise ArchiveUnavailable(
         f"{bucket.url}: cannot create a cut, because other cuts keep taking the next number"
     )
 
 
 async def try_create_cut(bucket: Bucket, cut: Cut) -> Cut | None:
-    """Try to create a cut (cluster snapshot). If its number is in use, read the existing cut, which may be
-    this same one from an earlier attempt.
+    """Try to create a cut (cluster snapshot), and return the competing cut if its number is already taken.
 
     Returns:
-        None on success, or the other cut that already has this number.
+        None on success, including the case that an earlier attempt had already created this same cut.
+        Otherwise the other cut that has this number.
     """
     try:
         await create_cut(bucket, cut)

@@ -246,9 +246,9 @@ class Controller:
         # broker, because it must not get new replicas.
         running = poll.responding | (poll.heard - processes.gone)
         now_ms = self._now_ms()
-        # A starting broker does not count as away, because a replacement would take just as long to start.
-        # For a broker that has stopped for a restart, the timer begins only when its node is gone, which
-        # other workloads may delay.
+        # A starting broker does not count as away, because a replacement would take just as long to start. A
+        # broker that has stopped for a node restart counts as away only once its node is gone, since other
+        # workloads may delay the node's shutdown.
         stopping = {each for node in processes.nodes.values() if node.is_stopping for each in node.disks}
         away_since_ms = {
             broker_id: now_ms
@@ -300,7 +300,8 @@ class Controller:
             if isinstance(action, JoinBroker):
                 await self._processes.join(action)
             elif isinstance(action, DrainBroker):
-                if action.is_restart:  # record this first, because a failed call may still commit
+                # Record the restart before sending the command, which may commit even if the call fails.
+                if action.is_restart:
                     self._restarting_since_ms[action.broker_id] = self._now_ms()
                 await self._call(SetDraining(action.broker_id, True))
             else:

@@ -47,7 +47,7 @@ class PollResult(NamedTuple):
 
 
 class Observer:
-    """Polls the brokers, and keeps an :class:`WorkTracker` up to date with their responses.
+    """Polls the brokers, and keeps a :class:`WorkTracker` up to date with their responses.
 
     Args:
         client: A cluster client that has the controller role.
@@ -89,7 +89,7 @@ class Observer:
             self._nodes_without_brokers.setdefault(reason, []).append(node_id[:_NODE_ID_CHARS])
 
     async def poll(self) -> PollResult:
-        """Poll the metadata leader and the brokers, and update the agenda with what has changed.
+        """Poll the metadata leader and the brokers, and update ``tracker`` with what has changed.
 
         Raises:
             RaftlogError: The metadata could not be read from any broker.

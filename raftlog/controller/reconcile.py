@@ -56,8 +56,9 @@ _ALIVE_MIN_FOR_REMOVAL: Final = 3
 _CONCURRENT_JOINS_MAX: Final = 10
 _URGENT_REASONS: Final = frozenset({Reason.LOST, Reason.LEADER_LEAVES, Reason.DRAIN})
 _URGENT_COPIES_MULTIPLIER: Final = 8
-"""Multiplies the limit on concurrent copies for replicas that are lost or being drained. Large replicas are
-still limited by ``bytes_max``, while small ones do not each have to wait for a reconcile pass.
+"""The limit on concurrent copies per broker is this many times higher for replicas that are lost or being
+drained. Small replicas then do not each wait for a reconcile pass, while large ones are still limited by
+``bytes_max``.
 """
 _ASSIGNMENTS_MAX: Final = 500
 """The maximum number of assignment changes in one decision."""
@@ -324,8 +325,8 @@ def _returned_brokers(image: MetadataState, observed: ObservedCluster) -> dict[i
 def _is_data_lost(broker_id: int, node_id: str, observed: ObservedCluster) -> bool:
     """Return whether the broker's data is known to be lost.
 
-    If all nodes share the same directories, a broker whose data is in none of them cannot return. With only
-    one live node, this applies only if that node is the broker's own (``node_id``), because other nodes may
+    If all nodes share the same directories and none of them has the broker's data, the broker cannot return.
+    A single live node proves this only if it is the broker's own node (``node_id``), because other nodes may
     still appear.
     """
     if broker_id in observed.running or broker_id in observed.processes:
@@ -514,8 +515,8 @@ def _retire_surplus_brokers(
     is_stable = not observed.is_joining and len(nodes) == len(observed.nodes)
     if not surplus or not is_stable or set(states.values()) != {BrokerState.ALIVE}:
         return
-    # The drain could never finish if the other brokers were too few for a topic's replicas. With a fixed
-    # number of brokers, a successor joins on another node.
+    # Drain only if enough brokers remain for every topic's replicas, or the drain could never finish. With a
+    # fixed number of brokers, a successor joins on another node and counts too.
     replicas_max = max(
         (len(each.replicas) for topic in image.topics.values() for each in topic.partitions), default=1
     )
@@ -577,7 +578,7 @@ def current_assignments(
 
 
 def _drained_of_user_topics(image: MetadataState) -> set[int]:
-    """Return the draining brokers if no user topic has a replica on any of them, and otherwise an empty set.
+    """Return the draining brokers once all user topics have left them. Until then, return an empty set.
 
     Internal topics then leave these brokers too, with fewer replicas if too few brokers remain. Users cannot
     change the replication factor of internal topics, so the drain would otherwise never finish.
@@ -612,9 +613,9 @@ def leader_row(partition: Partition, led: Mapping[int, LedPartitionRow]) -> LedP
 
 
 def unfinished_move(partition: Partition, led: Mapping[int, LedPartitionRow]) -> LedPartitionRow | None:
-    """Return the leader's report if the partition's Raft configuration does not yet match its assignment.
+    """Return the leader's report for a partition whose replicas are still being moved.
 
-    The result is None if the configuration matches, or if no leader has reported.
+    The result is None if the Raft configuration already matches the assignment, or if no leader has reported.
     """
     row = leader_row(partition, led)
     if row is None:

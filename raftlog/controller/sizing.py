@@ -76,11 +76,16 @@ class Load:
 
 
 def eligible_nodes(nodes: Iterable[S], occupied: Container[str] = (), *, at_least: int = 0) -> list[S]:
-    """Return the nodes that may run brokers, leaving out those that the autoscaler added for a while.
+    """Return the nodes that may run brokers, leaving out those that the autoscaler added temporarily.
 
-    A node is eligible if no autoscaler manages it, if it already has a broker, or if it is needed to give its
-    worker group as many nodes with brokers as the group's minimum size. If all nodes belong to groups that
-    may shrink to zero, three of them are eligible, because the brokers have to run somewhere.
+    A node is eligible in any of these cases:
+
+    - No autoscaler manages it.
+    - It already has a broker.
+    - Its worker group has fewer nodes with brokers than the group's minimum size.
+
+    If all nodes belong to groups that may shrink to zero, three of them are eligible, because the brokers
+    have to run somewhere.
 
     Args:
         nodes: The live nodes.

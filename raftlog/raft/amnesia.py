@@ -109,10 +109,10 @@ def end_if_caught_up(node: Node) -> None:
 
 
 def accept_loss(node: Node, silence_ms: int) -> bool:
-    """Allow this replica to vote although entries may be lost, unless it has heard from a leader within
-    ``silence_ms``.
+    """Allow an amnesiac replica (one that may have lost entries) to vote again, accepting the possible loss.
 
-    Returns True if the replica is not amnesiac afterwards.
+    Nothing happens if the replica has heard from a leader within ``silence_ms``. Returns True if the replica
+    is no longer amnesiac afterwards.
     """
     if node.amnesiac and node.now_ms - node.leader_heard_ms >= silence_ms:
         end(node)

@@ -28,8 +28,9 @@ class RaftConfig:
     """The maximum size of the entries in one AppendRequest. At least one entry is sent, whatever its size."""
     inflight_messages_max: int = 16
     inflight_bytes_max: int = 8 << 20
-    """The maximum number of messages and bytes that a follower has been sent but has not acknowledged. A
-    single larger entry is sent when nothing else is in flight.
+    """The limit on the bytes that have been sent to a follower but not yet acknowledged. The previous field
+    limits the number of messages in the same way. A single larger entry is sent when nothing else is in
+    flight.
     """
     uncommitted_bytes_max: int = 64 << 20
     """``propose`` raises Busy if the leader's uncommitted entries would exceed this number of bytes."""
@@ -103,13 +104,14 @@ class RecoveredLog:
     """The host has already applied the entries up to this index."""
     last_crc: int = -1
     last_leader_time_ms: int = 0
-    """The CRC and the log time of the last entry. Both are used only if ``tail`` is empty. If the whole log
-    is empty after a snapshot, the time is that of the entry at ``first_index - 1``, whose CRC is in
-    ``prev_crc``.
+    """The log time of the last entry. Like ``last_crc``, this is used only if ``tail`` is empty.
+
+    If the whole log is empty after a snapshot, this is the time of the entry at ``first_index - 1``, whose
+    CRC is in ``prev_crc``.
     """
     amnesiac: bool = False
     """True if acknowledged entries may be missing from the end of the log (see ``raftlog.raft.amnesia``)."""
     is_doubtful: bool = False
-    """Qualifies ``amnesiac``: if True, no entry is missing unless data was damaged after it had been
-    synced.
+    """True if the replica is only *in doubt*, a milder case of ``amnesiac``. Its log is complete, provided
+    that no data was damaged after it had been synced.
     """

@@ -134,7 +134,9 @@ def _has_priority_over(node: Node, message: VoteRequest) -> bool:
     if node.role is not Role.CANDIDATE and node.role is not Role.PRE_CANDIDATE:
         return False
     if node.now_ms > node.deadline_ms + node.config.election_timeout_ms:
-        return False  # Something, perhaps its disk, keeps this node from campaigning.
+        # The election timer is long overdue, so something (perhaps a stalled disk) keeps this node from
+        # campaigning.
+        return False
     if (message.last_term, message.last_index) > (node.log.last_term, node.log.last_index):
         return False
     return node.role is Role.CANDIDATE or (node.may_win and node.id < message.sender)
@@ -327,9 +329,9 @@ def _grant_response(node: Node, candidate: int, term: int, *, pre: bool) -> Vote
 def is_promised(node: Node, message: VoteRequest) -> bool:
     """Return whether the message requests a vote that this node promised when it granted the pre-vote.
 
-    If the leader has been heard from again in the meantime, its lease is ignored. The candidate's term is
-    above the leader's, so the leader has to step down, and without this vote the group would have no leader
-    for an election timeout.
+    For such a request the old leader's lease is ignored, even if that leader has been heard from again. The
+    candidate's term is above the leader's, so the leader has to step down anyway. Without this vote, the
+    group would have no leader for an election timeout.
     """
     return not message.pre and (message.sender, message.term) == (node.promised_to, node.promised_term)
 
@@ -357,8 +359,8 @@ def reject_during_lease(node: Node, message: VoteRequest) -> None:
 def handle_vote_response(node: Node, message: VoteResponse) -> None:
     """Count a vote response, if it belongs to the current campaign."""
     if message.pre:
-        # This follower asked its leader, which has since requested a pre-vote itself and is no longer
-        # `node.leader`.
+        # A follower sends a pre-vote request only to check on its leader. The response can come from a
+        # replica that is no longer ``node.leader``, if that leader has since requested a pre-vote itself.
         is_granted_to_follower = message.granted and node.role is Role.FOLLOWER
         if node.vote_requested_ms and (message.sender == node.leader or is_granted_to_follower):
             # The sender is no longer the leader, or it would have responded with a heartbeat.

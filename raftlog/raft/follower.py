@@ -33,9 +33,9 @@ def handle_append(node: Node, message: AppendRequest) -> None:
     last = prev_index + len(entries)
     if prev_index < log.commit:
         # Every leader has all committed entries (leader completeness), so the logs match up to the commit
-        # index. The terms below it may have been dropped locally, so only what follows is checked. The
-        # exception is a leader that lost entries in a power failure, so this follower acknowledges only what
-        # this message proves.
+        # index. The terms below that index may have been dropped locally, so only the later entries are
+        # checked. However, a leader that lost entries in a power failure may lack committed ones. This
+        # follower therefore acknowledges only the entries that this message proves to match.
         known = log.commit - prev_index
         shown = min(known, len(entries))
         shown_term = entries[shown - 1].term if shown else prev_term
@@ -65,8 +65,8 @@ def handle_append(node: Node, message: AppendRequest) -> None:
     commit_advanced = commit > log.commit
     if commit_advanced:
         log.commit = commit
-    # A message that only carries a new commit index needs no response, unless this follower has not yet
-    # acknowledged the entries.
+    # Skip the response if the message only advances the commit index over entries that this follower has
+    # already acknowledged.
     if message.entries or not commit_advanced or last > node.acked_index:
         node.ack_due_index = last
     if node.ack_due_index >= 0 and node.ack_due_index <= node.durability.index:
@@ -123,8 +123,9 @@ def _reject(node: Node, message: AppendRequest) -> None:
 
 
 def acknowledge(node: Node) -> None:
-    """Tell the leader up to which index this log matches and is durable, if that has changed or a response is
-    due.
+    """Tell the leader up to which index this log matches and is durable.
+
+    The acknowledgement is sent only if that index has advanced or a response is due.
 
     While an append is being handled, this is called only if all its entries are already durable, so that the
     first response to a probe covers the whole probe. It is also called after each sync, when a partial

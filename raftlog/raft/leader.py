@@ -227,8 +227,8 @@ def handle_append_response(node: Node, message: AppendResponse) -> None:
         return
     progress.heard_ms = node.now_ms
     if message.rejected:
-        # Continue at the last index where the logs can match. The hint's term is not above this leader's term
-        # at the rejected index, and below the hint the logs differ wherever this leader's term is higher.
+        # Back up to the last index at which the logs can match. Up to the hinted index, the follower's terms
+        # are at most ``hint_term``, so the logs differ wherever this leader has a higher term.
         match_hint = node.log.find_conflict_by_term(message.hint_index, message.hint_term)
         if progress.rejected(message.index, match_hint):
             node.replication_due = True

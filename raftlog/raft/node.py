@@ -134,8 +134,9 @@ class Node:
         ``amnesia``).
         """
         self.in_doubt = False
-        """True if this replica has lost entries only if synced data was damaged. Such a replica may campaign,
-        and gives candidates a weaker "consent" instead of a vote (see ``amnesia``).
+        """True if this replica is *in doubt*: it has all its entries, provided that no synced data was
+        damaged. Such a replica may campaign, and gives candidates a weaker "consent" instead of a vote (see
+        ``amnesia``).
         """
         self.has_caught_up_from_amnesia = False
         """True if this replica may have lost acknowledged entries (was amnesiac), but has since caught up
@@ -149,9 +150,8 @@ class Node:
         self.deadline_ms = NEVER
         self.leader_heard_ms = now_ms
         self.broker_heard_ms = 0
-        """When the host last heard from the broker of the leader or of the expected leader
-        (``expected_winner``), as far as it has reported. This time only delays votes and campaigns. Nothing
-        else depends on it.
+        """When the leader's broker was last heard from, as reported by the host. While there is no leader,
+        this refers to the broker of ``expected_winner``. The time is used only to delay votes and campaigns.
         """
         self.quiet = False
         """True while the node is quiesced: it has no deadline and sends nothing (see ``quiescence``)."""
@@ -192,8 +192,8 @@ class Node:
         """The log is known to match the log of this term's leader up to this index."""
         self.acked_index = 0
         self.ack_due_index = -1
-        """An acknowledgement is sent once this index is durable, even if it tells the leader nothing new. The
-        value is -1 if none is due.
+        """The index for which the leader is waiting for a response, or -1 if there is none. Once this index
+        is durable, the follower acknowledges it, even if it has done so before.
         """
         # leader
         self.progress: dict[int, Progress] = {}
@@ -201,8 +201,8 @@ class Node:
         """The index of the no-op with which this leader began its term."""
         self.uncommitted_bytes = 0
         self.last_activity = (0, 0)
-        """The (last index, read round) at the last idle check that found activity. A change means that the
-        group is not idle.
+        """The (last log index, ReadIndex round) as of the last check that found the group active. If the
+        current values differ, the group is not idle.
         """
         self.idle_since_ms = 0
         self.transfer_to = 0
@@ -231,7 +231,8 @@ class Node:
         """Whether this node may campaign.
 
         The node must be a voter in the current configuration, or in an earlier one that may still end up in
-        effect. It must not be amnesiac, unless it is only in doubt.
+        effect. An amnesiac replica (one that may have lost entries) may campaign only if it is merely in
+        doubt (see ``amnesia``).
 
         A leader may append the configuration that removes it, and fail before any other node has that entry.
         Its log may then be the longest, so nodes that need its vote cannot win. It must be able to campaign
@@ -342,8 +343,8 @@ class Node:
         self.snapshots.clear()
         if leader or self.now_ms >= self.fast_retry_until_ms:
             self.arm_election()
-        # Otherwise the leader's broker is known to be lost. The timer is then left alone, because a message
-        # from another candidate must not delay this node's next attempt.
+        # If the timer was not restarted above, the leader's broker is known to be lost. A message from
+        # another candidate must then not delay this node's next attempt.
 
     def heard_leader(self, leader: int) -> None:
         """Renew the lease and restart the election timer, after a message from this term's leader."""

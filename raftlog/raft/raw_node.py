@@ -116,9 +116,9 @@ class RawNode:
         node = self._node
         if message.term < node.term:
             if isinstance(message, AppendRequest | Heartbeat | InstallSnapshot):
-                # The sender is the leader of an older term, perhaps because leases protected it while this
-                # node campaigned. This node's higher term makes it step down, after which this node can
-                # follow a leader or be elected again.
+                # The sender is the leader of an older term. That can happen if leases kept it in office while
+                # this node campaigned and raised its own term. Respond with the higher term, which makes the
+                # sender step down. This node can then follow a new leader or be elected.
                 node.messages.append(AppendResponse(message.sender, node.id, node.term, 0, True))
             elif isinstance(message, VoteRequest):
                 node.messages.append(VoteResponse(message.sender, node.id, node.term, False, message.pre))
@@ -592,7 +592,9 @@ class RawNode:
 
     @property
     def leader_heard_ms(self) -> int:
-        """When this replica last heard from a leader. On a leader, this is a time before its own election."""
+        """When this replica last heard from a leader. A leader does not update the value, so there it
+        predates the election.
+        """
         return self._node.leader_heard_ms
 
     @property

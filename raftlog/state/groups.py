@@ -220,7 +220,8 @@ class Offset(msgspec.Struct, frozen=True, array_like=True):
     """The client's sequence number for this commit, or 0 if it is unknown."""
 
     def is_newer_than(self, order: int, member_epoch: int = -1) -> bool:
-        """Return True if the same member sent this offset after its commit with sequence number ``order``.
+        """Return True if this stored offset is newer than the same member's commit with the sequence number
+        ``order``.
 
         A partition changes owner only when the group epoch changes, so two commits with the same member epoch
         come from the same member.
@@ -248,7 +249,7 @@ class Ended(msgspec.Struct, frozen=True, array_like=True):
     number: int = 0
     """The transaction's number within the producer epoch.
 
-    The number is always 0 below feature level 2, so releases that do not know this field lose nothing.
+    Below feature level 2 the number is always 0, so older releases can safely ignore this field.
     """
 
 
@@ -454,7 +455,9 @@ class _ClassicSnapshot(_Snapshot, frozen=True):
     classic: list[tuple[str, ClassicGroup]]
     static: list[tuple[str, dict[str, StaticMember]]]
     numbers: tuple[tuple[int, int], ...] = ()
-    """The (producer id, transaction number) of each entry in ``pending`` whose number is not 0."""
+    """The (producer id, transaction number) of each open transaction in ``pending``. Transactions with the
+    number 0 are omitted.
+    """
 
 
 class _MixedSnapshot(_ClassicSnapshot, frozen=True):

@@ -146,7 +146,8 @@ class VolumesOnly(CommandStruct, frozen=True):
     needs_level = 2
     offset: int
     expired_ms: int
-    """The log time before which earlier VolumesOnly commands count as expired.
+    """A log time. Earlier VolumesOnly commands that were logged before this time are expired, and need not be
+    remembered.
 
     Readers that started before this time are assumed to have read past the offsets of those commands.
     """
@@ -314,10 +315,10 @@ class PartitionState:
         their end.
         """
         self.volumes_only: tuple[tuple[int, int], ...] = ()
-        """The (offset, log time) of each :class:`VolumesOnly` command, in ascending order.
+        """The history of :class:`VolumesOnly` commands, as (offset, log time) pairs in ascending order.
 
-        Since that time, all replicas serve the records below that offset from volume files. Of the expired
-        pairs, only the newest is kept.
+        Each pair says that since that time, all replicas have served the records below that offset from
+        volume files. Only the newest of the expired pairs is kept.
         """
 
     # -- look up ---------------------------------------------------------------------------------------------
@@ -354,11 +355,12 @@ class PartitionState:
         return self.volumes_only[-1][0] if self.volumes_only else 0
 
     def volumes_only_before(self, time_ms: int) -> int:
-        """Return the offset below which all replicas were already serving compacted data before ``time_ms``.
+        """Return the offset below which all replicas were already serving compacted data before the log time
+        ``time_ms``.
 
-        Tombstones below this offset may be removed once all readers that started before that log time have
-        passed it. Later readers never saw the deleted values, so no reader sees a value but misses its
-        tombstone.
+        Compaction uses this offset to decide which tombstones it may remove. A reader that started after
+        ``time_ms`` never saw the deleted values below the offset. Once all earlier readers have passed the
+        offset, no reader can see a value but miss its tombstone.
         """
         return max((offset for offset, since_ms in self.volumes_only if since_ms < time_ms), default=0)
 
@@ -444,9 +446,11 @@ class PartitionState:
         return check_sequence(known, header)
 
     def check_not_aborted(self, header: BatchHeader) -> None:
-        """Raise OutOfOrderSequence if an apparent duplicate arrives after its producer's transaction aborted.
+        """Raise OutOfOrderSequence if a batch looks like a duplicate, but its producer's last transaction was
+        aborted.
 
-        A client that has given up on some batches may reuse their sequence numbers for other records.
+        Such a batch may hold new records, because a client that has given up on some batches may reuse their
+        sequence numbers.
         """
         known = self.producers.get(header.producer_id)
         if known is not None and known.outcome is Outcome.ABORTED:

@@ -245,10 +245,11 @@ def record_batch(
 
 
 def resumed_producer(epoch: int, sequence: int, timestamp_ms: int) -> ProducerState:
-    """Return the state for a forgotten producer whose next batch starts at ``sequence``.
+    """Return a new state for a producer that the partition has forgotten, so that it can continue at
+    ``sequence``.
 
-    Earlier batches count as duplicates with an unknown offset, because the placeholder in the window matches
-    no real batch.
+    The state's window of recent batches holds only a placeholder, which matches no real batch. Earlier
+    batches therefore count as duplicates with an unknown offset.
     """
     before = (sequence - 1) % SEQUENCE_MODULUS
     return ProducerState(epoch, _BATCH.pack(NO_SEQUENCE, before, -1, timestamp_ms), timestamp_ms)

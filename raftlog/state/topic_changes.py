@@ -39,8 +39,8 @@ class TopicChanges:
 
     def __init__(self) -> None:
         self._topics: dict[int, Topic] = {}
-        """The topics of the previous call, by ``id()``. Topics are immutable, so the same object is
-        unchanged.
+        """The topics as of the previous call, keyed by their ``id()``. Topics are immutable, so a topic that
+        is still the same object has not changed.
         """
 
     def take(self, topics: Iterable[Topic]) -> list[TopicChange]:

@@ -154,10 +154,10 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     ended: Ended | None = None
     """The last transaction that ended, or None if none has since the current producer opened the id."""
     before: Ended | None = None
-    """The transaction that ended before ``ended``.
+    """The second most recent transaction that has ended, the one before ``ended``.
 
-    This is needed because a transaction can begin with the previous one's commit, and be aborted before the
-    producer has received a response about either.
+    A transaction can begin together with the previous one's commit, and be aborted before the producer has
+    received a response about either. Both outcomes must then be remembered.
     """
     topics_version: int = 0
     """A metadata version in which all enlisted topics exist.
@@ -170,10 +170,10 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     See ``raftlog.broker.replication.timelines``.
     """
     number: int = 0
-    """The number of transactions in this epoch that ended before the current or next one.
+    """The transaction's number within the producer epoch: how many transactions of this epoch ended before
+    it.
 
-    Only PutNumberedTransaction stores a number other than 0, so releases that do not know this field lose
-    nothing.
+    Only PutNumberedTransaction stores a number other than 0, so older releases can safely ignore this field.
     """
 
     @property

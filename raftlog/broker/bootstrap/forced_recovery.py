@@ -216,8 +216,9 @@ class _TimelineWriter:
 
     @property
     def _gaps_for_lost_partition(self) -> int:
-        """The number of offset gaps that a completely lost partition starts with: one more than any surviving
-        partition has.
+        """The number of offset gaps (skipped offset ranges) for a partition that has lost all its replicas.
+
+        This is one more than any surviving partition has, so that the lost offsets are not reused.
         """
         ends = [copy.end_offset for group in self._loss.groups for copy in group.copies]
         return max(ends, default=0) // GAP_OFFSETS + 1
@@ -239,8 +240,8 @@ class _TimelineWriter:
         best, *others = group.copies
         for copy in others:
             log = self._stores[copy.broker_id].logs[copy.replica_id]
-            # Record a vote for the replica with the most recent log. The high term tells this replica that it
-            # does not have the first entry of the new timeline yet.
+            # Record a vote for the survivor with the most recent log. After the restart, the high term shows
+            # each of the other survivors that its own log does not have the new timeline yet.
             state = HardState(group.term, best.replica_id, log.hard_state.commit)
             await self._append(copy.broker_id, log, state, ())
         log = self._stores[best.broker_id].logs[best.replica_id]
@@ -320,8 +321,10 @@ class _TimelineWriter:
 
 
 def _gaps_needed(group: GroupAssessment) -> int:
-    """Return how many offset gaps the partition needs so that lost offsets are not reused, or 0 if nothing
-    was lost.
+    """Return how many offset ranges the partition must skip so that the offsets of lost records are not
+    reused.
+
+    The result is 0 if nothing was lost.
     """
     if group.data_loss is DataLoss.KEPT:
         return 0

@@ -124,15 +124,17 @@ def interrupted_restore_plan(identities: Mapping[int, Identity | None]) -> Found
 
 
 def startable_brokers(plan: FoundingPlan, identities: Mapping[int, Identity | None]) -> list[int]:
-    """Return the ids of the brokers that may be started, which normally are those whose directory has an
-    identity.
+    """Return the ids of the brokers that may be started. Normally these are the brokers whose data directory
+    has an identity.
 
     A member without an identity has lost its data, or its node is down. An empty replica in its place must
     not vote.
 
-    All initial brokers may be started if none has an identity (a new cluster), or if a majority has one but
-    has never run. In that case no leader was ever elected and nothing was acknowledged, so it is safe to
-    complete the interrupted bootstrap.
+    In two cases, all initial brokers may be started:
+
+    - No broker has an identity, so the cluster is new.
+    - A majority has an identity but has never run. No leader was ever elected and nothing was acknowledged,
+      so it is safe to complete the interrupted bootstrap.
     """
     known = {broker_id: identity for broker_id, identity in identities.items() if identity is not None}
     never_ran = sum(known[each].incarnation == 0 for each in plan.brokers if each in known)

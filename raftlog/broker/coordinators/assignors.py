@@ -106,7 +106,9 @@ class _AssignmentBuilder:
             subscribed == self._subscribed[0] for subscribed in self._subscribed
         )
         self._previous_owner: dict[Key, int] = {}
-        """The number of each partition's previous owner, if that member still subscribes to the topic."""
+        """Maps each partition to the index of the member that owned it before, if that member still
+        subscribes to the topic.
+        """
         self._assigned: list[dict[bytes, set[int]]] = []
         for number, name in enumerate(self._names):
             subscribed, assigned = self._subscribed[number], dict[bytes, set[int]]()
@@ -212,7 +214,8 @@ class _AssignmentBuilder:
         )
 
     def reduce_differences(self) -> None:
-        """Move partitions one by one from any member to an eligible member that has at least two fewer.
+        """Even out the load by moving partitions, one at a time, to subscribers that have at least two fewer
+        than the owner.
 
         This cheap step does most of the balancing.
         """

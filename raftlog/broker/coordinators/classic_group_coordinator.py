@@ -168,15 +168,16 @@ class _Member:
     deadline_ms: int = 0
     """When the member's session expires, unless it is waiting for a response at that time."""
     scheduled_ms: int = 0
-    """When :meth:`ClassicGroupCoordinator.expire` next checks this member. Never after ``deadline_ms``."""
+    """When :meth:`ClassicGroupCoordinator.expire` next checks this member's session. The time is never later
+    than ``deadline_ms``.
+    """
     join: Waiter | None = None
     """The member's JoinGroup request that is waiting for a response, if any."""
     sync: Waiter | None = None
     """The member's SyncGroup request that is waiting for a response, if any."""
     mixed_group_epoch: int | None = None
-    """The member epoch that it had in the mixed group before the group became classic again, if any.
-
-    The member keeps sending this as its generation until it rejoins.
+    """The epoch that this member had while the group also had KIP-848 members, or None. The member keeps
+    sending this epoch as its generation until it rejoins.
     """
     knows_id: bool = True
     """False while the member is still waiting for the response that tells it its member id."""
@@ -208,9 +209,13 @@ class _Group:
     unsynced: set[str] = field(default_factory=set)
     """The members that have not sent SyncGroup in this generation yet."""
     phase_deadline_ms: int = 0
-    """The deadline of the current phase: when JOINING ends, or when ``unsynced`` members are removed."""
+    """The deadline of the current phase. In JOINING, the phase ends at this time. In later phases, members
+    that have not sent SyncGroup by this time are removed.
+    """
     first_join_ms: int | None = None
-    """When JOINING began if the group was empty before that, or else None."""
+    """When the first member joined the empty group, which began the current JOINING phase. The value is None
+    if the group already had members.
+    """
 
     def rebalance_timeout_ms(self) -> int:
         return max((member.rebalance_timeout_ms for member in self.members.values()), default=0)
@@ -438,7 +443,8 @@ class ClassicGroupCoordinator:
         A static member may be identified by its instance id alone.
 
         Returns:
-            For each name, the error or None on success, and then the outcome to carry out.
+            A pair of a list and the outcome to carry out. For each name, the list has the error, or None on
+            success.
         """
         group = self._groups.get(group_id) or _Group(group_id)
         step = _DecisionBuilder(staged, group, now_ms)
@@ -578,8 +584,9 @@ class ClassicGroupCoordinator:
         step.answer(waiter, answer)
 
     def _begin_joining(self, step: _DecisionBuilder) -> None:
-        """Enter JOINING to wait for every member's JoinGroup, and end it at once if all have been
-        received.
+        """Start a rebalance by entering the JOINING phase, which waits for every member's JoinGroup.
+
+        The phase ends at once if all members have already sent theirs.
         """
         group = step.group
         if group.phase is not Phase.JOINING:

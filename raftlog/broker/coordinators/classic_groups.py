@@ -51,7 +51,7 @@ logger = logging.getLogger("raftlog.broker")
 
 _TIMER_NAME: Final = "classic groups"
 _TIMER_INTERVAL_S: Final = 0.01
-"""The minimum interval of the expiry timer, which is also how late a timeout can be handled."""
+"""The minimum interval of the expiry timer. A timeout may be handled late by up to this time."""
 _STALLED_MS: Final = 1_000
 """A timer that fires this late means that the event loop stalled, so requests may still be unread."""
 
@@ -90,8 +90,10 @@ class ClassicGroups:
             _complete_waiter(waiter, error)
 
     def release_group(self, group_id: str) -> None:
-        """Tell the waiting members to rejoin, after proposing the group's switch away from the classic
+        """Tell the members with waiting requests to rejoin, because the group is leaving the classic
         protocol.
+
+        Call this after the switch of protocol has been proposed.
         """
         waiters = self._coordinator.release_group(group_id)
         if waiters:
@@ -254,7 +256,10 @@ class ClassicGroups:
     async def _decide_and_log(
         self, group_id: str, decide: Callable[[GroupsState], Sequence[CommandStruct]]
     ) -> None:
-        """Log the commands that ``decide`` returns, or raise its error once the leadership is confirmed."""
+        """Call ``decide``, log the commands that it returns, and wait until they are applied.
+
+        If ``decide`` raises an error, the error is passed on once a quorum has confirmed this leader.
+        """
         staged = self._check_group(group_id)
         logged: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         settle = partial(_complete_waiters, ((logged, None),))

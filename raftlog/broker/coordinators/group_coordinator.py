@@ -231,7 +231,8 @@ class GroupCoordinator:
         _check_heartbeat(request)
         member = update.members.get(request.member_id)
         if member is not None and (protocols is None) == (request.member_id in update.classic_members):
-            raise stale_member(request.group_id, request.member_id, None)  # it uses the other protocol
+            # The request uses a different group protocol than the member joined with.
+            raise stale_member(request.group_id, request.member_id, None)
         if protocols is not None:
             update.set_classic_member(request.member_id, protocols)
         if instance_id is not None:
@@ -346,8 +347,8 @@ class GroupCoordinator:
         if has_new_topics or update.was_classic or update.is_outdated(request.topics, view):
             update.assign_partitions(view)
         before = update.members[name]
-        # Classic members learn what to give up from each SyncGroup response, so only a revocation that they
-        # were told about has to wait for their confirmation.
+        # A classic member learns which partitions to give up from its SyncGroup response. Wait for its
+        # confirmation only if it has already been told to give some up.
         is_done = owned is None or owned.are_within_assignment(before)
         is_classic_member_behind = name in update.classic_members and before.state != MemberState.UNREVOKED
         after = update.reconcile(before) if is_done or is_classic_member_behind else before
@@ -377,7 +378,9 @@ class GroupCoordinator:
         return Decision(update.commands(), _LEAVE_RESPONSE)
 
     def is_up_to_date(self, staged: GroupsState, group_id: str, member_id: str) -> bool:
-        """Return True if deciding this member's delayed heartbeat again would still produce nothing new."""
+        """Return True if the member has its full target assignment, so that its delayed heartbeat can keep
+        waiting.
+        """
         group = staged.groups.get(group_id)
         member = group.members.get(member_id) if group is not None else None
         return group is not None and member is not None and has_reached_target(member, group.epoch)
@@ -531,11 +534,12 @@ def has_reached_target(member: Member, epoch: int) -> bool:
 def _check_instance(
     update: GroupUpdate, request: GroupHeartbeatRequest, instance_id: str, protocols: Protocols | None
 ) -> StaticMember | None:
-    """Return the member that currently holds the request's instance id, if any.
+    """Return the static member that holds the request's instance id, or None. Raise if the sender may not use
+    the id.
 
-    That member must be the sender, unless the sender is joining and the previous holder has left. Classic
-    members do not announce a temporary leave, so this condition is waived if either of the two is a classic
-    member.
+    A sender that is not the holder may use the id only to join, and only after the holder has left. Classic
+    members do not announce a temporary leave, so the holder counts as having left if it or the sender is a
+    classic member.
     """
     member_id, static = request.member_id, update.static.get(instance_id)
     is_joining = request.member_epoch == JOIN_EPOCH

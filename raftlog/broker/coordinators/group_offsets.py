@@ -342,7 +342,11 @@ def _check_member(
 def _drop_superseded(
     new: Iterable[NewOffset], last: Callable[[Key], Offset | None], order: int, member_epoch: int
 ) -> tuple[NewOffset, ...]:
-    """Return the offsets for which ``last`` has no later commit from the same member."""
+    """Return the offsets in ``new``, leaving out those that a later commit from the same member has
+    superseded.
+
+    ``last`` looks up the stored offset of a partition.
+    """
     return tuple(
         each
         for each in new

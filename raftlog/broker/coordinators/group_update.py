@@ -83,7 +83,9 @@ class GroupUpdate:
         self.static = dict(static)
         self.classic_members = dict(classic_members)
         self.changed_static: dict[str, StaticMember] = {}
-        """The instance ids that now belong to another member, or whose member has left or come back."""
+        """The static members that this update changes, by instance id. A change means that the member has
+        left or come back, or that another member has taken the id.
+        """
         self.changed_classic_members: dict[str, Protocols] = {}
         self.was_classic = False
         self.members = dict(group.members)
@@ -175,7 +177,11 @@ class GroupUpdate:
         )
 
     def reconcile_absent(self, member_id: str) -> None:
-        """Move a static member that is away straight to its target, as far as others have released it."""
+        """Give a static member that is temporarily away its target assignment, without waiting for a
+        heartbeat.
+
+        Partitions that other members have not released yet are left out.
+        """
         member = self.reconcile(self.members[member_id])
         self.members[member_id] = self.reconcile(member) if member.state == MemberState.UNREVOKED else member
 

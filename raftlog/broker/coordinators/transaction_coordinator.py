@@ -122,7 +122,7 @@ GROUPS_MAX: Final = 1_000
 SCAN_MS: Final = 10_000
 """How often a leader scans for expired transactional ids."""
 ABORT_LATE_MS: Final = 500
-"""The minimum interval between scans for timed-out transactions, which is also how late an abort can be."""
+"""The minimum interval between scans for timed-out transactions. An abort may be late by up to this time."""
 
 
 class NeedsProducerId(Exception):
@@ -669,8 +669,8 @@ def _without_participants(ended: Ended | None) -> Ended | None:
 
 
 def is_marker_done(error: RaftlogError | None) -> bool:
-    """Return True if this response to a marker (an error, or None for success) means that no resend is
-    needed.
+    """Return True if the marker need not be resent after this response, which is an error or None for
+    success.
 
     ProducerFenced and InvalidTransaction mean that the transaction has already ended in the partition. After
     StaleCoordinator, a later leader sends the marker. After any other error, the marker is sent again.
@@ -694,10 +694,11 @@ def _is_fence_only(transaction: Transaction) -> bool:
 
 
 def _check_expected(old: Transaction, expected: Identity) -> None:
-    """Raise ProducerFenced unless the producer with this identity still owns the transactional id.
+    """Raise ProducerFenced if the producer with the identity ``expected`` no longer owns the transactional
+    id.
 
-    The identity must be the current one. It may also be the previous one, if that transaction has ended and
-    no new producer has opened the id.
+    The current identity is accepted. The previous identity is accepted too, if its transaction has ended and
+    no new producer has opened the id since.
     """
     if _is_fence_only(old):
         raise _fenced_error(old, expected)

@@ -84,9 +84,9 @@ _MARKER_DELAY_S: Final = 0.02
 After this delay the coordinator sends the markers itself. Readers wait for the markers in the meantime.
 """
 _COMPLETE_DELAY_S: Final = 1.0
-"""How long to wait for the next transaction to end before logging the previous one's completion separately.
-
-Producers that take longer than this do not begin a transaction together with a commit.
+"""How long the coordinator waits to log a transaction's completion together with the end of the next
+transaction. After this delay the completion is logged on its own. Producers that take longer than this do not
+begin a transaction together with a commit.
 """
 _ROUNDING_MS: Final = 2
 """A margin for timers, which can seem to fire early because times are rounded to whole milliseconds."""
@@ -333,7 +333,11 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         self.check_level(_FEATURE_CHECK_COMMAND)
 
     def _next_participants(self, request: EndTransactionRequest) -> Participants | None:
-        """Return the participants with which the next transaction begins at once, or None if it does not."""
+        """Return the partitions and groups of the next transaction, if that transaction begins together with
+        this commit.
+
+        Return None otherwise.
+        """
         partitions = _all_partitions(request)
         if not request.again or not (partitions or request.groups):
             return None
@@ -547,8 +551,8 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     ) -> None:
         """Log the completion of a transaction whose markers are all written.
 
-        This happens at once if the next transaction cannot begin or end without it. Otherwise it happens only
-        if the next transaction does not end soon.
+        The completion is logged at once if the producer's next transaction cannot begin or end without it.
+        Otherwise it waits briefly, so that it can be logged together with the end of the next transaction.
         """
         if self._coordinator is not coordinator or self._unwritten.get(name) is not written:
             return
@@ -693,8 +697,9 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                 and not request.transactional_id
                 and "epoch" in error.details
             ):
-                # The partition has seen a higher coordinator epoch, which is the term of another partition of
-                # __transactions whose coordinator has forgotten the producer. Retry with that epoch.
+                # The partition has seen a higher coordinator epoch. That epoch came from another partition of
+                # __transactions, whose coordinator has since forgotten the producer. Retry with the higher
+                # epoch.
                 again = Marker(*identity, error.details["epoch"], False, ANY_TRANSACTION_NUMBER)
                 self._send(coordinator, again, target, partial(_reply_written, done))
             else:
@@ -736,7 +741,7 @@ def _time_out(
     now_ms: int,
     new_producer_id: int | None,
 ) -> Decision:
-    """Abort this transaction, unless a later one has begun."""
+    """Abort the timed-out transaction ``overdue``. Do nothing if the producer has since begun another one."""
     name = overdue.transactional_id
     present = staged.transactions.get(name)
     if present is None or (present.identity, present.number) != (overdue.identity, overdue.number):

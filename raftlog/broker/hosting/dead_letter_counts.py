@@ -30,8 +30,8 @@ from raftlog.util.names import name_with_suffix
 _READS_MAX: Final = 16
 _RANGES_MAX: Final = 100_000
 _TIMEOUT_S: Final = 0.5
-"""The limits for one count: the number of reads, the number of offset ranges to remember, and the time to
-wait. Whatever is not read within them is estimated.
+"""The three constants above limit the work of counting dead letters: the log reads, the offset ranges to
+remember, and the time to wait. The count is estimated for the part of the log that is still unread.
 """
 
 

@@ -100,8 +100,8 @@ class DeletedTopics:
         self._applied_indexes: dict[int, int] = {}
         """Maps a broker id to the metadata index that the broker has reported as applied."""
         self._found_down_at_index: dict[int, int] = {}
-        """Maps a broker id to the locally applied metadata index at the time when that broker was found not
-        to be running.
+        """Maps the id of each broker that was found to be down to this broker's applied metadata index at
+        that moment.
         """
         self._removed_ms: dict[int, int] = {}
         """Maps the id of a removed broker to when it was last heard from. The time is saved because its

@@ -28,8 +28,9 @@ _REPLICAS_PER_YIELD: Final = 256
 millisecond.
 """
 _TIME_ENTRIES_PER_INTERVAL: Final = 100
-"""The maximum number of no-ops per interval that record the log time of idle partitions. Partitions that were
-created together become due together, so the no-ops are spread out.
+"""The maximum number of no-op entries appended per housekeeping interval. Idle partitions append a no-op to
+record the log time. Partitions that were created together become due together, and this limit spreads them
+out.
 """
 
 

@@ -107,8 +107,8 @@ class ReplicaRepair:
         self._repair_requested = asyncio.Event()
         self._status_notes: dict[int, str] = {}
         self._dropped_below = 0
-        """During a repair, the highest first log index reported by a peer that could not supply the entries.
-        That peer has dropped everything below it.
+        """During a repair, the highest log start index among the peers that could not supply the entries.
+        That peer has dropped all entries below this index.
         """
         self._damage.on_damage_found = self._on_damage_found
 
@@ -250,8 +250,8 @@ class ReplicaRepair:
         Returns False if there are other replicas, or if the entries cannot be skipped.
 
         Raises:
-            NotLeader: It is not known yet whether there are other replicas, and no peer can repair this kind
-                of damage.
+            NotLeader: The metadata leader is unknown, so there is no way to tell yet whether other replicas
+                exist. This is raised only for damage that peers cannot repair.
         """
         is_only = await self._is_only_copy(spec)
         if is_only is None and not isinstance(damage, BrokenLog):
@@ -297,10 +297,11 @@ class ReplicaRepair:
         self._status_notes[spec.replica_id] = f"being repaired: {damage.message}"
         try:
             sources = self._sources(spec)
-            # Try each peer first in turn: if peers have different entries, those of the first one are used.
+            # If peers have different entries, those of the peer that is asked first are used. Give each peer
+            # a turn at being first.
             for first in range(max(1, len(sources))):
                 if await self._collect(spec, patch, sources[first:] + sources[:first]):
-                    # Otherwise the replica was deleted in the meantime.
+                    # Skip the write if the replica was deleted in the meantime.
                     if self._damage.spec_of(spec.replica_id) is not None:
                         await patch.apply()
                     return True
@@ -385,7 +386,9 @@ class ReplicaRepair:
     async def _restart_from_peer_snapshot(self, spec: ReplicaSpec, index: int) -> bool | None:
         """Restart the log from the snapshot of a peer that has already dropped the missing entries.
 
-        Returns whether that succeeded, or None if no peer sent the snapshot but a later attempt may get it.
+        Returns:
+            True if the log was restarted, and False if it could not be. None means that no peer sent the
+            snapshot, so a later attempt may still succeed.
         """
         begun: bool | None = None
         for broker_id in self._sources(spec):

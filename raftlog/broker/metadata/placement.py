@@ -43,7 +43,10 @@ class BrokerInfo:
 def choose_fallback_brokers(
     others: Sequence[BrokerInfo], usable: int, factor: int, alive: Container[int], draining: Container[int]
 ) -> list[BrokerInfo]:
-    """Choose fallback brokers if too few usable ones exist. Return an empty list if that would not suffice.
+    """Choose brokers that are down or draining, to fill up a partition's replicas when too few brokers are
+    usable.
+
+    Return an empty list if the replication factor cannot be reached even so.
 
     Brokers that are down and will catch up later are preferred to draining ones. A broker that is both
     draining and down has probably left permanently, so such brokers always hold less than half of a

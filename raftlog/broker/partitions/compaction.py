@@ -72,15 +72,15 @@ from raftlog.storage.volumes.replica_volumes import cover
 logger = logging.getLogger("raftlog.broker")
 
 PATIENCE_MS: Final = 30_000
-"""A leader that lacks the volume files listed in the replicated state waits this long for a replica that has
-them, before it compacts its own data. Also the backoff after a failed compaction.
+"""How long a leader that lacks some of the partition's volume files waits for another replica to supply them.
+After that time, the leader compacts its own data. The same value is the backoff after a failed compaction.
 """
 READER_PAUSE_MS: Final = 10_000
 """Volume files are not replaced until this long after another replica last downloaded from them."""
 _READ_BYTES: Final = 1 << 20
 VOLUMES_ONLY_PER_RETENTION: Final = 16
-"""Maximum number of ``VolumesOnly`` commands per ``delete_retention_ms``, which bounds how many of their
-offsets the state stores.
+"""The maximum number of ``VolumesOnly`` commands that a leader proposes within one ``delete_retention_ms``.
+The state machine stores an offset for each command, so this limit keeps the state small.
 """
 _POLL_S: Final = 0.02
 
@@ -127,7 +127,7 @@ class Compaction:
         dirty_bytes = sum(segment.end_position - SEGMENT_HEADER_BYTES for segment in chosen)
         is_dirty = dirty_bytes > self.dirty_ratio * (clean_bytes + dirty_bytes)
         is_late = self.lag_max_ms is not None and chosen[0].first_batch_ms < now_ms - self.lag_max_ms
-        # Archiving can only get past lost records once they are compacted into volumes.
+        # Compact at once if records are lost, because archiving is stuck until those segments become volumes.
         lacks_records = any(segment.missing for segment in chosen)
         return chosen if is_dirty or is_late or lacks_records else []
 
@@ -178,8 +178,8 @@ class PartitionCompaction:
         self._last_times: dict[Volume, int] = {}
         """Caches the log time of the last entry in each volume file."""
         self._oldest = -1, 0
-        """Caches (log start offset, log time of the first batch from that offset), as last read from a volume
-        file.
+        """Caches the age of the oldest readable batch in the volume files, as (log start offset, log time of
+        that batch).
         """
         self._counted: tuple[Volume | None, int, int] = None, 0, 0
         """Caches the progress of counting records: (first volume file, offset reached, records counted)."""
@@ -214,8 +214,8 @@ class PartitionCompaction:
 
     @property
     def droppable_index(self) -> int:
-        """The log index up to which volume files replace the log, so that it can be deleted, or 0 if there is
-        none.
+        """The log index up to which the log can be deleted because volume files have its records, or 0 if
+        nothing can be deleted.
         """
         last = self._volumes.listed[-1] if self._volumes.listed else None
         for segment in self._log.segments:
@@ -280,9 +280,11 @@ class PartitionCompaction:
             volumes.is_incomplete = not cover(volumes.listed, machine.log_start, self._log.start_offset)
 
     async def _adopt_volumes_of(self, member: int, end: int) -> bool:
-        """Fetch another replica's volume files and switch to them, provided that they reach ``end``.
+        """Download the volume files of the replica ``member``, and switch to them if they cover all offsets
+        below ``end``.
 
-        Return whether this replica then has all records below ``end``.
+        Returns:
+            True if this replica has all records below ``end`` afterwards.
         """
         try:
             found = await self._transfer.ask(member)
@@ -309,8 +311,9 @@ class PartitionCompaction:
             return await self._adopt_volumes_of(self._partition.node.leader, snapshot.next_offset)
 
     async def describe_stored(self) -> list[StoredVolume]:
-        """Return the end offset, size and log time of the last batch of each volume file that precedes the
-        local log, for retention.
+        """Describe the volume files that precede the local log, so that retention can decide which to delete.
+
+        Each description has the file's end offset, its size, and the log time of its last batch.
         """
         volumes, found = self._volumes, []
         for volume in volumes.listed:
@@ -330,12 +333,16 @@ class PartitionCompaction:
         return found
 
     async def find_expired(self, old_ms: int, due_ms: int) -> int:
-        """Return the offset below which all records in volume files are older than the log time ``old_ms``.
+        """Return the offset up to which the records in volume files have expired, for time-based retention.
 
-        If no record is older than ``due_ms``, which is earlier than ``old_ms``, return the log start offset.
+        Compaction merges old records with new ones, so a volume may never expire as a whole and has to be
+        searched. Archived volumes are not searched: they do expire as a whole, and a search would require
+        downloads.
 
-        This search is needed because compaction merges old records with new ones, so a volume may never
-        expire as a whole. Archived volumes do expire as a whole, and searching them would require downloads.
+        Args:
+            old_ms: Records older than this log time have expired.
+            due_ms: An earlier log time. Until some record is older than this, the search is skipped and the
+                log start offset is returned.
         """
         start = self._partition.machine.log_start
         if any(volume.is_archived for volume in self._volumes.listed):
@@ -362,8 +369,9 @@ class PartitionCompaction:
         return Entry.parse(frames, check=False)
 
     async def count_gaps_below_start(self) -> int:
-        """Count the offsets without a record that lie below the log start offset in the first volume file, if
-        that file extends past the log start.
+        """Count the empty offsets in the part of the first volume file that lies below the log start offset.
+
+        An offset is empty if it has no record. The result is 0 if the log start is not inside that file.
         """
         start = self._partition.machine.log_start
         volume = next(iter(self._volumes.listed), None)
@@ -507,7 +515,8 @@ class PartitionCompaction:
         if now_ms < self._paused_until_ms or not self._volumes_match_log():
             return False
         if volumes.end_offset > (staged.volumes[-1].end_offset if staged.volumes else staged.log_start):
-            self._propose_own_volumes()  # the earlier proposal was lost
+            # An earlier proposal of these volumes was never committed, so repeat it.
+            self._propose_own_volumes()
             return False
         has_named = volumes.listed == staged.volumes or (
             # Ignore archived volumes, which are added more often than replicas refresh their lists.
@@ -689,8 +698,9 @@ class PartitionCompaction:
     async def _commit(
         self, volumes: Sequence[Volume], made: Sequence[Volume], finished: RemovableTasks | None
     ) -> None:
-        """Commit ``SetVolumes`` and switch to these volume files, unless a queue now needs tasks that the new
-        files omit.
+        """Commit ``SetVolumes``, and switch to these volume files.
+
+        Do nothing if the files omit tasks that a queue now needs again.
         """
         partition, command = self._partition, SetVolumes(tuple(volumes))
         staged = partition.check_serving()
@@ -711,12 +721,15 @@ class PartitionCompaction:
     def _propose_own_volumes(self) -> None:
         """Propose that all replicas switch to the volume files that this leader uses."""
         staged, command = self._partition.check_serving(), SetVolumes(self._volumes.listed)
-        if staged.check_command(command) is None:  # otherwise retention has deleted them meanwhile
+        # The check fails if retention has deleted the volumes meanwhile.
+        if staged.check_command(command) is None:
             self._propose(staged, command)
 
     async def _report_volumes_only(self, reached: int) -> None:
-        """Propose ``VolumesOnly`` for the offset, at most ``reached``, below which every replica reads only
-        from volume files.
+        """Propose ``VolumesOnly``, which records the offset below which every replica reads only from volume
+        files.
+
+        The proposed offset is at most ``reached``.
         """
         partition = self._partition
         staged = partition.check_serving()

@@ -14,12 +14,12 @@ from raftlog.state.partition import PartitionState
 from raftlog.state.producers import ProducerState, RecentBatch
 
 _IN_FLIGHT_HEADROOM: Final = 200
-"""Headroom for tasks with caller-supplied ids that are still in flight when a partition reports room for one
-more.
+"""The number of producer slots kept free for tasks that are still in flight. Each task with a caller-supplied
+id takes one of the partition's producer slots.
 """
 _EVICTION_LOOKAHEAD: Final = 10_000
-"""The leader checks this many of the producers that are next to be evicted, which is more than can arrive
-between two checks.
+"""How many of the producers that are next in line for eviction the leader checks for unfinished tasks. This
+is more than the number of new producers that can arrive between two checks.
 """
 
 
@@ -45,13 +45,15 @@ class TaskIdKeeper:
     def __init__(self) -> None:
         self._newest = -1
         self._left = 0
-        """How many more producers may be refreshed before a new one arrives. This prevents endless refreshing
-        when every producer belongs to an unfinished task.
+        """How many more producers may be marked as recently used (refreshed) until a new producer arrives.
+        The limit prevents endless refreshing when every producer belongs to an unfinished task.
         """
 
     def find_ids_to_refresh(self, state: PartitionState, before_ms: int | None) -> tuple[int, ...]:
-        """Return the producer ids of unfinished tasks that are next to be evicted, or were last used before
-        the log time ``before_ms``.
+        """Return the producer ids that must be kept because their tasks are unfinished.
+
+        Only producers that are about to be forgotten are considered: those next in line for eviction, and
+        those last used before the log time ``before_ms``.
         """
         producers = state.producers
         if next(reversed(producers)) != self._newest:

@@ -43,12 +43,12 @@ CLAIM_MS: Final = 2_000
 CLAIM_MS_MAX: Final = 30_000
 """Maximum time that a new leader waits for claims, even if they are still arriving."""
 GAPS_MAX: Final = 1_000_000
-"""Once a queue has this many gaps between finished tasks, or this many due times, only its oldest tasks are
-delivered.
+"""Limits the memory that a queue uses. Once the queue tracks this many separate ranges of finished tasks, or
+this many due times, only its oldest tasks are delivered.
 """
 FAILED_MAX: Final = 100_000
-"""Once a queue has this many failed tasks, only its oldest tasks are delivered. At twice this number, first
-failures of other tasks are no longer counted.
+"""Limits the failed tasks that a queue tracks. At this number, only the queue's oldest tasks are delivered.
+At twice this number, a task that fails for the first time is not recorded as failed.
 """
 FILL_MAX: Final = 10_000
 """Maximum number of extra tasks that a worker gets because they are in the same batch as those it asked
@@ -177,8 +177,9 @@ class Deliveries:
         affect other tasks.
         """
         self._attempts_max: dict[str, int] = {}
-        """The attempt limit of each worker that leaves attempt counting to the broker. A limit of 0 means
-        that exhausted tasks are dead-lettered instead of being finished here.
+        """Maps each worker whose attempts the broker counts (a Kafka share consumer) to its attempt limit.
+        The value is 0 if tasks without attempts left go to a dead-letter topic instead of being finished
+        here.
         """
         self._cancelling = Runs()
         """Tasks that an open transaction finishes on behalf of a client that does not hold them, as in a
@@ -753,7 +754,8 @@ class Deliveries:
         end = self._replica.machine.next_offset
         accepted = Runs(done.without(refused).within(queue.start, end)).without(queue.done)
         counted = self._take_returned(worker, returned, accepted, refused)
-        # The worker drops these tasks, and the transaction that staged them may still abort.
+        # The worker drops the rejected tasks, so end its leases on them. A transaction that has reserved them
+        # may still abort, and they must then be delivered again.
         self.take_back(worker, refused)
         if not accepted and not counted:
             # The tasks are already finished in the staged state, but that must commit before the response.
@@ -772,8 +774,11 @@ class Deliveries:
     def _take_returned(
         self, worker: str, returned: Iterable[tuple[int, int, int]], done: Runs, refused: Runs
     ) -> dict[int, tuple[int, int]]:
-        """Return tasks to the queue. The result maps each offset whose attempt must be logged to (attempts,
-        delay).
+        """Put the tasks that a worker has returned back into the queue.
+
+        Returns:
+            For each task whose failed attempt must be logged, its offset mapped to (attempts, redelivery
+            delay in ms).
         """
         queue, counted, back = self._queue, dict[int, tuple[int, int]](), Runs()
         own, end = self._table.of(worker), self._replica.machine.next_offset
@@ -828,7 +833,10 @@ class Deliveries:
         return Runs((others.start_of(start), others.end_of(end)) for start, end in done) if others else done
 
     def _resume(self, tasks: Runs) -> None:
-        """Restore tasks whose completion failed or was aborted, to their worker or else to the queue."""
+        """Reopen tasks whose completion failed or was aborted.
+
+        A task that is still leased stays with its worker. The others go back into the queue.
+        """
         held = tasks.common(self._table.leased)
         self._table.move(held, TaskState.HELD)
         self._table.move(tasks.without(held), TaskState.UNSEEN)

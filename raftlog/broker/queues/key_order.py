@@ -19,7 +19,9 @@ from raftlog.record.runs import Runs
 KeyQueueName: TypeAlias = tuple[bytes, int]
 """Identifies a per-key queue by key and priority."""
 _LAST_DELIVERY_KEYS_MIN: Final = 1_000
-"""The last delivery times of at least this many keys are kept before the outdated ones are pruned."""
+"""The minimum size that the table of last delivery times per key reaches before outdated entries are
+pruned.
+"""
 
 
 class _KeyQueue:
@@ -64,7 +66,7 @@ class KeyOrder:
         self._names: dict[int, KeyQueueName] = {}
         """The (key, priority) of each unfinished task that is not waiting behind another."""
         self._last_delivery_ms: dict[bytes, float] = {}
-        """When a task of each key was last given out."""
+        """When a task with each key was last delivered."""
         self._prune_threshold = _LAST_DELIVERY_KEYS_MIN
 
     def add(
@@ -104,11 +106,12 @@ class KeyOrder:
         return Runs.of(sorted(each for each in following if each is not None))
 
     def begin(self, tasks: Runs, now_ms: int, interval_ms: float) -> dict[int, int]:
-        """Apply the rate limit, of one task per key and interval, to tasks that are about to be delivered.
+        """Apply the per-key rate limit, one task per key and ``interval_ms``, to tasks that are about to be
+        delivered.
 
         Returns:
-            The earliest start time by offset, both for the given tasks that must wait and for tasks that have
-            now become first for their keys.
+            A dict from offset to earliest start time. It lists the given tasks that must wait, and any tasks
+            that have now moved to the front of their per-key queues.
         """
         times: dict[int, int] = {}
         for offset in tasks.among(self._names):
@@ -138,7 +141,7 @@ class KeyOrder:
         if key_queue is None or key_queue.first != offset:
             return None
         while (following := key_queue.pop()) is not None:
-            if following in self.behind:  # otherwise it was cancelled
+            if following in self.behind:  # A task that is no longer in ``behind`` was cancelled.
                 self.behind.remove(following, following + 1)
                 key_queue.first, self._names[following] = following, name
                 return following

@@ -30,8 +30,8 @@ from raftlog.state.queues import QueueState
 from raftlog.storage.segments.segment import Segment
 
 QUEUE_COMPACTION_LEVEL: Final = 7
-"""The feature level from which all brokers can continue archiving after volume files that are stored
-locally.
+"""The feature level that queue compaction needs. It creates volume files on the local disks, and brokers
+below this level cannot continue archiving after such files.
 """
 GRACE_MS: Final = 10_000
 """A task must hold back retention for this long before anything is rewritten. Most tasks finish by then, and
@@ -112,21 +112,24 @@ class QueueCompaction:
         self._sweep_offset = OFFSET_MAX
         """The offset that the current daily sweep has reached, or OFFSET_MAX if no sweep is running."""
         self._unremovable: dict[Volume, int] = {}
-        """The number of finished records in each volume file that could not be removed, because their batches
-        cannot be decoded.
+        """For each volume file, the number of finished tasks that queue compaction had to keep because their
+        batches cannot be decoded.
         """
 
     def note_expired(self, offset: int, settings: TopicConfig) -> None:
-        """Record that, with these settings, retention would delete the records below this offset if no queue
-        needed them.
+        """Record the offset below which records have expired under these topic settings.
+
+        Retention would delete those records if no queue had unfinished tasks among them.
         """
         if settings != self._expired[1]:
             self._last_check = None
         self._expired = offset, settings
 
     def _held_below(self) -> int:
-        """Return the offset up to which retention would delete records if unfinished tasks did not hold it
-        back, or 0 if none do.
+        """Return the offset below which records have expired, if unfinished tasks keep retention from
+        deleting them.
+
+        Return 0 if retention is not being held back.
         """
         partition, (expired, settings) = self._partition, self._expired
         kept_from = partition.check_serving().queues.kept_from
@@ -150,10 +153,10 @@ class QueueCompaction:
         return RemovableTasks(found or Runs(), queues, self._partition.settings)
 
     def is_still_removable(self, finished: RemovableTasks) -> bool:
-        """Return whether these records may still be removed.
+        """Return whether the finished tasks that were chosen for removal may still be removed.
 
-        A queue that was opened or reset since is a new object, and may need them as tasks. In all other
-        queues, finished tasks stay finished.
+        A queue that was opened or reset in the meantime may need those records again. Such a queue is
+        recognised by being a new object. In all other queues, finished tasks stay finished.
         """
         return finished.settings == self._partition.settings and all(
             any(queue is known for known in finished.queues) for queue in self._keeping_queues()
@@ -251,10 +254,10 @@ class QueueCompaction:
         return part.freed_bytes > 0 and (part.profit >= 0 or part.end_offset > self._sweep_offset)
 
     def _count_due(self, segments: Sequence[_FileEstimate]) -> int:
-        """Return how many of the leading segments to rewrite.
+        """Return how many of the oldest segments queue compaction should rewrite.
 
-        The log cannot have holes, so a segment with nothing to remove is copied too if enough is gained after
-        it.
+        The log cannot have holes. A segment without finished tasks is therefore included if rewriting the
+        segments after it frees enough space.
         """
         best, found = 0.0, 0
         for count, profit in enumerate(accumulate(each.profit for each in segments), 1):
@@ -264,10 +267,11 @@ class QueueCompaction:
         return found
 
     def _is_merged(self, volume: Volume, following: _FileEstimate, kept_bytes: float) -> bool:
-        """Return whether to merge a volume into the rewrite that follows it, which keeps ``kept_bytes``.
+        """Return whether a volume file is small enough to be merged with the files after it, which are being
+        rewritten.
 
-        Merging only volumes up to twice that size keeps the number of volumes small, while each record is
-        copied only a few times.
+        ``kept_bytes`` is the size of that rewrite's output. Only volumes up to twice that size are merged,
+        which keeps the number of volumes small while each record is copied only a few times.
         """
         if volume.end_offset != following.base_offset:
             return True  # the volume ends in the middle of the following segment

@@ -168,8 +168,9 @@ class ResultWriter:
                     await self._changed.wait()
 
     async def _log_progress(self, *, is_own: bool) -> None:
-        """Propose removing the written results from the outbox. If ``is_own`` is true, the rest will use this
-        leader's producer id.
+        """Propose ``ResultsWritten``, which removes the results that are in the result topic from the outbox.
+
+        If ``is_own`` is true, the remaining results will be sent with this leader's producer id.
         """
         outbox, count = self._replica.machine.queues.outbox, self._written
         if outbox.writer == self._producer_id and outbox.sequence > _SEQUENCE_MAX:
@@ -234,7 +235,7 @@ class ResultWriter:
         failed = [(STATE_HEADER, FAILED), done[1], (REASON_HEADER, b"the result is too large")]
         batch = BatchBuilder(min(bytes_max, _BATCH_BYTES))
         for offset, value in islice(self._replica.machine.queues.outbox.results, self._written, end):
-            # false only if the limit was lowered after the result was accepted
+            # A result fails to fit only if the topic's size limit was lowered after the result was accepted.
             fits = len(value) + _RECORD_OVERHEAD_BYTES <= bytes_max
             key = result_key(spec.partition, offset)
             if batch.append(now_ms, key, value if fits else b"", done if fits else failed) is None:

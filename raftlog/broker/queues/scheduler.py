@@ -41,8 +41,8 @@ _SCHEDULES_PER_YIELD: Final = 16
 
 
 class _Plan(NamedTuple):
-    """The result of checking a schedule. It needs no further check while the wall clock is at or after
-    ``checked_ms`` and before ``until_ms``.
+    """The cached result of checking a schedule, which is valid for wall-clock times in [``checked_ms``,
+    ``until_ms``).
     """
 
     schedule: Schedule

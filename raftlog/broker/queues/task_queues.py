@@ -64,7 +64,7 @@ _MARKS_MAX: Final = 5_000
 buffered.
 """
 _PRUNE_MARGIN: Final = 1_000
-"""Unused queue objects are pruned once their number reaches twice the number left by the last pruning, plus
+"""Unused queue objects are pruned when the number of queue objects has doubled since the last pruning, plus
 this margin.
 """
 
@@ -204,8 +204,10 @@ class TaskQueue:
             known.arrange(**self._ordering_options)
 
     def _reconcile_leases(self, request: TakeTasksRequest) -> None:
-        """Reconcile the leases of a worker that has reconnected. Take back any task that it does not claim,
-        since that response was lost in transit.
+        """Take back the tasks that are leased to a reconnected worker but that the worker does not list as
+        held.
+
+        The response that delivered those tasks was lost in transit.
         """
         held = {row.partition: row.named() for row in request.held}
         for queue in self._open_deliveries():
@@ -409,7 +411,7 @@ class TaskQueue:
             asyncio.get_running_loop().call_later(_REPORT_LOST_DELAY_S, self._report_lost_workers)
 
     def _report_lost_workers(self) -> None:
-        """Report lost workers to a waiting worker, unless another response has already done so."""
+        """Tell one waiting worker which other workers have been lost, if that has not been reported yet."""
         other = next((each for each in self._sessions.values() if each.poll is not None), None)
         if self._lost_workers and other is not None:
             self._notify(other)
@@ -509,8 +511,9 @@ class TaskQueue:
         return {worker: each.client_id for worker, each in self._sessions.items()} | self.members
 
     def idle_ms(self, since_ms: int) -> int:
-        """Return how long the queue has had no workers, counting from ``since_ms`` at the earliest, or 0 if
-        it has some.
+        """Return how long the queue has been without workers, or 0 if it has some.
+
+        Time before ``since_ms`` is not counted.
         """
         return 0 if self._sessions or self.members else self._host.now_ms() - max(self._left_ms, since_ms)
 

@@ -42,8 +42,8 @@ class Backlog:
         self._since_ms = 0
         """When the current stage began."""
         self._marked_at_stage_start = 0
-        """The scheduler's count of marked replicas when the current stage began. The stage waits until that
-        number of replicas has been processed.
+        """The total number of replicas that the scheduler had queued when the current stage began. The stage
+        waits until the scheduler has processed that many.
         """
 
     def handled_until_ms(self, now_ms: int) -> int:

@@ -252,10 +252,11 @@ class Contacts:
                 self._update_rate(broker_id)
 
     def _announce_to_next_broker(self) -> None:
-        """Connect to the next known broker that is not a contact.
+        """Make this broker's address known by connecting to a broker that it normally does not talk to.
 
-        While this broker was down, other brokers may have become voters, and they do not know its current
-        address. The broker that it connects to passes the address on to them.
+        Each call picks the next such broker. While this broker was down, other brokers may have become
+        metadata voters, and they do not know its current address. The chosen broker passes the address on to
+        them.
         """
         non_contacts = sorted(self._peers.addresses.keys() - self.heartbeat_rates.keys() - {self._own})
         if non_contacts:
@@ -265,8 +266,10 @@ class Contacts:
             self._peers.connect_temporarily(self._announced_to)
 
     def is_alive(self, broker_id: int) -> bool:
-        """Return whether a broker is reachable: from this broker if it has tried to connect, otherwise from a
-        metadata voter.
+        """Return whether a broker is reachable.
+
+        If this broker has tried to connect to it, that result counts. Otherwise the reports of the metadata
+        voters count.
         """
         peers = self._peers
         if peers.is_up(broker_id):

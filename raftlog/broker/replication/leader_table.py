@@ -63,8 +63,8 @@ class LeaderTable:
         self._pending_updates: dict[bytes, dict[int, int]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._changed: dict[bytes, dict[int, int]] = {}
-        """Maps topic id and partition to the revision at which the local replica last changed, in order of
-        revision.
+        """For each topic id and partition, the table's ``revision`` when the local replica's view of its
+        leader last changed. The partitions of a topic are ordered by that revision.
         """
         self._existing: frozenset[bytes] = frozenset()
         self._deleted: dict[bytes, None] = {}

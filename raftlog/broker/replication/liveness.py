@@ -49,8 +49,8 @@ _TIME_SLICE_S: Final = 0.01
 remaining replicas are ticked.
 """
 _EARLY_HEARTBEATS_PER_ROUND: Final = 100
-"""The maximum number of brokers per round that get an early heartbeat because another broker has become
-unreachable or has come back.
+"""When a broker becomes unreachable or comes back, other brokers are told with an early heartbeat. This is
+the maximum number of such heartbeats per round.
 """
 
 
@@ -85,8 +85,8 @@ class _PeerState:
         self.retired: frozenset[int] = frozenset()
         self.full = False
         self.answered_ms = 0
-        """Every message that this broker sent to the peer until this time has either been answered or never
-        will be.
+        """The time up to which no response from the peer is outstanding. Every message sent to the peer
+        before this time has been answered, or never will be.
         """
         self.handled_until_ms = 0
         """The peer has fully handled everything that it received before this time, by its own clock."""
@@ -95,14 +95,14 @@ class _PeerState:
         there is none.
         """
         self.unacknowledged_for_ms = 0
-        """How long the peer has been processing its input without acknowledging the heartbeat
-        ``oldest_unacknowledged_ms``. A high value means that this broker's messages do not reach it.
+        """How long the peer has kept working without acknowledging this broker's oldest outstanding
+        heartbeat. A high value means that this broker's messages do not reach the peer.
         """
         self.answered_peer_time_ms = 0
         """This broker has answered everything that the peer sent up to this time, by the peer's clock."""
         self.unanswered: tuple[int, int] | None = None
-        """The (arrival time, ``sent_ms``) of a heartbeat from the peer, while this broker has not yet
-        answered everything that arrived before it.
+        """A heartbeat from the peer that this broker cannot acknowledge yet, as (arrival time, ``sent_ms``),
+        or None. It is acknowledged once everything that arrived before it has been answered.
         """
 
     def until_ms(self, now_ms: int) -> int:
@@ -127,8 +127,10 @@ class _PeerState:
         self.handled_until_ms = message.sent_ms
 
     def answered_until(self, handled_until_ms: int) -> int:
-        """Return the ``answered_ms`` to report to the peer, given that this broker has handled everything
-        received before ``handled_until_ms``.
+        """Return the time, by the peer's clock, up to which this broker has answered the peer's messages.
+
+        The result is sent as ``answered_ms`` in heartbeats. ``handled_until_ms`` is the local time before
+        which this broker has handled everything that it received.
         """
         if self.unanswered is not None and handled_until_ms > self.unanswered[0]:
             self.answered_peer_time_ms, self.unanswered = self.unanswered[1], None
@@ -316,7 +318,10 @@ class BrokerLiveness:
                 self._tick_before(replica, node.deadline_ms)
 
     def _tick_quiet(self, replica: Replica[Any]) -> None:
-        """Keep ticking a quiesced replica only if its group's configuration or leader still has to change."""
+        """Schedule the next tick of a quiesced replica if it has a pending change of configuration or leader.
+
+        Otherwise stop ticking the replica.
+        """
         at_ms = replica.reconfiguration.next_ms(self._now_ms())
         if at_ms < NEVER:
             if self._awake.get(replica) != at_ms:
@@ -439,13 +444,13 @@ class BrokerLiveness:
         heard.full = message.full
         heard.is_transient = message.is_transient
         heard.record_progress(message, 2 * self._heartbeat_ms)
-        # A broker of an older release does not report its progress, and a broker that does not receive this
-        # one's messages will never respond.
+        # Use the peer's reported progress only if it is meaningful. An older release reports none, and a peer
+        # that does not receive this broker's messages will never respond.
         may_answer = message.sent_ms and heard.unacknowledged_for_ms < 2 * self._silence_ms
         answered_ms = message.answered_ms if may_answer else now - self._silence_ms
         if message.pause_ms:
-            # The peer could not respond before its connection was up. At its lower heartbeat rate it would
-            # report that late, so assume it.
+            # The peer cannot answer messages from before its connection was up. With its lower heartbeat rate
+            # it would report that late, so count them as answered on its first heartbeat.
             answered_ms = now if is_first else max(answered_ms, heard.answered_ms)
         heard.answered_ms, heard.pause_ms = answered_ms, message.pause_ms
         if heard.unanswered is None:

@@ -111,7 +111,7 @@ class ReplicaScheduler:
                         processed(replica)
                 self._send_answers()
                 self._store.start_write()
-                # This also counts the replicas of an earlier run that raised an exception.
+                # Computing the total also counts replicas whose earlier run was cut short by an exception.
                 self.processed = self.marked - len(self._marked)
                 is_slice_used_up = self._clock_s() >= end
                 if is_slice_used_up or not self._marked:

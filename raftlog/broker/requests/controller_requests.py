@@ -32,7 +32,9 @@ from raftlog.record.frame import Buffer
 _ENTRIES_MAX: Final = 2000
 """The maximum number of metadata entries to send. Beyond that, restoring a snapshot is faster."""
 _SIZE_BITS: Final = 4
-"""A partition's size counts as changed if one of this many leading bits differs (by 6 to 12 percent)."""
+"""Partition sizes are compared by only this many leading bits, so that only changes of about 6 to 12 percent
+are reported to the controller.
+"""
 
 
 class Host(CutMakerHost, Protocol):

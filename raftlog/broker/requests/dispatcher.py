@@ -387,7 +387,7 @@ class RequestDispatcher:
         service = broker.metadata
         image = service.image
         unknown = []
-        # both only grow, so any change alters the sum
+        # The sum serves as a version number: both terms only grow, so any change alters it.
         state = image.applied_index + broker.leaders.revision + 1
         if request.seen == state:
             topics = []
@@ -428,7 +428,7 @@ class RequestDispatcher:
     def _respond_after_deletion_completes(
         self, name: str, reply: Reply, result: Any, error: RaftlogError | None
     ) -> None:
-        """Respond to a request to create or delete a topic, once no deleted topic of that name can accept
+        """Respond to a create or delete request, once every deleted topic of that name has stopped accepting
         records.
 
         A repeated request fails because its work is already done. That error is delayed in the same way.

@@ -291,9 +291,11 @@ def _resolve_patterns(user: UserAccess, request: rpc.GroupHeartbeatRequest) -> r
 def _restrict_next_transaction(
     user: UserAccess, request: txn.EndTransactionRequest
 ) -> txn.EndTransactionRequest:
-    """Begin the next transaction with this commit only if the user may still use all its participants.
+    """Return the request, changed so that it begins no next transaction if the user lacks a permission for
+    that.
 
-    Otherwise the producer enlists what it needs separately, and gets an error for what is denied.
+    A commit can begin the next transaction with the same partitions and groups. If one of them is now denied,
+    the producer enlists what it needs separately, and gets an error for what is denied.
     """
     if not request.again:
         return request

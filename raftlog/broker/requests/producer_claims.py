@@ -63,7 +63,9 @@ class ProducerClaims:
             client, claim.identity.producer_id
         )
         self._access.check(client, Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
-        enlisted = KafkaTransaction(name, is_classic=True)  # only check: the producer has enlisted them
+        # ``is_classic`` makes this a pure check that enlists nothing. The producer has already enlisted the
+        # partitions and groups itself.
+        enlisted = KafkaTransaction(name, is_classic=True)
         await self._enlistments.find_number(enlisted, claim.identity, claim.partitions, claim.groups)
 
     async def _find_permitted_transactional_id(self, client: Client, producer_id: int) -> str:
@@ -80,7 +82,8 @@ class ProducerClaims:
     async def _find_owner(self, producer_id: int) -> str:
         try:
             owner = await self._enlistments.find_owner(producer_id)
-        except RaftlogError as error:  # wrap it, because it may name the leader of another partition
+        # Wrap the error, because it may point the client to the leader of a different partition.
+        except RaftlogError as error:
             raise Busy(
                 f"cannot find the transactional id of producer {producer_id} right now: {error}"
             ) from error

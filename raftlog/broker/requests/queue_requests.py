@@ -298,11 +298,11 @@ class QueueRequests:
         lost: Runs,
         answered: Done,
     ) -> None:
-        """Settle the tasks, except for the ``lost`` ones, which are rejected.
+        """Record the outcomes that a worker reports for its tasks. The tasks in ``lost`` are rejected.
 
-        While an archive cut (cluster snapshot) is being taken, settling waits, unless a transaction finishes
-        the tasks. Otherwise the cut could show a task as finished but lack its result, which was written
-        earlier.
+        While an archive cut (cluster snapshot) is being taken, this work is deferred. Otherwise the cut could
+        show a task as finished but lack its result, which was written earlier. Tasks that a transaction
+        finishes are not deferred.
         """
         if request.producer is None and self._broker.cut_participant.is_held:
             self._broker.spawn(self._settle_after_hold(replica, request, row, lost, answered))
@@ -539,7 +539,11 @@ class QueueRequests:
 
 
 def _check_no_duplicate_partitions(rows: Sequence[HeldTasks | SettledTasks]) -> None:
-    """Reject duplicate partitions, because each row can take time proportional to the gaps in its queue."""
+    """Raise ConfigError if a request names a partition twice.
+
+    Each row can take time proportional to the number of gaps between its queue's finished tasks, so repeated
+    rows would be costly.
+    """
     if len(rows) > 1 and len({row.partition for row in rows}) < len(rows):
         raise ConfigError("a worker's request must not name a partition twice")
 

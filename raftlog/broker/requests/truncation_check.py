@@ -21,10 +21,11 @@ _READ_BYTES = 64 << 10
 
 
 def may_be_truncated(replica: PartitionReplica, wanted: FetchPartition) -> bool:
-    """Return True if :func:`check` is needed.
+    """Return True if the consumer may have read records that are no longer in the log, so that :func:`check`
+    is needed.
 
-    That is the case if the consumer's position is beyond the end of the log, or if it may have read a
-    different record there.
+    That is the case if the consumer's position is beyond the end of the log. It is also the case if records
+    may have been lost, and the term before that position differs from the one that the consumer read.
     """
     if wanted.offset > replica.committed_offset:
         return True
@@ -68,7 +69,8 @@ async def check(replica: PartitionReplica, wanted: FetchPartition) -> None:
             return
     agreed = await end_of_term(replica, term)
     if agreed >= offset:
-        agreed = offset - 1  # the log has a different record there, and none of that term is left
+        # The log has a different record before this offset, and no entry of the consumer's term is left.
+        agreed = offset - 1
     raise LogTruncated(
         f"{replica.name} no longer holds the record before offset {offset} (term {term}); records before "
         f"offset {agreed} may be unchanged",

@@ -40,10 +40,10 @@ class ArchiveWaiters:
         return bool(self._waiting)
 
     def defer_until_archived(self, done: Answer) -> Answer:
-        """Wrap ``done`` so that a successful result is delayed until an archive cut contains everything
-        applied by then.
+        """Return a callback that delays a successful response until its data is in the archive.
 
-        Errors are passed on immediately.
+        The callback passes a result on to ``done`` once an archive cut (cluster snapshot) contains all
+        entries that were applied when the result arrived. Errors are passed on immediately.
         """
 
         def settle(result: Any, error: RaftlogError | None) -> None:
@@ -57,7 +57,7 @@ class ArchiveWaiters:
         return settle
 
     def saved(self, index: int) -> None:
-        """Release the responses that are covered now that the archive has all entries up to ``index``."""
+        """Send the responses that were waiting for entries up to ``index``, which are now in the archive."""
         waiting = self._waiting
         while waiting and waiting[0][0] <= index:
             _, _, done, result = waiting.popleft()

@@ -35,20 +35,23 @@ class KnownCuts(NamedTuple):
 
     newest: int = 0
     marked_s: float = 0.0
-    """When this broker marked its logs' positions for the newest cut (cluster snapshot), by the event loop's
-    clock.
+    """The event loop time at which this broker recorded its log positions for the newest cut (cluster
+    snapshot).
     """
     oldest: int = 0
     """The number of the oldest retained cut (cluster snapshot), or 0 if unknown."""
     taken: int = -1
     """The number of the cut (cluster snapshot) with which this cluster took over the archive, or -1 if
-    unknown. Markers up to this number are ignored, because other clusters wrote them.
+    unknown. Removal markers with this or a lower number are ignored, because earlier clusters wrote them.
     """
 
 
 def split_marker(name: str) -> tuple[str, int]:
-    """Split a marker's name into the name of the unneeded object and the number of the first cut (cluster
-    snapshot) that does not need it. Return (name, 0) if the name is not a marker's.
+    """Parse the name of a removal marker, which says that an archive object is no longer needed.
+
+    Returns:
+        The object's name, and the number of the first cut (cluster snapshot) that does not need the object. A
+        name that is not a marker's is returned unchanged, with the number 0.
     """
     found = _MARKER.fullmatch(name)
     return (found[1], int(found[2], 16)) if found else (name, 0)
@@ -90,8 +93,8 @@ class UnneededObjects:
             self._items.pop(name, None)
 
     def has_news(self, cuts: KnownCuts) -> bool:
-        """Return whether any item is ready to be marked by :meth:`mark` or removed according to
-        :meth:`due`.
+        """Return whether there is work to do: an unneeded item still lacks its removal marker, or can be
+        removed now.
         """
         return any(self._is_unmarked(each, cuts) or _is_due(each, cuts) for each in self._items.values())
 
@@ -99,8 +102,10 @@ class UnneededObjects:
         return cuts.taken >= 0 and item.since_s < cuts.marked_s and not _unneeded_from_cut(item, cuts)
 
     async def mark(self, cuts: KnownCuts) -> None:
-        """Write a marker for each unmarked item, to record that it is unneeded from the newest cut (cluster
-        snapshot) on. The caller must have been the leader ever since the items were noted.
+        """Write a removal marker to the archive for each unneeded item that has none yet.
+
+        The marker records that the newest cut (cluster snapshot) and all later ones do not need the item. The
+        caller must have been the leader ever since it found the items to be unneeded.
 
         Raises:
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.

@@ -85,12 +85,12 @@ SCAN_INTERVAL_S: Final = 600.0
 objects that no cut needs.
 """
 MERGE_AFTER_TAILS: Final = 100
-"""Once this number of archived log segments (tails) has accumulated, their contents are merged by writing
-them again together.
+"""The number of new archived log segments (tails) at which they are merged. To merge them, the brokers upload
+their contents again in one go.
 """
 TAILS_MAX: Final = 1000
-"""When an archive cut refers to more log segments (tails) than this, the Raft groups in the older half of
-them are rewritten.
+"""The limit on the archived log segments (tails) that one archive cut (cluster snapshot) refers to. Above the
+limit, the Raft groups that have data in the older half of the tails are uploaded again.
 """
 HOLD_MS: Final = 100
 _HOLD_MS_MAX: Final = 2000
@@ -106,7 +106,7 @@ _RETRY_S_MAX: Final = 30.0
 _RESPONSE_TIMEOUT_S: Final = 5.0
 _TRY_S: Final = 600.0
 _DEAD_AFTER_TIMEOUTS: Final = 3
-"""A broker that has been silent for this number of election timeouts is assumed to lead nothing any more."""
+"""After this number of election timeouts of silence, a broker is assumed to have lost all its leaderships."""
 
 _Leaders: TypeAlias = dict[Group, tuple[int, MarkedGroup]]
 """Maps each Raft group to the broker id of its leader and the log position (mark) that the leader recorded
@@ -127,13 +127,15 @@ class CutMaker:
         self._part = part
         self._loop = asyncio.get_running_loop()
         self._term = 0
-        """The metadata term in which the newest cut was read from the archive. The value is 0 if the archive
-        may have a newer cut.
+        """The Raft term of the metadata group in which this broker read the newest cut (cluster snapshot)
+        from the archive. The value 0 forces another read, because the archive may have a newer cut.
         """
         self._attempt = 0
         self._newest: Cut | None = None
         self._pieces: CutIndex | None = None
-        """The pieces of each group's log that the newest archive cut contains."""
+        """An index of the parts of each Raft group's log that the newest archive cut (cluster snapshot)
+        contains.
+        """
         self._marks: dict[Group, MarkedGroup] = {}
         """The log position of each Raft group in the newest archive cut."""
         self._made_s = 0.0
@@ -145,8 +147,8 @@ class CutMaker:
         self._held_s = 0.0
         self._attempt_timeout_s = _TRY_S
         self._is_writing = False
-        """True if the current or last attempt got as far as asking the brokers to upload log segments, even
-        if it then failed.
+        """True once an attempt to create a cut (cluster snapshot) has asked the brokers to upload log
+        segments. The flag is cleared when the next attempt begins.
         """
         assert host.archive is not None, "creating cuts requires an archive"
         self._url = host.archive.bucket.url
@@ -225,7 +227,8 @@ class CutMaker:
         )
 
     async def _make_cut(self) -> None:
-        """Create an archive cut (cluster snapshot), unless nothing has changed and the last cut is recent.
+        """Create an archive cut (cluster snapshot). Skip this if the last cut is recent and nothing has
+        changed since.
 
         Raises:
             Busy: A cut is not possible right now.
@@ -295,7 +298,8 @@ class CutMaker:
         self._check_owner(bucket, self._newest)
         pieces = await CutIndex.read(bucket, self._newest, lost)
         self._rewrite(archive, lost)
-        # In a takeover cut, the metadata may be that of the previous cluster.
+        # The cut with which this cluster took over the archive may still hold the previous cluster's
+        # metadata, so the metadata has to be uploaded again.
         if self._newest.kind == TAKEOVER:
             pieces.forget(lambda group: group != METADATA_LOG)
         return pieces
@@ -404,8 +408,10 @@ class CutMaker:
         )
 
     def _participants(self) -> list[int]:
-        """Return the brokers that take part in a cut: all except those that have been silent long enough to
-        lead nothing.
+        """Return the brokers that take part in an archive cut (cluster snapshot).
+
+        A broker that has been silent for several election timeouts is left out, because it no longer leads
+        any group.
 
         Raises:
             Busy: A broker has been silent for a shorter time, so it may still be a leader.
@@ -460,8 +466,10 @@ class CutMaker:
         self._host.spawn(self._notify(brokers, request))
 
     def _leave_out(self, lacking: set[Group], since: dict[Group, float], why: str) -> set[Group]:
-        """Return the partitions whose newest records the cut may omit, because they have been unavailable for
-        a long time.
+        """Return the unavailable partitions, after checking that the archive cut may omit their newest
+        records.
+
+        A partition may be omitted only after it has been unavailable for a long time.
 
         Args:
             lacking: The partitions that have no leader or have a damaged log.
@@ -469,8 +477,8 @@ class CutMaker:
             why: What is wrong with them, for the error message.
 
         Raises:
-            Busy: A partition became unavailable only recently, or it belongs to a coordinator, without whose
-                decisions no cut is consistent.
+            Busy: A partition became unavailable only recently, or it belongs to a coordinator. A cut is
+                consistent only if it has the decisions of all coordinators.
         """
         now_s = self._loop.time()
         known = {each: since.get(each, now_s) for each in lacking}

@@ -53,8 +53,8 @@ TAIL_BYTES: Final = 32 << 20
 tails.
 """
 CUT_NEAR_S: Final = 3.0
-"""The next archive cut counts as near if it is due within this time, which is enough for a busy broker to
-build and upload its volume files.
+"""An archive cut (cluster snapshot) counts as near if it is due within this time. A busy broker can build and
+upload its volume files in that time.
 """
 _READ_BYTES: Final = 1 << 20
 _SNAPSHOT_CHUNK_BYTES: Final = 4 << 20
@@ -73,8 +73,8 @@ class _Mark:
     term: int
     index: int
     volumes: tuple[Volume, ...] = ()
-    """The partition's volume files, which hold the records that precede the log entries that the archive
-    needs.
+    """The partition's volumes (immutable record files). They hold the older records, so the archive needs
+    only the log entries after them.
     """
 
 
@@ -384,8 +384,9 @@ def _goes_to_volumes(replica: Replica[Any]) -> bool:
 
 
 def _base_snapshot_index(mark: _Mark) -> int:
-    """Return the index of the newest snapshot below which the archive needs no log entries, or 0 if it needs
-    them all.
+    """Return the index of the snapshot from which the archived copy of this log can start.
+
+    The archive needs no log entries below that snapshot. The result is 0 if there is no such snapshot.
     """
     log = mark.replica.log
     volumes_end = mark.volumes[-1].last_index if mark.volumes else 0

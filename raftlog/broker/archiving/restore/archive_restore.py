@@ -87,8 +87,8 @@ async def restore_broker(
     metadata = restored_metadata(MetadataState.restore(before.data), plan.cluster_id, plan.metadata_members)
     is_copy = archive not in (None, metadata.archive)
     metadata.archive = archive or metadata.archive
-    # An interrupted restore starts over from the takeover cut that this cluster itself created in the
-    # archive.
+    # If a restore was interrupted, ``cut`` is the one with which this cluster took over the archive. In that
+    # case, check whether the cut before it was a clean stop.
     is_last = cut.kind == CLEAN_STOP or (cut.follows_stop and cut.cluster_id == plan.cluster_id)
     # After a clean stop no records are lost, so no new timeline is needed. A copy of the archive is the
     # exception: it may not show that the cluster was restarted after that stop.
@@ -225,15 +225,15 @@ async def _append(
 def _begin_timeline(
     spec: ReplicaSpec, contents: GroupContents, timelines: int, gaps: int, offset: int | None, now_ms: int
 ) -> GroupContents:
-    """Return ``contents`` extended with the first entries of a new timeline.
+    """Return ``contents`` with the first entries of a new timeline appended.
 
-    Records written after the archive cut (cluster snapshot) are lost. Consumers detect this by the jump in
-    the term.
+    Records written after the archive cut (cluster snapshot) are lost. The new timeline starts at a much
+    higher Raft term, from which consumers detect the loss.
 
     Args:
         timelines: The number of clusters that have been restored from these contents, including this one.
-        gaps: The number of offset gaps in the abandoned data (see :attr:`Cut.gaps`). Each came with a new
-            timeline.
+        gaps: The number of offset gaps (skipped offset ranges) in the data that the restore abandons. See
+            :attr:`Cut.gaps`. Each gap came with a new timeline.
         offset: The end offset of the partition, or None for an internal Raft group, which has no records.
         now_ms: The leader time to give the first entry if the log is empty.
     """

@@ -100,8 +100,9 @@ async def check_cut(bucket: Bucket, cut: Cut, *, repair: bool) -> Cut:
 def max_abandoned_gaps(cuts: Mapping[int, Cut | None], checked: Cut) -> int:
     """Return an upper bound on the number of offset gaps that any partition may have had.
 
-    The bound starts from the gaps recorded in the takeover cuts (cluster snapshots) and in ``checked``. It
-    adds one for each damaged cut, and one for a possible forced recovery or power failure.
+    An offset gap is a range of offsets that a partition skips after losing records. The bound starts from the
+    gaps recorded in ``checked``, and in each cut (cluster snapshot) with which a cluster took over the
+    archive. It adds one for each damaged cut, and one for a possible forced recovery or power failure.
     """
     max_gaps, begun = _gaps_in(checked), set[str]()
     for number, cut in cuts.items():
@@ -136,15 +137,15 @@ class _CutCheck:
         self._pieces = CutIndex(bucket)
         self._lost = [tail for tail, pieces in indexes.items() if pieces is None]
         self._tails_after_loss: set[Tail] = set()
-        """Log segments (tails) that no lost segment can have continued. A Raft group whose last piece is in
-        one of them has not lost the end of its log.
+        """The archived log segments (tails) that are not continued by a lost one. If a Raft group's log ends
+        in one of these segments, the end of that log is intact.
         """
         for tail, pieces in indexes.items():
             if pieces is not None:
                 self._pieces.add(tail, pieces)
                 self._tails_after_loss.add(tail)
-            # A clean stop stores each group in only one segment, so a lost segment cannot continue another
-            # one.
+            # A clean stop stores each Raft group in a single segment, so losing one segment does not affect
+            # the groups in the others.
             elif not (cut.kind == CLEAN_STOP or cut.follows_stop):
                 self._tails_after_loss.clear()
         self._damaged = {tail.name for tail in self._lost}
@@ -340,8 +341,10 @@ def _last_index(contents: GroupContents) -> int:
 def _without_holes(
     kind: type[MetadataState | GroupsState | TransactionsState], salvaged: GroupContents
 ) -> GroupContents:
-    """Return a log without holes. If entries are missing, apply the remaining ones to a new snapshot, and
-    skip any that no longer apply.
+    """Return the salvaged log in a form that has no missing entries.
+
+    If entries are missing, the remaining ones are applied to the state machine, and the result is a snapshot
+    of that state. Entries that can no longer be applied are skipped.
     """
     if not has_holes(salvaged):
         return salvaged

@@ -181,9 +181,10 @@ class PartitionSalvage:
         return found
 
     def _is_abandoned(self, volume: Volume) -> bool:
-        """Return whether the volume file holds abandoned records, which an earlier cluster wrote after the
-        snapshot from which its successor was restored. In that case a later term starts before the volume's
-        end.
+        """Return whether the volume file holds records that were abandoned by an earlier restore.
+
+        A restore abandons whatever the previous cluster wrote after the restored snapshot. A volume has such
+        records if a later Raft term starts before the volume's end.
         """
         return any(term > volume.last_term and at <= volume.last_index for term, at in self._terms.items())
 
@@ -261,8 +262,9 @@ async def is_volume_usable(bucket: Bucket, group: Group, volume: Volume) -> bool
 
 
 def _first_replaced(named: Sequence[Volume], found: Sequence[Volume], log_start: int) -> int:
-    """Return the position in ``named`` from which the ``found`` volume files cover the same offsets and can
-    replace them. A later compaction may have written such replacements.
+    """Return the index of the first volume file in ``named`` that the ``found`` volumes can replace.
+
+    From that index on, the found volumes cover the same offsets. A later compaction may have written them.
     """
     at = named[-1].end_offset if named else 0
     for volume in reversed(found):

@@ -31,14 +31,16 @@ logger = logging.getLogger("raftlog.broker")
 SCAN_INTERVAL_S: Final = 600.0
 FIRST_SCAN_S: Final = 60.0
 _REQUEST_S: Final = 30.0
-"""The interval between archive scans is at least this time for each request that the last scan needed,
-because requests cost money.
+"""The minimum pause after an archive scan, per request that the scan sent. Requests cost money, so a large
+archive is scanned less often.
 """
 _REMOVAL_S: Final = 60.0
 _MISSING_LISTED_MAX: Final = 1000
 _TOPIC: Final = re.compile("[0-9a-f]{32}")
 _ALL: Final = "all"
-"""In the name of a removal marker in the archive, this stands for all volume files of the topic."""
+"""The name that a removal marker in the archive uses in place of a volume file, to mean all files of the
+topic.
+"""
 
 
 Upkeeps: TypeAlias = Mapping[tuple[bytes, int], VolumeUpkeep]
@@ -138,8 +140,10 @@ class ArchiveUpkeep:
         return requests
 
     async def _scrub_volumes(self) -> None:
-        """Verify some archived volume files of the partitions that this broker leads, among those that it
-        could still repair.
+        """Read back a few archived volume files, and report those that are damaged.
+
+        Only files that this broker could repair are checked: it leads their partitions and still has their
+        records.
         """
         upkeeps = self._find_upkeeps()
         sizes = {(group, each): each.length for group in upkeeps for each in upkeeps[group].repairable()}
@@ -150,9 +154,10 @@ class ArchiveUpkeep:
     # -- deleted topics --------------------------------------------------------------------------------------
 
     async def _note_deleted(self, topics: dict[str, set[int]]) -> None:
-        """Record which of the topics found in the archive no longer exist.
+        """Find the deleted topics that still have files in the archive, and queue those files for removal.
 
-        ``topics`` maps their ids, as they appear in the archive, to the numbers in their removal markers.
+        ``topics`` maps the id of each topic in the archive, in hexadecimal, to the cut numbers in the topic's
+        removal markers.
         """
         metadata = self._metadata
         if metadata.staged is None:

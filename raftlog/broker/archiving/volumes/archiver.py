@@ -45,7 +45,7 @@ SEGMENT_BYTES: Final = 32 << 20
 """The leader rolls the active segment at this size, so that its records reach the archive soon."""
 SEGMENT_FRACTION_BEFORE_CUT: Final = 0.5
 """Shortly before an archive cut (cluster snapshot), a segment is rolled at this fraction of the usual size.
-Otherwise the cut would upload its records, and the volume would later upload them again.
+This keeps its records from being uploaded twice: first with the cut, and later in a volume file.
 """
 SEGMENT_MS: Final = 3_600_000
 """The leader also rolls a segment at this age, if it has at least ``SEGMENT_BYTES_MIN``."""
@@ -61,8 +61,8 @@ _SEAL_TIMEOUT_S: Final = 0.5
 partitions.
 """
 _WRITE_RATE_FACTOR: Final = 8
-"""Speeds up the throttled building of volume files. Unlike compaction, archiving works in memory on recent
-data, so it puts little load on the disk.
+"""Archiving may build volume files this many times faster than compaction. It works in memory on recent data,
+so it puts little load on the disk.
 """
 PAUSE_MS: Final = 1000
 PAUSE_MS_MAX: Final = 30_000
@@ -168,8 +168,10 @@ class PartitionArchiving:
         self.archived_droppable_index = self.upkeep.confirmed(spare)
 
     def _last_queue_compacted_index(self, volumes: Sequence[Volume]) -> int:
-        """Return the last log index covered by a volume from which queue compaction has removed finished
-        tasks, or 0.
+        """Return the last log index in the volume files that queue compaction has rewritten, or 0 if there
+        are none.
+
+        Queue compaction removes the finished tasks from a file.
         """
         partition, expired = self._partition, 0
         if partition.machine.queues.kept_from is not None:

@@ -37,8 +37,8 @@ logger = logging.getLogger("raftlog.broker")
 FRESH_S: Final = 60.0
 """How long the result of an archive listing is trusted."""
 RECHECK_INTERVAL_S: Final = 10.0
-"""Minimum interval before listing the archive again, when the last listing does not cover all segments that
-are due for deletion.
+"""The minimum interval between listings of the archive while segments are waiting to be deleted. A segment
+waits until a listing shows that its records are archived.
 """
 FOLLOWER_REPAIR_DELAY_S: Final = 60.0
 """Followers give the leader this much time to upload a missing volume file before they try themselves."""
@@ -116,8 +116,8 @@ class VolumeUpkeep:
         self._needs_full_check = False
         """True if the archive may be missing a volume file, so that a full check is needed."""
         self._last_check = -FRESH_S, 0
-        """The time of the last archive check, and the log index up to which the archive then had all volume
-        files.
+        """The result of the last archive check, as (time, log index). The archive had all volume files up to
+        that index.
         """
         self._is_check_requested = False
         """True if segments are waiting for an archive check before they can be deleted."""
@@ -186,8 +186,10 @@ class VolumeUpkeep:
     # -- before segments are deleted -------------------------------------------------------------------------
 
     def confirmed(self, index: int) -> int:
-        """Return the log index, at most ``index``, up to which a recent check found the records in the
-        archive, so that they may be deleted locally. Schedule a new check if needed.
+        """Return the log index up to which local segments can safely be deleted, which is at most ``index``.
+
+        Segments are safe to delete if a recent check found their records in the archive. A new check is
+        scheduled if one is needed.
         """
         if index < self._log.segments[0].last_index:
             return index  # no segment would be deleted
