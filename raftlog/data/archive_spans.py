@@ -138,7 +138,7 @@ def _partition_batches(sizes: Sequence[int]) -> Iterator[list[int]]:
 
 
 def _check_no_lost_records(span: Span) -> None:
-    """Check that none of the span's records were lost before they were archived.
+    """Check that no record in an offset range (span) was lost before it was archived.
 
     Raises:
         CorruptBatch: Some records were lost.
@@ -233,8 +233,9 @@ class _Finder:
 
 
 async def attach_archived_volumes(cluster: ClusterClient, spans: Sequence[Span]) -> list[Span]:
-    """Return the spans with their archived volume files attached, so that tasks can read those instead of
-    brokers.
+    """Return the offset ranges (spans) with the archived files that hold their records attached.
+
+    Read tasks can then read those files instead of fetching from the brokers.
     """
     found = list(spans)
     first = next((number for number, span in enumerate(found) if span.start < span.end), None)

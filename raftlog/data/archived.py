@@ -116,8 +116,9 @@ class NewestFrames(NamedTuple):
 
 
 def read_newest(span: Span, isolation: str) -> Iterator[NewestFrames]:
-    """Yield the log frames for the part of a span that is only in archived log segments (tails), not yet in
-    volumes.
+    """Yield the encoded log entries for the newest part of an offset range (span).
+
+    That part has not been moved to volume files yet, and exists only in archived log segments (tails).
 
     Raises:
         The same errors as :func:`read_without_brokers`.

@@ -25,16 +25,20 @@ next batch. It returns an empty buffer if there is no such batch.
 """
 
 _GAP_SEARCH_MIN_OFFSETS: Final = 1 << 31
-"""Offset ranges shorter than this are not searched for gaps. A reader that is this close to the end of a gap
-can treat the rest of it as an ordinary range.
+"""Offset ranges shorter than this are not searched for gaps (huge runs of unused offsets, which a partition
+skips after data loss).
+
+Such a range may still include the very end of a gap, but that part is small enough to be read like any other
+range.
 """
 
 
 async def split_at_gaps(span: Span, read: ReadFrames) -> list[Span]:
-    """Split a span at its offset gaps, and return the parts that contain records (always at least one part).
+    """Split an offset range (span) at its gaps, which are huge runs of unused offsets, and return the parts
+    that contain records.
 
-    Together the parts still account for all offsets of the span, because each part's ``position`` covers the
-    gap before it.
+    At least one part is always returned. Each part's ``position`` points to before the preceding gap, so the
+    parts together still account for all offsets of the span.
     """
     parts, position, end = [], span.start, span.end
     while end - position >= _GAP_SEARCH_MIN_OFFSETS:

@@ -35,8 +35,8 @@ _TABLE: Final = re.compile(r"([0-9a-f]{12})=(\d+)-(\d+)")
 
 
 class TableRange(NamedTuple):
-    """The range of a partition's offsets that a table contains: from ``origin`` up to, but excluding,
-    ``position``.
+    """The range of a partition's offsets that has been written to a table. It starts at ``origin`` and ends
+    just before ``position``.
     """
 
     origin: int
@@ -87,8 +87,9 @@ def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, 
 def nearest_table_ahead(
     followed: Mapping[Any, GroupProgress], starts: Mapping[Any, int]
 ) -> dict[Any, int] | None:
-    """Return the offsets of the table that is ahead of ``starts`` by the least, or None if no table is
-    ahead.
+    """Among the tables that have progressed beyond ``starts``, return the offsets of the closest one.
+
+    Return None if no table has progressed beyond ``starts``.
     """
     tables = {table for each in followed.values() for table in each.tables}
     found = []
@@ -104,9 +105,10 @@ _last_reads: Final[dict[str, tuple[str, dict[str, dict[Any, int]]]]] = {}
 
 
 def tables_written_from_read(group: str, read: str) -> dict[str, dict[Any, int]]:
-    """Return the start offsets of each table to which this process has written the read with id ``read``.
+    """Return the tables to which this process has written one Dataset, each with its start offsets.
 
-    Writers add their table to the returned dict. Only the most recent read of each group is remembered.
+    ``read`` is the id of the read that created the Dataset. Writers add their table to the returned dict.
+    Only the most recent read of each group is remembered.
     """
     if group not in _last_reads or _last_reads[group][0] != read:
         _last_reads[group] = (read, {})
@@ -116,21 +118,23 @@ def tables_written_from_read(group: str, read: str) -> dict[str, dict[Any, int]]
 class OpenBatch:
     """A stream's current batch, which can be written to further tables until the next batch is requested.
 
-    Writes look it up by group and offsets, because a materialized Dataset no longer refers to its source.
+    A write finds its batch by consumer group and offsets, because a materialized Dataset no longer refers to
+    its source.
     """
 
     def __init__(self, group: str, offsets: Offsets) -> None:
         self.group = group
         self.offsets = offsets
         self.reached: dict[str, Mapping[Any, int]] = {}
-        """The offsets at which each table that received this batch continues, keyed by the digest of its
-        name.
+        """For each table that has received this batch, the offsets at which its next write must start. The
+        key is a hash of the table's name.
         """
         _open_batches.add(self)
 
     def close(self) -> dict[Any, int]:
-        """Close the batch, and return where the next one starts: at the offsets of the table that is furthest
-        behind.
+        """Close the batch, and return the offsets at which the next batch starts.
+
+        In each partition, that is the offset of the table that is furthest behind.
         """
         _open_batches.discard(self)
         return {

@@ -22,7 +22,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Origin:
-    """Describes the reads that a Dataset comes from. All fields are empty unless every read had a schema."""
+    """Describes how a Dataset's rows were read from topics, so that a writer can restore their names and
+    types.
+
+    The fields are filled in only if every read had a schema.
+    """
 
     schema: pa.Schema | None = None
     """The Arrow schema of the rows as they were read."""
@@ -38,8 +42,8 @@ class Origin:
     needed: tuple[str, ...] = ()
     """The record columns (such as ``_key``) that the writer needs. They are never renamed."""
     added: tuple[str, ...] = ()
-    """The columns in ``needed`` that were read only for the writer, and that the user's program did not
-    request.
+    """The columns in ``needed`` that were read only for the writer. The user's program did not request
+    them.
     """
     exact: frozenset[str] = frozenset()
     """The table columns whose integers must not be widened to doubles."""

@@ -70,8 +70,8 @@ class Naming:
 
     @property
     def displaced(self) -> list[str]:
-        """The value fields that got a prefix because a record column without an underscore has the same
-        name.
+        """The fields of the value that were renamed to ``value_<field>``, because a record attribute such as
+        ``timestamp`` already has their column name.
         """
         return [field for column, field in self.fields.items() if column != field and field in _PLAIN]
 
@@ -87,8 +87,8 @@ class Naming:
         """
         record = {each: self.record[each] for each in columns if each in self.record and each not in kept}
         clashing = {each: self.fields[each] for each in columns if self.fields.get(each) in _PLAIN}
-        # A table that was written with plain (non-underscore) record columns has all of the ``usual``
-        # columns.
+        # Detect a table whose record columns have no leading underscore (``timestamp`` rather than
+        # ``_timestamp``). Such a table has all of the ``usual`` columns.
         usual = {*record.values()} if self.is_plain else _PLAIN - {"value"}
         filled = {name for name in usual if f"_{name}" not in table} if usual <= {*table} else set()
         prefixed = {

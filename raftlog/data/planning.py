@@ -42,9 +42,10 @@ SAMPLE_BYTES: Final = 256 * 1024
 COMPACTED_SAMPLES: Final = 4
 """The number of positions at which a compacted partition is sampled."""
 DENSE_TABLE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Caps the approximate size of one Arrow table in the dense part of a compacted partition.
+"""The approximate maximum size of one Arrow table that is read from a compacted partition.
 
-Tables there cover a fixed number of offsets, which a mostly sparse partition would otherwise make too large.
+Each such table covers a fixed number of offsets. Without this cap, a mostly sparse partition would get a very
+large number, and the tables from its dense part would be huge.
 """
 
 
@@ -98,8 +99,9 @@ def find_spans(
 
 
 def _format_reset_calls(group: str | None, offsets: Mapping[TopicPartition, int]) -> str:
-    """Return the Python calls, for an error hint, that reset the group to these offsets and change no
-    others.
+    """Format the ``log.reset_offsets`` calls that would move the group to these offsets, for an error hint.
+
+    The calls leave the group's other offsets unchanged.
     """
     by_topic: dict[str, dict[tuple[str, int], int]] = {}
     for (topic, partition), offset in offsets.items():
@@ -139,7 +141,7 @@ async def _partitions_of(cluster: ClusterClient, topics: Sequence[str]) -> list[
 
 
 async def estimate_sizes(cluster: ClusterClient, spans: Sequence[Span], isolation: str) -> list[Span]:
-    """Sample the spans, and return them with their size estimates filled in."""
+    """Estimate the size of each offset range (span) by sampling its records, and return the updated spans."""
     return await asyncio.gather(*(_estimate_size(cluster, each, isolation) for each in spans))
 
 

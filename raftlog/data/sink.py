@@ -84,9 +84,7 @@ TIMEOUT_MS_MIN: Final = 60_000
 TIMEOUT_MS_MAX: Final = 15 * 60_000
 """The longest transaction timeout that brokers allow."""
 BYTES_PER_MS_MIN: Final = 4_000
-"""The slowest send rate that the transaction timeout allows for. The timeout grows with the data size at this
-rate.
-"""
+"""The slowest expected send rate. The transaction timeout is long enough to send all data at this rate."""
 DEFAULT_MESSAGE_BYTES_MAX: Final = 8 * 1024 * 1024
 MARKERS_TIMEOUT_S: Final = 30.0
 BLOCKS_AHEAD: Final = 3
@@ -193,8 +191,10 @@ def _encode_dataset(ds: ray.data.Dataset, layout: Layout) -> tuple[list[Any], in
 
 
 def timeout_for(size: int) -> int:
-    """Return the timeout in ms for a transaction of ``size`` bytes. If this process dies, readers wait this
-    long.
+    """Return the timeout in ms for a transaction of ``size`` bytes.
+
+    If this process dies during the transaction, ``read_committed`` consumers are blocked until the timeout
+    expires.
     """
     return min(TIMEOUT_MS_MIN + size // BYTES_PER_MS_MIN, TIMEOUT_MS_MAX)
 

@@ -39,8 +39,8 @@ Isolation = Literal["read_committed", "read_uncommitted"]
 TASKS_PER_CPU: Final = 4
 """The target number of read tasks per CPU. It exceeds one because task durations vary and nodes may join."""
 TASK_BYTES_MIN_USEFUL: Final = 8 * 1024 * 1024
-"""Splitting the input into tasks smaller than this in-memory size does not pay off. A task costs Ray about 20
-ms of one core, which is enough time to read this many bytes.
+"""The minimum in-memory size of a read task. Ray's overhead per task is about 20 ms of one core, which is as
+long as it takes to read this many bytes.
 """
 TASK_BYTES_MAX: Final = 256 * 1024 * 1024
 """The approximate maximum size of a task, which limits the work that is lost when a task is retried.
@@ -91,16 +91,16 @@ class TopicDatasource(Datasource):
 
     @property
     def lost(self) -> dict[TopicPartition, range]:
-        """The offsets, by partition, that a reader at the start of these ranges has already read but the
-        topic has lost.
+        """The offsets of records that the reader consumed earlier but the topic has since lost, by
+        partition.
         """
         return {each.name: lost for each in self._spans if (lost := each.lost)}
 
     def begin_at(self, log: Log, starts: Mapping[TopicPartition, int]) -> None:
-        """Move the start of some ranges, before the Dataset runs.
+        """Change the start offsets of some partitions, before the Dataset runs.
 
-        The ends stay the same, unless a new start lies beyond its end, in which case the range becomes empty
-        there.
+        The end offsets stay the same. If a new start lies beyond its partition's end offset, the range
+        becomes an empty one at the new start.
 
         Raises:
             OffsetOutOfRange: A partition does not have these offsets, or no longer has them.
@@ -138,8 +138,8 @@ class TopicDatasource(Datasource):
         count = max(spread, ceil(size / TASK_BYTES_MAX), 1)
         while (
             possible := max(len(split_spans(self._spans, count)), 1)
-            # ``split_spans`` may return fewer tasks than requested, so lower the count until it delivers them
-            # all.
+            # ``split_spans`` may return fewer tasks than requested. Lower the count until the two numbers
+            # agree.
         ) < count:
             count = possible
         return count

@@ -56,8 +56,8 @@ class Span:
     newest: NewestRecords | None = None
     """For reads without brokers, the archive locations of the records that are not in a volume file yet."""
     position: int | None = None
-    """If an offset gap precedes ``start``, the offset at which a reader stands before skipping the gap.
-    Otherwise None.
+    """The reader's offset before it skips the gap (a run of unused offsets) that precedes ``start``. The
+    value is None if no gap precedes the span.
     """
 
     @property
@@ -67,17 +67,18 @@ class Span:
 
     @property
     def begin(self) -> int:
-        """A reader's offset when it reaches this span: ``start``, or an earlier offset if a gap precedes the
-        span.
+        """The reader's offset on arrival at this offset range (span). It equals ``start``, or is earlier if
+        the reader first has to skip a gap of unused offsets.
         """
         return self.start if self.position is None else self.position
 
     @property
     def lost(self) -> range:
-        """The offsets of lost records that a reader at ``begin`` must already have read.
+        """The offsets of records that a reader at ``begin`` has consumed, but that the topic has since lost.
 
-        The range is empty unless ``begin`` lies inside an offset gap. A reader can only get there by reading
-        records that were lost later.
+        After a data loss, a partition skips a large run of offsets, called a gap. A reader's offset can lie
+        inside a gap only if it has read records that were lost later. If ``begin`` is outside all gaps, the
+        range is empty.
         """
         inside = (self.begin - self.start) % GAP_OFFSETS
         return range(self.begin - inside, self.begin)
@@ -222,8 +223,9 @@ async def resolve(
 
 
 def _position_in(where: Where, name: tuple[str, int], otherwise: Where) -> Where:
-    """Return the position that ``where`` specifies for one partition, or ``otherwise`` if a mapping
-    omits it.
+    """Return the start or end position that ``where`` gives for one partition.
+
+    If ``where`` is a mapping without that partition, return ``otherwise``.
     """
     return where.get(name, otherwise) if isinstance(where, Mapping) else where
 

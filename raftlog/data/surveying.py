@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from raftlog.client.extension import Bootstrap
 
 Seen: TypeAlias = Mapping[str, Objects]
-"""Summaries of the JSON objects seen so far, under "value" and "key", for whichever of the two has no
-schema.
+"""Summaries of the JSON objects seen so far, from which schemas are inferred. The dict has an entry "value"
+if the values have no schema, and an entry "key" if the keys have none.
 """
 
 TASK_BYTES: Final = 32 * 1024 * 1024

@@ -97,8 +97,9 @@ class TypedValues:
         return Columns(self.arrow_schema, self.naming, shapes)
 
     def with_seen(self, seen: Seen) -> TypedValues:
-        """Return a copy whose inferred schemas are rebuilt from ``seen``, as if the read had always covered
-        those records.
+        """Return a copy whose schemas are inferred again from ``seen``, a summary of JSON objects.
+
+        Schemas that the user gave are unchanged.
         """
         schema = schema_for(seen["value"]) if "value" in seen else self.schema
         keys = Keys(schema_for(seen["key"])) if "key" in seen else self.keys
@@ -109,9 +110,9 @@ class TypedValues:
         unchanged.
 
         Args:
-            is_direct: True if the rows go to the table untransformed. Otherwise the transformation expects
-                the topic's types and may output anything, so the table only chooses among the types that a
-                field has in the topic.
+            is_direct: True if the rows go to the table without any transformation. A transformation expects
+                the topic's types, and its output may have any type. With False, the table's types therefore
+                only decide between the types that a field actually has in the topic.
         """
         columns = self.arrow_schema.names
         names = zip(columns, self.naming.in_table(columns, table.names), strict=True)

@@ -71,9 +71,10 @@ def write_dead_letters(
 
 
 def dead_letter_rewound_records(log: Log, source: TopicDatasource, starts: Mapping[Any, int]) -> None:
-    """Dead-letter the invalid records that a batch gained when its start was moved back from ``starts``.
+    """Dead-letter the invalid records that were added to a batch by moving its start backwards.
 
-    Those records were read before, but the schema may have changed since then.
+    ``starts`` holds the batch's original start offsets. The added records were read once before, but the
+    schema may have changed since then.
 
     Raises:
         The same errors as :func:`raftlog.write_topic`.
@@ -87,9 +88,10 @@ def dead_letter_rewound_records(log: Log, source: TopicDatasource, starts: Mappi
 
 
 def dead_letter_newly_invalid_records(source: TopicDatasource, typed: TypedValues) -> None:
-    """Dead-letter the additional records of a batch that become invalid when it is decoded with ``typed``.
+    """Dead-letter the records that were valid under the batch's previous types, but are invalid under
+    ``typed``.
 
-    This happens when the types are adapted to a target table.
+    Records can become invalid when the types are adapted to a target table.
 
     Raises:
         The same errors as :func:`raftlog.write_topic`.
@@ -115,9 +117,7 @@ def _accepts_same_records(typed: TypedValues, done: TypedValues) -> bool:
 
 @dataclass(frozen=True)
 class DeadLetters(TypedValues):
-    """A decoding that outputs only the records that do not match the schema, formatted as a group's dead
-    letters.
-    """
+    """A decoder that outputs only the records that do not match the schema, formatted as dead letters."""
 
     group: str
     done: TypedValues | None = None

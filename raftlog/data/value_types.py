@@ -106,10 +106,11 @@ class Typing:
         self._typed()
 
     def of(self, log: Log | None, spans: Sequence[Span], isolation: str) -> TypedValues:
-        """Return how to decode the records of these spans.
+        """Return the schemas and settings with which to decode the records in these offset ranges (spans).
 
-        A registry is queried on every call, so that it has every schema that the records were written with.
-        With "json", the schema has the fields of these records and of the records of earlier calls.
+        A schema registry is queried on every call, so that no schema of these records is missed. With
+        ``schema="json"``, the inferred schema covers the fields of these records and of those from earlier
+        calls.
         """
         for name, given in self._given.items():
             if isinstance(given, Registry):

@@ -112,11 +112,12 @@ def _encode_versions(version: int, *, has_queues: bool) -> bytes:
 
 
 async def reject_anonymous(session: Session, request: Any) -> Any:
-    """Respond to a request from a client that must log in first but has not done so.
+    """Reject a request from a client that has not logged in although the cluster requires it.
+
+    A Metadata request for specific topics gets a response that reports them as unauthorized.
 
     Raises:
-        AuthenticationFailed: always, unless this is a Metadata request whose topics can be reported as
-            unauthorized.
+        AuthenticationFailed: for every other request.
     """
     error = AuthenticationFailed(
         "this cluster does not accept anonymous clients: set security.protocol=SASL_SSL, sasl.mechanism, "

@@ -89,9 +89,10 @@ class FetchedBatches:
         """Return (producer id, first offset) for each aborted transaction whose records the consumer must
         skip.
 
-        The list is ordered by where each transaction first appears in the batches. Kafka orders it by where
-        the transactions end, and most clients sort it themselves. KafkaJS, however, takes at most one entry
-        from the list per record. With this order it never falls behind, and so never returns aborted records.
+        The list is ordered by where each transaction first appears in the batches, whereas Kafka orders it by
+        where the transactions end. Most clients sort the list themselves, but KafkaJS takes at most one entry
+        from it per record. With this order, KafkaJS always has the entry that it needs, and never returns
+        aborted records.
 
         A transaction can have an abort marker in a partition where it has no records. Some clients fail on
         such a marker if its producer is not in the list, so the producer is added.

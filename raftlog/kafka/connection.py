@@ -164,7 +164,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
             FIRST_REQUEST_TIMEOUT_S, self._check_first_request_timeout
         )
         self._listener.opened(self)
-        # Not every response can report "try again later", but every client reconnects after a close.
+        # Close the connection to make the client retry. Some responses have no way to say "try again later",
+        # but every client reconnects after a close.
         if self._accepted_before_ready:
             self.close(Busy("the broker is starting, and has not loaded the permissions yet"))
             return
@@ -230,8 +231,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
         elif self._session.must_log_in:
             frame_size = _size_before_login
         if partial is not None:
-            # Copy only the rest of the incomplete frame, so that it is copied once and the following frames
-            # are not copied at all.
+            # Copy only the bytes that complete the partial frame. That frame is then copied just once, and
+            # the frames after it are not copied at all.
             if not partial.size:
                 position = partial.fill(start.size, data, position)
                 if partial.received_bytes < start.size:

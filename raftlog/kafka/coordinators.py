@@ -113,8 +113,8 @@ def find_transaction_partition(session: Session, transactional_id: str) -> Targe
 
 
 _CLIENTS_WITHOUT_EPOCH_BUMP: Final = frozenset({"", "kafka-python"})
-"""The client software names whose producers cannot recover when their transaction is aborted externally. The
-empty name covers aiokafka and KafkaJS, which send no name.
+"""The software names of the Kafka clients that cannot recover after their transaction is aborted by a timeout
+or an operator. The empty name stands for aiokafka and KafkaJS, which send no name.
 """
 
 

@@ -24,7 +24,9 @@ class Allowance(NamedTuple):
 
     wanted: int
     hard_limit: int
-    """The hard limit, which applies when the records are rounded up to the end of the last batch."""
+    """The number of records that the member must not exceed, even when its share is rounded up to a whole
+    batch.
+    """
 
 
 class FairShare:
@@ -50,7 +52,8 @@ class FairShare:
         if workers < 2:
             return cls(member_id, 1, OFFSET_MAX)
         to_scan = wanted * workers
-        # Scan ahead first, because unscanned offsets may be delayed tasks or no tasks at all.
+        # Scan ahead before counting the available records. An offset that has not been scanned may hold a
+        # delayed task, or no task at all.
         for partition in partitions:
             if to_scan > 0:
                 # The member gets the error later, when it acquires records from this partition.

@@ -244,8 +244,10 @@ def _all_topics(
 
 
 def _check_member(replica: GroupReplica, group_id: str, member_id: str | None, epoch: int) -> None:
-    """Raise StaleMember if the request claims to come from a member of a non-classic group, but the member id
-    or epoch does not match.
+    """Check the member id and epoch that a request gives for a non-classic (KIP-848) group.
+
+    Raise StaleMember if they do not match a current member. A request that does not claim to come from a
+    member is not checked.
     """
     group = replica.machine.groups.get(group_id)
     if member_id is not None and epoch >= 0 and group is not None and group.assignor:

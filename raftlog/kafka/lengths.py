@@ -44,10 +44,12 @@ _UNKNOWN_TAGS_MAX: Final = ELEMENTS_MAX
 element.
 """
 _VARINT_BITS_MAX: Final = 21
-"""The largest shift at which a byte of a 32-bit varint may still have its continuation bit set."""
+"""Limits the length of a 32-bit varint. A byte at a larger bit shift than this must be the varint's last."""
 _UnknownTags: TypeAlias = list[tuple[int, int, int]]
-"""The tagged fields that the schema does not know. Each entry has three positions: the structure's tag count,
-the start of the field, and its end.
+"""The locations of the tagged fields that the schema does not know, so that they can be removed.
+
+Each entry holds three byte positions: that of the enclosing structure's tag count, the start of the field,
+and the end of the field.
 """
 Step: TypeAlias = Callable[[memoryview, int, int, _UnknownTags | None], int]
 """A function that skips one structure: (request, position, end, unknown tags) -> the position after it.

@@ -35,12 +35,12 @@ _BROKER_ENDPOINT_TYPE: Final = 1
 _CLIENTS_SHOWN_ONLY_LIVE_BROKERS: Final = frozenset(
     {"apache-kafka-java", "kafka-python", "kgo", "platformatic-kafka", "sarama"}
 )
-"""The client software names that are told only about live brokers, because they would contact dead ones and
-fail.
+"""The software names of the Kafka clients whose Metadata responses list only live brokers. These clients
+would fail when they contact a dead broker.
 
-librdkafka needs the full list, because it waits forever for a group coordinator that is no longer listed
-(librdkafka#5511). It cannot be recognised by name, because each program that embeds it may report a different
-one.
+All other clients get the full list. librdkafka needs it, because it waits forever for a group coordinator
+that is no longer listed (librdkafka#5511). librdkafka cannot be recognised by name, because each program that
+embeds it may report a different one.
 """
 
 
@@ -301,8 +301,8 @@ async def describe_cluster(session: Session, request: Any) -> Any:
 def _reachable(session: Session, wanted: set[int]) -> Iterator[tuple[int, str, int, str | None]]:
     """Yield (id, host, port, rack) for each broker in ``wanted`` that has a Kafka address.
 
-    Callers include a leader whose broker is down until a new leader is elected, because a client that cannot
-    find a leader's address may give up on the partition.
+    Callers keep a dead leader's broker in ``wanted`` until a new leader is elected. A client that cannot find
+    the leader's address may otherwise give up on the partition.
     """
     for broker_id, (host, port) in sorted(session.leaders.kafka_addresses.items()):
         registered = session.image.brokers.get(broker_id)

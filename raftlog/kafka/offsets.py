@@ -37,7 +37,7 @@ _MIN_VERSION_BY_TIMESTAMP: Final = {
     -6: 11,
 }
 """Maps each special negative timestamp to the first version of ListOffsets that supports it. The last two
-belong to tiered storage.
+timestamps are queries about Kafka's tiered storage.
 """
 
 _Answer = Callable[[Session, PartitionReplica, Any], Awaitable[dict[str, Any]]]

@@ -77,8 +77,10 @@ _CODES_CONSUMERS_EXPECT: Final = frozenset(
 
 
 def consumer_error_code(error: RaftlogError, topic: Any) -> ErrorCode:
-    """Return the error code like :func:`partition_error`, but only codes that consumers expect, because
-    others make them fail.
+    """Return a Kafka error code that is safe to send to a consumer.
+
+    Consumers fail on codes that they do not expect. If :func:`partition_error` gives such a code, it is
+    replaced with REPLICA_NOT_AVAILABLE.
     """
     if isinstance(error, InvalidTopic):
         return ErrorCode.topic_authorization_failed  # The topic is internal.

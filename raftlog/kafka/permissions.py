@@ -64,8 +64,9 @@ def name_of(session: Session, topic: Any) -> str | None:
 
 
 def creation_denial(session: Session, name: str) -> PermissionDenied | None:
-    """Return the error if the client has CREATE permission on neither the cluster nor this topic, and None
-    otherwise.
+    """Return None if the client may create this topic, or else the permission error.
+
+    CREATE permission on either the cluster or the topic is enough.
     """
     if session.allows(Operation.CREATE, Resource.CLUSTER):
         return None
@@ -75,10 +76,10 @@ def creation_denial(session: Session, name: str) -> PermissionDenied | None:
 def topic_denials(
     session: Session, operation: Operation, topics: Collection[Any], refusal: PermissionDenied | None = None
 ) -> Iterable[PermissionDenied | None]:
-    """Return, for each topic of a request, the error if the client may not perform ``operation`` on it, or
-    None.
+    """Check ``operation`` on each topic of a request. Return one item per topic: None if the operation is
+    allowed, or else the permission error.
 
-    ``refusal`` is the error for the whole request, if there is one. It then applies to every topic.
+    If ``refusal`` is given, the whole request has been denied, and every topic gets that error.
     """
     if refusal is not None or session.access.is_unrestricted(session.client):
         return repeat(refusal, len(topics))

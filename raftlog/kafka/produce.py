@@ -101,7 +101,8 @@ async def produce(session: Session, request: Any) -> list[Buffer] | None:
                     await _until_new_leader_serves(session, replica, end)
                     if replica.uses_log_append_time:
                         results.log_append_timed.add(number)
-                    # Read this once, because it may change while a large batch is decoded.
+                    # Read ``needs_keys`` only once, because the topic's settings may change while a large
+                    # batch is being decoded.
                     needs_keys = replica.needs_keys
                     records = data.records or b""
                     _check_compression(request.__version__, records)
@@ -128,8 +129,9 @@ def _transaction_of(request: Any) -> KafkaTransaction | None:
 
 
 def _write_denials(session: Session, request: Any) -> Iterable[PermissionDenied | None]:
-    """Return, for each topic, the error if the client may not write to it or use its transactional id, or
-    None.
+    """Check the client's permission to write to each topic, and to use the request's transactional id.
+
+    Return one item per topic: None if the write is allowed, or else the permission error.
     """
     name, refusal = request.transactional_id, None
     if name is not None:

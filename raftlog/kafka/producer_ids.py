@@ -45,8 +45,9 @@ _PRODUCERS_MAX: Final = 10_000
 _rejected_sequences: Final[WeakKeyDictionary[PartitionReplica, dict[int, tuple[int, int]]]] = (
     WeakKeyDictionary()
 )
-"""For each replica, maps a producer id to (the lowest sequence number of its rejected batches, the time of
-that rejection).
+"""Remembers the batches that each replica rejected because it did not know their producer.
+
+For each replica, a producer id maps to (the lowest rejected sequence number, the time of that rejection).
 """
 
 

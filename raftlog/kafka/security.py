@@ -134,11 +134,10 @@ async def create_acls(session: Session, request: Any) -> Any:
 
 
 def _would_lock_out(session: Session, acls: Iterable[Acl]) -> bool:
-    """Return whether these would be the cluster's first ACLs, and would lock their creator out of changing
-    them.
+    """Return whether creating these ACLs would take away their creator's right to change ACLs.
 
-    Without any ACLs, every client may do everything. One forgotten program that creates an ACL could
-    therefore lock out all the others.
+    This is checked only for the cluster's first ACLs. Without any ACLs, every client may do everything, so
+    one forgotten program that creates an ACL could lock out all the others.
     """
     client = session.client
     if session.image.acls:

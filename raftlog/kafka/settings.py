@@ -324,8 +324,10 @@ async def _alter(
 
 
 def _check_group_settings_limit(session: Session, group: str, changes: Mapping[str, str | None]) -> None:
-    """Raise ConfigError if only the reserved slots for group settings are left, and this user can already
-    configure many of the groups that have settings.
+    """Keep one user from using up the cluster's limit on the number of groups with settings.
+
+    The last tenth of that limit is reserved for users with few groups. Raise ConfigError if a new group would
+    use the reserve, and this user may already configure many of the existing groups.
     """
     known = session.image.group_settings
     is_new = group not in known and any(value is not None for value in changes.values())
@@ -369,10 +371,10 @@ def _settings_by_name(session: Session, resource: Any) -> Iterator[tuple[str, Se
 
 
 def _check_unchanged(settings: Mapping[str, Setting], configs: Iterable[Any]) -> None:
-    """Raise ProtocolError unless the request leaves the broker's settings unchanged.
+    """Raise ProtocolError if the request would change any of the broker's settings.
 
-    No-op changes are allowed because tools remove throttles that were never set, and write back the values
-    that they have read.
+    Requests that change nothing are accepted, because tools remove throttles that were never set, and write
+    back the values that they have read.
     """
     for each in configs:
         known = settings.get(each.name)

@@ -162,8 +162,8 @@ class Acknowledgements:
 async def acknowledge(session: Session, share: ShareSession, request: Any) -> Outcomes:
     """Apply the acknowledgements of a request, and return the outcome for each partition.
 
-    The changes are decided before the first wait, unless an archive cut (cluster snapshot) is in progress or
-    dead letters must be written first.
+    Normally the changes are decided synchronously, before this coroutine first waits. They are delayed while
+    an archive cut (cluster snapshot) is in progress, or if dead letters must be written first.
     """
     renews = request.__version__ >= _RENEW_VERSION and request.is_renew_ack
     settings = GroupSettings(session.image.group_settings.get(share.group_id, {}))
@@ -201,8 +201,9 @@ async def acknowledge(session: Session, share: ShareSession, request: Any) -> Ou
 async def _dead_letter_rejected(
     session: Session, share: ShareSession, place: PartitionKey, acknowledged: Acknowledgements
 ) -> None:
-    """Write dead letters for the rejected records, unless the member no longer holds all the records that it
-    acknowledges.
+    """Write dead letters for the records that the member has rejected.
+
+    Nothing is written if the member has lost its lock on any record that it acknowledges in this partition.
     """
     replica = find_leader(session, place)
     queue = replica.queues.get(share.group_id)

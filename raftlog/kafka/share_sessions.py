@@ -85,8 +85,8 @@ class ShareSession:
     def take_over(self, before: ShareSession) -> None:
         """Take over from the member's previous session, keeping the records that the member holds.
 
-        The previous session is marked as over, because records acquired by its pending requests would never
-        reach the member.
+        The previous session is marked as over, so that its pending requests acquire no more records. Such
+        records would never reach the member.
         """
         self._joined = before._joined
         before.is_over = True

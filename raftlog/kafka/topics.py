@@ -169,7 +169,8 @@ async def delete_topics(session: Session, request: Any) -> Any:
         refusal = None if may_delete_all else topic_denial(session, Operation.DELETE, topic)
         name = name_of(session, topic)
         if refusal is not None and name is not None:
-            # A client that may describe a missing topic gets "unknown topic" below instead.
+            # If the topic does not exist and the client may describe it, fall through so that the client gets
+            # "unknown topic" instead of a permission error.
             may_see = session.allows(Operation.DESCRIBE, Resource.TOPIC, name)
             if name in session.image.topics or not may_see:
                 raise refusal

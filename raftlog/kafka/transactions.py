@@ -215,9 +215,9 @@ async def end_txn(session: Session, request: Any) -> Any:
         if not is_classic:
             next_identity = {"producer_id": found.producer_id, "producer_epoch": found.epoch}
     except RaftlogError as error:
-        # A classic producer may abort a transaction that is already aborted, and learns later that it needs a
-        # new epoch. It may also abort a transaction that could not begin because the cluster's upgrade is not
-        # finished.
+        # For a classic (pre-KIP-890) producer, report an abort as successful in two cases. First, the
+        # transaction was already aborted, and the producer will learn later that it needs a new epoch.
+        # Second, the transaction never began, because the cluster's upgrade is not finished.
         has_ended = isinstance(error, NeedsUpgrade) or (
             isinstance(error, TransactionAborted) and can_recover_from_abort(session)
         )

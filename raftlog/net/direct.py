@@ -55,8 +55,9 @@ class DirectTransport(asyncio.Transport):
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Write data from any thread. Unless the transport is closing afterwards, the kernel has accepted all
-        of it.
+        """Write data to the socket. Any thread may call this.
+
+        If the transport is still open afterwards, the kernel has accepted all of the data.
         """
         with self._lock:
             if self._is_closing:

@@ -25,8 +25,8 @@ FIRST_BYTE_S: Final = 10.0
 HANDSHAKE_S: Final = 10.0
 """How long a client may take to complete the TLS handshake."""
 WAITING_MAX: Final = 1024
-"""The limit on connections that have sent nothing yet, and separately on connections in the TLS handshake.
-Above the limit, the oldest ones are closed.
+"""The maximum number of connections that have sent nothing yet. The same limit applies separately to
+connections in the TLS handshake. Above either limit, the oldest connections are closed.
 """
 _ACCEPTS_AT_ONCE: Final = 64
 _PAUSE_S: Final = 0.1
@@ -148,7 +148,7 @@ class FirstByteListener:
             )
         except OSError as error:  # This includes ssl.SSLError.
             accepted.close()
-            if self._sockets:  # Otherwise the listener was closed, and ended the connection itself.
+            if self._sockets:  # Log nothing if the listener has closed and ended the connection itself.
                 is_gone = isinstance(error, ConnectionResetError)  # A reset is normal when a client exits.
                 reason = "the client disconnected" if is_gone else error
                 level = logging.INFO if is_gone else logging.WARNING

@@ -62,8 +62,8 @@ class Kind(IntEnum):
 
 
 INBOX_BYTES: Final = 64 * 1024
-"""The size of the shared receive buffer. A frame that still lacks more bytes than this is received into its
-own buffer.
+"""The size of the shared receive buffer. If more than this many bytes of a frame are still to come, they are
+received directly into a separate buffer for that frame.
 """
 GROWTH_BYTES: Final = 1024 * 1024
 """The minimum step by which the buffer of a partially received frame grows. Beyond this size, the buffer

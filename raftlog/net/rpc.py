@@ -157,8 +157,9 @@ class FetchedPartition(Struct, frozen=True):
 class FetchResponse(Struct, frozen=True):
     partitions: list[FetchedPartition]
     numbers: list[int] | None = None
-    """In a fetch session, the session's number for each item of ``partitions``. Without a session this is
-    None, and ``partitions`` lists all requested partitions in order.
+    """In a fetch session, identifies each item of ``partitions`` by the number that the client assigned to
+    that partition. Without a session the value is None, and ``partitions`` lists all requested partitions in
+    order.
     """
 
 
@@ -183,8 +184,9 @@ class FetchRequest(Request[FetchResponse], frozen=True):
     connection. A broker whose release does not support sessions responds as if it were 0.
     """
     first: int = 0
-    """In a fetch session, the number assigned to the first item of ``partitions``. The other items are
-    numbered consecutively. The client never reuses a number.
+    """In a fetch session, each partition has a number by which later messages refer to it. This field is the
+    number of the first item of ``partitions``, and the following items count up from it. The client never
+    reuses a number.
     """
     forget: list[int] | None = []
     """In a fetch session, the numbers of the partitions to remove from it. With None, all partitions are
@@ -307,8 +309,8 @@ class MetadataResponse(Struct, frozen=True):
     state: int = 0
     """A counter that increases whenever a topic or a leader changes on the responding broker."""
     refused: dict[str, WireError] = {}
-    """For each requested topic that the client may not see, the reason. The error does not reveal whether the
-    topic exists.
+    """The error for each requested topic that the client is not allowed to see. The error does not reveal
+    whether the topic exists.
     """
 
 
@@ -317,8 +319,8 @@ class MetadataRequest(Request[MetadataResponse], frozen=True):
 
     topics: list[str] | None = None
     seen: int = 0
-    """The ``state`` from an earlier response to the same request on this connection. If it is still current,
-    nothing has changed, and the response lists no topics.
+    """The ``state`` counter from an earlier response to the same request on this connection. If the broker's
+    counter still has this value, the metadata is unchanged and the response lists no topics.
     """
     without_brokers: bool = False
     """True if the response need not list the brokers, because the client gets them from another broker."""
@@ -560,8 +562,8 @@ class BrokerStatusResponse(Struct, frozen=True):
     unknown.
     """
     knows_no_cut: bool = False
-    """True if the broker has not taken part in an archive cut (cluster snapshot) since it started.
-    ``unsaved_s`` is then measured from its start.
+    """True if the broker has not taken part in an archive cut (cluster snapshot) since it started. In that
+    case ``unsaved_s``, the archive's lag, is measured from the broker's start.
     """
     disk_wait_ms: int = 0
     """How long the broker's oldest pending append has been waiting for the disk."""
@@ -572,7 +574,9 @@ class BrokerStatusResponse(Struct, frozen=True):
     None if the broker does not report them.
     """
     nodes_without_brokers: dict[str, list[str]] = {}
-    """Reason -> the shortened ids of the Ray nodes that have no broker, as the controller last reported."""
+    """The Ray nodes that have no broker, grouped by the reason, as the controller last reported them. Node
+    ids are shortened.
+    """
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):
@@ -611,8 +615,8 @@ class GroupHeartbeatResponse(Struct, frozen=True):
     heartbeat_ms: int
     """The member must send its next heartbeat within this time."""
     in_place: bool = True
-    """Whether the member has its full target assignment, so that neither it nor other members still have to
-    release partitions. This defaults to True for coordinators whose release does not send the field.
+    """True if the member has its full target assignment, and no partitions remain to be released by this or
+    other members. The default is True, because older coordinators do not send the field.
     """
 
 
@@ -674,9 +678,11 @@ class OffsetCommitRequest(Request[Empty], frozen=True):
     member_epoch: int
     offsets: list[GroupOffset]
     order: int = 0
-    """A sequence number that increases with each commit of the member's client, or 0 if there is none. After
-    a reconnect, a resent older commit may arrive after a newer one. This number distinguishes it from a
-    commit that rewinds on purpose.
+    """A sequence number that increases with each commit from the member's client, or 0 if the client sends
+    none.
+
+    After a reconnect, a resent older commit may arrive after a newer one. The number lets the coordinator
+    tell such a stale commit from a deliberate rewind.
     """
 
     api = 41
@@ -787,8 +793,9 @@ class StageOffsetsRequest(Request[Empty], frozen=True):
 
 
 class DeleteOffsetsRequest(Request[Empty], frozen=True):
-    """Deletes a group's committed offsets for the given (topic id, partition) pairs, except in topics that a
-    member is subscribed to.
+    """Deletes a group's committed offsets for the given (topic id, partition) pairs.
+
+    Offsets are kept in topics to which a member is subscribed.
     """
 
     topic_id: bytes
@@ -835,8 +842,8 @@ class Addresses(Struct, frozen=True):
     message on a connection lists all of them, and later messages list only changes.
     """
     kafka_others: dict[int, tuple[str, int]] = {}
-    """The Kafka addresses of the other brokers that the sender knows, sent in the first message on a
-    connection. Some of those brokers may be down, so a new broker cannot learn their addresses directly.
+    """The Kafka addresses of all other brokers that the sender knows. They are sent in the first message on a
+    connection, because a new broker cannot ask brokers that are down for their addresses.
     """
     relayed: dict[int, BrokerLeaderships] = {}
     """Updates from other brokers, by broker id. A metadata voter relays them to recipients that have no
@@ -869,22 +876,24 @@ election timeout, once per election timeout, and never.
 
 
 class BrokerHeartbeat(Struct, frozen=True):
-    """A periodic one-way message which says that the sender is alive, and so are its replicas except those in
-    ``retired``.
+    """A periodic one-way message which says that the sending broker and its replicas are alive.
 
-    Quiesced Raft groups rely on it instead of their own heartbeats.
+    The replicas listed in ``retired`` are the exception. Quiesced (idle) Raft groups rely on this message
+    instead of sending their own heartbeats.
     """
 
     retired: list[int] = []
     full: bool = False
     """True if the sender's device is full, so that it should not lead if another replica can."""
     sent_ms: int = 0
-    """The sender has sent everything that it had to send by this time, on its own clock. The value is 0 if
-    the sender does not report this.
+    """A timestamp on the sender's clock. Every message that was due before this time has already been sent.
+    The value is 0 if the sender does not report it.
     """
     answered_ms: int = 0
-    """The newest ``sent_ms`` from the receiver's heartbeats such that every message that arrived before it
-    has either been answered or never will be.
+    """Tells the receiver which of its messages can no longer get a response.
+
+    The value echoes the ``sent_ms`` of one of the receiver's earlier heartbeats. The sender has handled every
+    message that arrived before that heartbeat, so each has either been answered or never will be.
     """
     wanted: int = HEARTBEAT_RATE_FULL
     """The rate at which the sender needs heartbeats from the receiver."""

@@ -49,8 +49,8 @@ class MarkRequest(Request[MarkResponse], frozen=True):
     term: int
     attempt: int
     metadata_index: int
-    """The last metadata index that the archive cut includes. A broker with newer metadata may know topics
-    that the cut would lack.
+    """The index of the last metadata log entry that the archive cut (cluster snapshot) includes. A broker
+    with newer metadata may know topics that are missing from the snapshot.
     """
 
     api = 81
@@ -65,8 +65,8 @@ class WantedPiece(Struct, frozen=True):
     topic_id: bytes
     partition: int
     last_index: int
-    """The index of the last log entry in the archive. The value is 0 if there is none, or if all entries are
-    to be rewritten.
+    """The index of the last log entry in the archive. The value 0 makes the leader upload all entries, either
+    because the archive has none or because they must be rewritten.
     """
     last_crc: int
     snapshot_index: int
@@ -76,8 +76,9 @@ class WantedPiece(Struct, frozen=True):
 class WriteTailResponse(Struct, frozen=True):
     """The response to a WriteTailRequest.
 
-    The payload is a msgpack array with a [tail, pieces] pair for each uploaded log segment (tail), encoded as
-    in a cut and in the footer of a tail.
+    The payload is a msgpack array with a [tail, pieces] pair for each uploaded log segment (tail). Both parts
+    use the archive's own encodings: ``tail`` as in a cut (cluster snapshot), and ``pieces`` as in the
+    segment's footer.
     """
 
     unreadable: tuple[tuple[bytes, int], ...] = ()
@@ -109,8 +110,8 @@ class WriteTailRequest(Request[WriteTailResponse], frozen=True):
 
 
 class ArchivedRequest(Request[Empty], frozen=True):
-    """Tells a broker that the cut (cluster snapshot) with the positions of this attempt is now in the
-    archive.
+    """Tells a broker that an archive cut (cluster snapshot) has been saved. The snapshot contains the log
+    positions that were recorded in the given ``attempt``.
     """
 
     term: int
@@ -120,12 +121,14 @@ class ArchivedRequest(Request[Empty], frozen=True):
     oldest: int
     """The number of the oldest archive cut (cluster snapshot) that is retained."""
     taken_by: str = ""
-    """If not empty, no cut was created, because the cluster with this id has taken over the archive."""
+    """The id of another cluster that has taken over the archive, or an empty string if none has. If the id is
+    set, no cluster snapshot was saved.
+    """
     left_out: int = 0
-    """The number of partitions whose newest records are missing from the archive cut."""
+    """The number of partitions whose newest records are missing from the archive cut (cluster snapshot)."""
     taken: int = -1
-    """The number of the cut (cluster snapshot) with which this cluster took over the archive, or -1 if it is
-    unknown.
+    """The sequence number of the cluster snapshot (cut) that this cluster wrote when it became the archive's
+    owner, or -1 if that is unknown.
     """
 
     api = 83

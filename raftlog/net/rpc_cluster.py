@@ -31,14 +31,15 @@ class ImageResponse(Struct, frozen=True):
 
 
 class ImageRequest(Request[ImageResponse], frozen=True):
-    """A controller's request to the metadata leader for the current metadata, unless that is still at index
-    ``known``.
+    """A controller's request to the metadata leader for the current metadata.
+
+    ``known`` is the log index of the controller's own copy. If that copy is up to date, no metadata is sent.
     """
 
     known: int
     term: int = 0
-    """The term of the leader from which the controller got its metadata. Only that leader responds with log
-    entries instead of a snapshot.
+    """The Raft term of the leader from which the controller got its copy of the metadata. The leader of that
+    term may respond with just the missing log entries. Any other leader sends a full snapshot.
     """
 
     api = 21
@@ -148,8 +149,8 @@ class ReportResponse(Struct, frozen=True):
     """A hash of the partitions that the broker leads and their approximate sizes."""
     held_bytes: int = 0
     free_bytes: int | None = None
-    """The free space on the broker's device. Data that is also in the archive counts as free, and not towards
-    ``held_bytes``.
+    """The free space on the broker's device. Local data that also exists in the archive is counted as free
+    space, and is left out of ``held_bytes``.
     """
     processor_ms: int = 0
     """The CPU time that the broker's process has used so far."""
@@ -161,7 +162,7 @@ class ReportRequest(Request[ReportResponse], frozen=True):
     known: bytes = b""
     """The digest from the broker's previous response."""
     nodes_without_brokers: dict[str, list[str]] = msgspec.field(default_factory=dict)
-    """Reason -> the shortened ids of the Ray nodes that have no broker for that reason."""
+    """The Ray nodes that have no broker, grouped by the reason. Node ids are shortened."""
 
     api = 24
     response = ReportResponse

@@ -75,12 +75,12 @@ class TakeTasksResponse(Struct, frozen=True):
     more: bool = False
     """True if this broker has more tasks that no worker holds."""
     gone: Sequence[str] = ()
-    """The ids of lost workers that may have left open transactions with user writes. The worker that receives
-    this list ends those transactions, because they block results.
+    """The ids of lost workers that may have left a transaction open. The worker that receives this list ends
+    those transactions, because an open transaction keeps later task results from being read.
     """
     waited_ms: int = -1
-    """How long the request waited at the broker. The value is -1 if the broker's release does not support the
-    request's fields after ``by_key``.
+    """How long the request waited at the broker. The value is -1 if the broker runs an older release, which
+    ignores the request fields that follow ``by_key``.
     """
     takes_results: bool = False
     """True if all brokers support ``SettledTasks.results``."""
@@ -132,8 +132,8 @@ class SettledTasks(Struct, frozen=True):
     partition: int
     done: PackedRuns = ()
     returned: Sequence[tuple[int, int, int]] = ()
-    """The (offset, number of failures, redelivery delay in ms) of each released task. If the number of
-    failures is the same as at delivery, the task was not started.
+    """The (offset, number of failures, redelivery delay in ms) of each task that the worker returns to the
+    queue. An unchanged number of failures means that the worker never started the task.
     """
     newest_term: int = -1
     """The term of the newest of these tasks' records, which is used to detect log truncation."""
@@ -213,10 +213,12 @@ class ReportTasksRequest(Request[ReportTasksResponse], frozen=True):
 
 
 class TaskMarks(Struct, frozen=True):
-    """A one-way message from a worker, which says that it is starting one task and has completed others.
+    """A one-way message in which a worker reports the task that it is starting and the tasks that it has
+    completed.
 
-    It goes to the broker that delivered the tasks. The broker uses it only if the worker goes silent or is
-    lost. It then finishes the completed tasks, and does not treat the started one as unstarted.
+    The message goes to the broker that delivered the tasks. The broker uses it only if the worker goes silent
+    or is lost. In that case, the broker marks the completed tasks as finished, and counts the other task as
+    started.
     """
 
     topic_id: bytes
@@ -258,7 +260,9 @@ class FindTaskResponse(Struct, frozen=True):
     time_ms: int = 0
     """When the task was written, by the leader's wall clock."""
     is_full: bool = False
-    """True if storing another task id would evict the id of an unfinished task."""
+    """True if the partition has no room for another caller-assigned task id. Storing one would evict the id
+    of an unfinished task.
+    """
 
 
 class FindTaskRequest(Request[FindTaskResponse], frozen=True):
@@ -321,8 +325,8 @@ class QueueRow(Struct, frozen=True):
     keeps: bool
     """Whether retention keeps the queue's unfinished tasks."""
     is_full: bool = False
-    """True if the limit on gaps between finished tasks has been reached, so that only the oldest tasks are
-    delivered.
+    """True if the queue delivers only its oldest tasks and holds back new ones. This happens when too many
+    unfinished tasks are scattered among the finished ones.
     """
     idle_ms: int = 0
     """How long the queue has had no worker on this leader, or 0 if it has one."""
@@ -378,7 +382,7 @@ DELETE: Final = "delete"
 
 class AlterQueueResponse(Struct, frozen=True):
     keeps: bool = True
-    """False if the queue exists but retention does not keep its unfinished tasks."""
+    """Whether the queue's unfinished tasks are protected from deletion by retention."""
 
 
 class AlterQueueRequest(Request[AlterQueueResponse], frozen=True):
@@ -392,12 +396,12 @@ class AlterQueueRequest(Request[AlterQueueResponse], frozen=True):
     start: int = 0
     """The first offset whose record is a task. OFFSET_END means the next record that is written."""
     keeps: bool = True
-    """If True, retention keeps the queue's unfinished tasks. A queue that already does so continues to. This
-    is ignored if the user may only read the topic.
+    """If True, the queue's unfinished tasks are protected from deletion by retention. False does not remove
+    an existing protection. The field is ignored if the user has only read permission on the topic.
     """
     spares_reserved_slots: bool = False
-    """True if a broker sends this on behalf of a user. The last few queue slots of the partition are then
-    reserved, and are not used for this queue.
+    """True if this queue must not use the last few of the partition's limited queue slots, which are held in
+    reserve. A broker sets this when it sends the request on behalf of a user.
     """
 
     api = 87

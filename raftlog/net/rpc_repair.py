@@ -18,8 +18,8 @@ class LogFramesResponse(Struct, frozen=True):
     """
 
     first_index: int = 0
-    """The first index in the responding replica's log. This is set only if the payload is empty and that log
-    is undamaged.
+    """The index of the first entry in the responding replica's log. The field is set only if that log is
+    undamaged but the response has no entries.
     """
 
 

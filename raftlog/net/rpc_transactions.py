@@ -15,8 +15,8 @@ from raftlog.net.rpc import Empty, Request, Struct, WireError
 
 
 class KafkaTransaction(NamedTuple):
-    """Describes how a Kafka client takes part in a transaction, since its batches and offsets do not carry
-    this information.
+    """Describes how a Kafka client takes part in a transaction. Brokers need this separately, because the
+    client's record batches and offset commits do not contain it.
     """
 
     transactional_id: str
@@ -103,9 +103,11 @@ class EndTransactionRequest(Request[ProducerIdentity], frozen=True):
     epoch: int
     commit: bool
     partitions: Sequence[tuple[bytes, int]] = ()
-    """For a commit, the partitions that this transaction wrote to and that have acknowledged everything. If
-    this transaction began together with the end of the previous one, these partitions already know the
-    previous one's outcome.
+    """For a commit, the partitions that this transaction wrote to and that have acknowledged all of its
+    writes.
+
+    The list matters if the request that ended the previous transaction also began this one. The listed
+    partitions then already know the previous transaction's outcome.
     """
     groups: Sequence[str] = ()
     again: bool = False
@@ -134,8 +136,8 @@ class MarkerRow(Struct, frozen=True):
     """The Raft term of the coordinator that sends the marker."""
     commit: bool
     number: int = 0
-    """The number of transactions of this producer epoch that ended before this one. With -1, the marker ends
-    whichever transaction is open.
+    """Identifies the transaction that the marker ends, as the number of earlier transactions in the same
+    producer epoch. With -1, the marker ends whichever transaction is open.
     """
 
 
@@ -208,8 +210,9 @@ class HangingTransaction(Struct, frozen=True):
 class AbortTransactionRequest(Request[Empty], frozen=True):
     """An operator's request to abort the open transaction of a transactional id.
 
-    With ``hanging``, it aborts the transaction that is open in one partition instead. The id may then be "",
-    if no partition of ``__transactions`` knows the producer id.
+    If ``hanging`` is set, the request instead aborts a transaction that is open in one partition but unknown
+    to its coordinator. ``transactional_id`` may then be empty, if no partition of ``__transactions`` knows
+    the producer id.
     """
 
     topic_id: bytes

@@ -212,7 +212,7 @@ class ServerTls:
     def _build_context(self, client_policy: str) -> None:
         context_inputs = (client_policy, *self._files.stamp())
         if context_inputs == self._context_inputs and 0 <= time.time() - self._context_built_s < RENEW_S:
-            return  # The certificate is recent, and was not issued while the clock was ahead.
+            return  # Keep the certificate: it is recent, and its issue time is not in the future.
         from raftlog.security.authority import Authority
 
         authority = Authority(self._secret)

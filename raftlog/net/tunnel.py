@@ -262,8 +262,8 @@ class TunnelEnd(asyncio.Transport):
                 raise ProtocolError("the peer of a tunnel sent more than its window allows")
             self._deliver()
         if message.flags & END:
-            # Deliver even while paused: the peer has closed, so it will never read the responses that the
-            # pause may be waiting for.
+            # Deliver the remaining data even if reading is paused. The pause may be waiting for the peer to
+            # read its responses, which a closed peer never will.
             self._deliver(even_if_paused=True)
             if not self._closing:
                 self._protocol.eof_received()

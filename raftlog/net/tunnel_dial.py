@@ -28,8 +28,8 @@ cancelled.
 """
 
 _BUSY_BYTES: Final = CHUNK_BYTES // 2
-"""A response larger than this suggests that more data will follow, so the client keeps the maximum number of
-calls waiting for it.
+"""A response larger than this suggests that more data will follow. The client then keeps as many actor calls
+open as it may, so that the server can send that data without waiting.
 """
 
 

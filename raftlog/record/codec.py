@@ -142,9 +142,11 @@ class BatchBuilder:
         """
         self.count = 0
         self.direct: Callable[..., object] | None = None
-        """A fast path: the codec's own ``append(offset, timestamp_ms, key, value, headers)``. Callers must
-        validate the arguments and update ``count`` themselves. The value is None while the codec has no
-        records, if the records have no timestamps, and once the batch is finished.
+        """The compiled codec's own ``append(offset, timestamp_ms, key, value, headers)``, exposed as a fast
+        path.
+
+        Callers must validate the arguments and update ``count`` themselves. The value is None in three cases:
+        the codec has no records yet, the records have no timestamps, or the batch is finished.
         """
 
     def append(
@@ -453,8 +455,10 @@ def decode_keys(batch: Buffer, header: BatchHeader) -> list[tuple[bytes | None, 
 
 
 def _reraise_if_out_of_memory(error: Exception, plain: Buffer) -> None:
-    """Re-raise a MemoryError that was not caused by a corrupt length, so that valid records are not skipped
-    as damaged when memory is low.
+    """Re-raise a MemoryError if the process is really out of memory.
+
+    The codec also raises MemoryError for a corrupt length field. Without this check, valid records would be
+    skipped as damaged when memory is low.
     """
     if isinstance(error, MemoryError) and _NEAR_2_63 not in bytes(plain):
         raise error

@@ -42,7 +42,7 @@ FIRST_PREV_CRC: Final = 0
 
 
 class FrameKind(IntEnum):
-    """The type of a log frame's payload. Clients skip every kind except BATCH."""
+    """The type of a log entry's payload. Clients skip every kind except BATCH."""
 
     NOOP = 0
     """An empty entry, which a new leader commits first (Raft section 8)."""

@@ -67,5 +67,7 @@ def is_gap(frame: Buffer, position: int = 0) -> bool:
 
 
 def offsets_between(first: int, end: int) -> int:
-    """Return the number of offsets in ``[first, end)``, not counting those in gaps."""
+    """Return the number of offsets in ``[first, end)``, excluding gaps (the huge runs of unused offsets that
+    a partition skips after data loss).
+    """
     return max(end - first, 0) % GAP_OFFSETS

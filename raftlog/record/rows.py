@@ -238,10 +238,11 @@ def _count_fitting(key_length: int, value_length: int, room: int) -> int:
 
 @lru_cache(maxsize=8)
 def _record_prefixes(key_length: int, value_length: int) -> Sequence[bytes]:
-    """Return, for each offset delta, the bytes between the previous record's value and this record's key (or
-    value, if there are no keys).
+    """Return the bytes that precede each record's data in a batch of equally sized records, indexed by offset
+    delta.
 
-    Each entry begins with the previous record's header count, which is 0.
+    A prefix runs from the end of the previous record's value to the start of this record's key, or of its
+    value if there are no keys. Its first byte is the previous record's header count, which is 0.
     """
     after = varint(key_length)
     if key_length == NULL:

@@ -131,8 +131,9 @@ class Runs:
         return sorted(offset for offset in offsets if offset in self)
 
     def complement(self, start: int) -> Runs:
-        """Return all offsets from ``start`` on that are not in the set. The set must contain only offsets
-        above ``start``.
+        """Return the complement of this set, from offset ``start`` on.
+
+        All offsets in this set must be above ``start``.
         """
         found = Runs()
         found._starts, found._ends = [start, *self._ends], [*self._starts, OFFSET_MAX]
@@ -154,7 +155,10 @@ class Runs:
         return max(offset, self._ends[at]) if at >= 0 else offset
 
     def start_of(self, offset: int) -> int:
-        """Return the lowest ``start`` for which all of ``[start, offset)`` is in the set."""
+        """Return the start of the run of consecutive offsets that ends just before ``offset``.
+
+        If ``offset - 1`` is not in the set, return ``offset`` itself.
+        """
         at = bisect_left(self._starts, offset) - 1
         return self._starts[at] if at >= 0 and self._ends[at] >= offset else offset
 

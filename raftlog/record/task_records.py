@@ -15,8 +15,10 @@ PRIORITY_MAX: Final = 100
 ID_HEADER: Final = "task.id"
 """The header that holds a task's caller-supplied id."""
 CALLER_ID_EPOCH: Final = 0x7A5C
-"""The producer epoch of tasks with a caller-supplied id. Such a task is the only batch of a producer whose id
-is derived from the task's id, so a partition deduplicates it like any other resent batch.
+"""The producer epoch that is used for tasks with a caller-supplied id.
+
+Each such task is sent as the only batch of its own producer, whose producer id is derived from the task's id.
+A partition therefore deduplicates the task like any resent batch.
 """
 
 DEAD_LETTER_SUFFIX: Final = ".dead"

@@ -19,10 +19,10 @@ _SHORT_RUNS_MAX: Final = 8
 
 
 def is_uniform(batch: bytes, begin: int, count: int) -> bool:
-    """Return True if the bytes from ``begin`` to the end are ``count`` valid records, in a few runs with the
-    same layout.
+    """Check quickly whether the bytes from ``begin`` to the end are ``count`` valid records.
 
-    False does not mean that the records are invalid, only that this fast check cannot tell.
+    The check works only if the records form a few runs with the same layout. True means that the records are
+    valid. False means only that this check cannot tell.
 
     Raises:
         CorruptBatch: the records cannot be decoded.

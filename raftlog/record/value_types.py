@@ -17,11 +17,10 @@ Python's own type stubs use the same trick.
 
 
 class Undeclared(Any):  # type: ignore[misc]
-    """The value type of a generic class that is annotated without a type argument, as in
-    ``record: raftlog.Record``.
+    """The default value type in an annotation that has no type argument, such as ``record: raftlog.Record``.
 
-    Such a value may be used in any way. Unlike Any, the type does not propagate: ``b"for " + record.value``
-    is bytes.
+    As with Any, type checkers allow every operation on such a value. Unlike Any, the type does not spread to
+    the results of expressions: ``b"for " + record.value`` has the type bytes.
     """
 
 

@@ -16,8 +16,9 @@ from raftlog.record.layout import read_varint
 from raftlog.schemas.avro_types import Avro
 
 EMPTY_MAX: Final = 1_000
-"""A value may contain this many zero-byte items (counting their fields too), plus one for each of its
-bytes.
+"""Limits how many list items an Avro value may claim when those items are encoded in zero bytes.
+
+The limit is this number plus the value's length in bytes. The fields of such items count towards it too.
 """
 DECIMAL_BYTES_MAX: Final = 1_024
 TYPES_MAX: Final = 100_000

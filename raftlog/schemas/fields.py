@@ -46,8 +46,8 @@ class Field:
     takes_any: bool = False
     """True if the column holds strings unchanged, and all other values as JSON text."""
     is_exact: bool = False
-    """True if numbers must not lose digits: a double rejects integers that it cannot hold exactly, and a
-    32-bit float rejects any such number.
+    """True if numbers that would lose digits are rejected. A double column then rejects integers that it
+    cannot hold exactly. A 32-bit float column rejects every number that it cannot hold exactly.
     """
     is_closed: bool = False
     """True if an object with unknown fields is invalid."""

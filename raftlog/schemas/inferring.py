@@ -79,10 +79,10 @@ def schema_for(
 
 
 def disambiguating_type(shape: Shape, present: pa.DataType) -> pa.DataType | None:
-    """Return the parts of the table's type ``present`` that resolve a conflict between the values seen.
+    """Use the table's type, ``present``, to choose a type for a field whose JSON values have mixed types.
 
-    A part qualifies if some values have that type while others, the strays, cannot. Return None if there is
-    no such part.
+    Return the parts of ``present`` that fit some of the observed values but not the others. Return None if
+    there is no such part.
     """
     kinds = pa.types
     if kinds.is_struct(present) and shape.kinds == {dict} and shape.any_name is None:

@@ -10,8 +10,8 @@ from raftlog.record.arrow import Booleans, np, pa
 SMALL_RANGE_ROWS: Final = 64
 """Ranges of up to this many rows are not subdivided, because decoding them one by one is just as fast."""
 DENSE_ERROR_DISTANCE: Final = 4
-"""If two invalid rows are closer than this, the next :data:`SMALL_RANGE_ROWS` rows are marked without being
-searched.
+"""Invalid rows that are closer together than this suggest that many more will follow. The next
+:data:`SMALL_RANGE_ROWS` rows are then all marked as suspect, instead of being searched.
 """
 PARTS: Final = 8
 
@@ -26,7 +26,8 @@ def mark_rejected_rows(attempt: Attempt, refused: Booleans) -> None:
     """Set ``refused`` to true for the rows that the decoder rejects, and possibly for some of their
     neighbours.
 
-    If the search finds no new row, all rows are marked, because they may be invalid only in combination.
+    If no single row turns out to be invalid, all rows are marked, because they may be invalid only in
+    combination.
     """
     before = int(refused.sum())
     left = [(0, len(refused))]

@@ -28,7 +28,8 @@ EXACT_MAX: Final = 2**53
 FLOAT_EXACT_MAX: Final = 2**24
 """A 32-bit float can represent every integer up to this value exactly.
 
-Below it, a number also counts as exact if its float prints the same digits, as 0.1 does.
+A smaller number with a fraction, such as 0.1, also counts as exact if it prints the same digits after
+conversion to a 32-bit float.
 """
 _DIGITS_KEPT: Final = 15
 BOM: Final = b"\xef\xbb\xbf"
@@ -363,10 +364,10 @@ def _json_type_name(value: Any) -> str:
 def struct_array(
     rows: Sequence[dict[str, Any] | None], kind: pa.StructType
 ) -> tuple[pa.Array, dict[int, str]]:
-    """Convert rows to a struct array. Return it, and the reason for each row whose values its columns cannot
-    hold.
+    """Convert rows to an Arrow struct array, and return (the array, an error message for each rejected row).
 
-    Such rows, for example those with a number that is too large, are null in the array.
+    A row is rejected if its values do not fit the column types, for example because a number is too large.
+    Rejected rows are null in the array.
     """
     try:
         return pa.array(rows, kind), {}

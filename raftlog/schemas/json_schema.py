@@ -159,8 +159,9 @@ def _mask(array: pa.Array) -> pa.BooleanArray | None:
 
 
 def _with_defaults(columns: pa.StructArray, values: pa.BinaryArray, root: Field) -> pa.StructArray:
-    """Fill in the defaults of fields that are absent from the JSON. If a value may have an explicit null, it
-    stays null.
+    """Fill in the defaults of fields that are absent from the JSON.
+
+    A field stays null if its name may appear in the JSON text, because the null could then be explicit.
     """
     parts: Sequence[pa.Array] | None = None
     for number, field in enumerate(root.children):

@@ -360,8 +360,10 @@ def _leaf(
 
 
 def _check_settings(found: Field, node: Node, known: set[str]) -> Field:
-    """Return the field as non-nullable, and leave its validation to pydantic if the node has settings outside
-    ``known``.
+    """Return a non-nullable copy of the field.
+
+    If the schema node has any setting that is not in ``known``, the copy is marked for validation by pydantic
+    instead of pyarrow.
     """
     more = {name for name, value in node.items() if value is not None} - _NEUTRAL_NODE_KEYS - known
     return replace(found, parsed=None, nullable=False) if more else replace(found, nullable=False)

@@ -36,8 +36,9 @@ MISSES_MAX: Final = 20
 MISS_S: Final = 60.0
 """How long a failed schema lookup is remembered.
 
-Producers can put arbitrary ids in their values. Within this time, a process therefore makes at most
-:data:`MISSES_MAX` failed lookups, and only one per id.
+Producers can put arbitrary schema ids in their values, which could flood the registry with lookups. Within
+this time, a process therefore looks up each unknown id only once, and makes at most :data:`MISSES_MAX` failed
+lookups in total.
 """
 _NOT_LOGGED_IN: Final = 401
 _FORBIDDEN: Final = 403
@@ -142,11 +143,12 @@ class Connection:
         return self._registered(found.schema, found.schema_id)
 
     def named(self, keys: Iterable[Key], subject: str) -> dict[Key, Registered | str]:
-        """Return the schema for each id in ``keys``, or a string that says why it is unavailable.
+        """Return the schema for each id in ``keys``. For an unavailable schema, return a string with the
+        reason instead.
 
-        If the limit on failed lookups (see :data:`MISS_S`) prevents a direct lookup, the id is searched among
-        the subject's versions instead. A producer therefore cannot hide those versions by sending unknown
-        ids, or by sending an id before its schema is registered.
+        Failed lookups are rate-limited (see :data:`MISS_S`). When that limit blocks a direct lookup, the id
+        is searched among the subject's versions. Those versions thus stay readable even if a producer sends
+        many unknown ids, or sends an id before its schema is registered.
         """
         now = self._clock()
         misses = {key: miss for key, miss in self._misses.copy().items() if now - miss[0] < MISS_S}

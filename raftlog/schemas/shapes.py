@@ -106,7 +106,9 @@ class Objects:
     has_any: bool = False
     """True if at least one value was a usable JSON object."""
     refusal: str | None = None
-    """The reason why the first value that was excluded from the summary was excluded, if there was one."""
+    """The reason why a value could not be included in the summary, or None if all values were included. Only
+    the first such reason is kept.
+    """
 
     def learn(self, values: Iterable[bytes]) -> None:
         """Extend the summary to cover these encoded JSON values."""

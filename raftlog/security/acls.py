@@ -196,9 +196,10 @@ class Authorizer:
     def _representative_names(
         self, client: Client, operation: Operation, resource: Resource
     ) -> Iterator[str]:
-        """Yield one representative resource name for each ACL that allows the operation.
+        """Yield one sample resource name for each ACL that allows the operation.
 
-        Each name is chosen so that it is denied only if every name that the ACL covers is denied.
+        The caller checks these names against the DENY rules. Each name is chosen so that, if it is denied, so
+        is every other name that its ACL covers.
         """
         sufficient = {Operation.ALL, operation, *_IMPLIED_BY.get(operation, ())}
         for (kind, name), acls in chain(self._literal.items(), self._prefixed.items()):

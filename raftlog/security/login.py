@@ -208,8 +208,11 @@ class Authenticator:
 
     @property
     def _verifier_templates(self) -> dict[str | None, list[tuple[str, int, int]]]:
-        """The (mechanism, iterations, salt length) of the real verifiers by mechanism, as templates for fake
-        ones. The key None holds each user's first verifier.
+        """The parameters of the real password verifiers, from which fake verifiers for unknown users are
+        modelled.
+
+        Maps each mechanism to a list of (mechanism, iterations, salt length). The key None lists the first
+        verifier of each user.
         """
         if self._templates_cache[0] != self.users.revision:
             samples: dict[str | None, list[tuple[str, int, int]]] = {}
@@ -224,10 +227,11 @@ class Authenticator:
     # -- whether a login still counts ------------------------------------------------------------------------
 
     def watch(self, connection: Connection, login: Login) -> None:
-        """Close the connection once its login is no longer valid. A later login replaces the previous one.
+        """Watch a connection, and close it once its login is no longer valid.
 
-        A token expires by the wall clock, but no later than after its current remaining lifetime, so setting
-        the clock back does not extend it.
+        A later login on the same connection replaces the previous one. A token's expiry is checked against
+        both the wall clock and the event loop's monotonic clock, so setting the wall clock back does not
+        extend it.
         """
         left_s = self.lifetime_ms(login) / 1000 or math.inf
         self._watched[connection] = login, asyncio.get_running_loop().time() + left_s

@@ -96,8 +96,8 @@ class SecurityConfig(Settings):
 
     @property
     def doubt(self) -> str | None:
-        """A warning about settings that are ineffective because another setting is missing, or None if there
-        are none.
+        """A warning about settings that have no effect because another setting is missing. The value is None
+        if there is nothing to warn about.
         """
         found = []
         if self.client_certificates == "required" and self.tls != "required":

@@ -30,14 +30,16 @@ class ReplicaSpec(msgspec.Struct, frozen=True, array_like=True):
     snapshot.
     """
     flush_interval_ms: int = 0
-    """If above 0, appends are confirmed once they are written, and are synced within this time. If 0, appends
-    are synced before they are confirmed.
+    """How long an append may stay unsynced after it has been confirmed. With 0, appends are synced before
+    they are confirmed.
     """
 
     @property
     def origin_crc(self) -> int:
-        """The ``prev_crc`` of the log's first entry. It differs between Raft groups, so another group's
-        entries that a faulty disk has written to the wrong file never match this log, not even at its start.
+        """The ``prev_crc`` of the log's first entry, which seeds the log's checksum chain.
+
+        Each Raft group has a different value. If a faulty disk writes another group's entries into this log's
+        file, they therefore fail the check, even at the start of the log.
         """
         return int(crc32c(self.topic_id + self.partition.to_bytes(4, "big")))
 
@@ -59,8 +61,8 @@ class StorageConfig:
     includes the per-entry overhead.
     """
     flush_bytes: int = 16 << 20
-    """A background flush starts when this many bytes are unflushed, or when the unflushed entries use twice
-    this much memory.
+    """The number of unflushed bytes at which a background flush starts. A flush also starts when the
+    unflushed entries use twice this much memory.
     """
     unflushed_bytes_max: int = 256 << 20
     """New records are rejected while the entries that are ready to be flushed use more memory than this."""
@@ -87,8 +89,10 @@ class StorageConfig:
     volume_index_interval_bytes: int = 32 << 10
     """The distance in bytes between entries of a volume file's sparse index."""
     compaction_keys_bytes: int = 256 << 20
-    """The memory budget for keys in one pass of a compaction, at 24 bytes per key. More keys require several
-    passes. The process needs about as much again for everything else, plus a quarter of a byte per record.
+    """The memory budget for the keys in one pass of a compaction, at 24 bytes per key. More keys require
+    several passes.
+
+    The compaction process needs about twice this budget in total, plus a quarter of a byte per record.
     """
     compaction_bytes_per_s: int = 32 << 20
     """The limit on how many bytes per second a compaction writes. Bytes that it reads count half."""
@@ -100,8 +104,11 @@ class StorageConfig:
     retry_seconds_max: float = 5.0
     """The maximum backoff between retries while the device is full. ``retry_seconds`` is the initial one."""
     reserve_bytes: int = 128 << 20
-    """The disk space reserved for operations that free space (see ``disk_space``), or 0 for none. Starting
-    after a crash needs room for one journal (WAL) file plus the large entries that are not flushed yet.
+    """The disk space that is set aside so that a full broker can still delete data, or 0 for none. See
+    ``disk_space``.
+
+    A start after a crash also needs space: one journal (WAL) file, plus the large entries that are not
+    flushed yet.
     """
 
     def for_device(self, device_bytes: int) -> StorageConfig:

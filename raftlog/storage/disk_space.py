@@ -85,8 +85,10 @@ class DiskSpace:
             self._wake.set()
 
     def check_soon(self, *, is_full: bool = False) -> None:
-        """Schedule a check of the free space, because files were removed or (with ``is_full``) a write ran
-        out of space. A quota can reject writes even though the system reports free space.
+        """Schedule a check of the free space, after files were removed or a write ran out of space.
+
+        Pass ``is_full=True`` in the second case, because a quota can reject writes even though the system
+        reports free space.
         """
         self._write_ran_out_of_space |= is_full
         self._wake.set()

@@ -59,15 +59,17 @@ class Flusher:
         self._on_fault = on_fault
         self._dirty: dict[int, ReplicaLog] = {}
         self._cached: deque[tuple[ReferenceType[ReplicaLog], int]] = deque()
-        """The eviction queue, oldest first. Each (log, index) stands for flushed entries up to that index
-        that are still cached in memory.
+        """The order in which cached entries are evicted from memory, oldest first. An item (log, index)
+        stands for that log's flushed entries up to the index.
         """
         self.unflushed_bytes = 0
         """The size of the entries in memory that have not been written to a segment yet."""
         self._unflushed_entries = 0
         self._unflushable_backlog = 0
         self._unflushable_memory = 0
-        """The memory used, after the last flush pass, by entries that could still be truncated."""
+        """The memory used by entries that the last flush pass had to skip, because they could still be
+        truncated.
+        """
         self._has_waiting_snapshots = False
         """True if the last flush pass could not write some snapshots, because the log was not yet synced up
         to their index.
@@ -103,7 +105,10 @@ class Flusher:
 
     @property
     def _backlog(self) -> int:
-        """The amount of unflushed data, in the measure that is compared with ``flush_bytes``."""
+        """The size of the flush backlog, which is compared with ``flush_bytes``.
+
+        The size is the number of unflushed bytes or half of their memory use, whichever is larger.
+        """
         return max(self.unflushed_bytes, self._unflushed_memory // 2)
 
     @property

@@ -42,8 +42,10 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     addresses: dict[int, tuple[int, str, int]] = {}
     """The last known (incarnation, host, port) of each broker, by broker id."""
     survivors: tuple[int, ...] = ()
-    """The brokers with which the cluster continued after permanently losing a majority (``raftlog recover``),
-    or with which it was restored from an archive. Empty if neither has happened.
+    """The ids of the brokers from which the cluster was rebuilt, or an empty tuple if it never was.
+
+    A cluster is rebuilt either by ``raftlog recover``, after it has permanently lost a majority, or by a
+    restore from an archive.
     """
     recovering: bool = False
     """True while ``raftlog recover`` or a restore from an archive is unfinished in this directory. No broker

@@ -43,23 +43,28 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     still list that replica, but it must not be recreated under the same id.
     """
     has_sound_marker: bool = False
-    """True if an earlier build wrote the marker file ``SOUND``. If that file is gone, a sync has failed
-    since.
+    """True if an earlier raftlog build wrote the marker file ``SOUND``. If this is True but the file is
+    missing, a sync has failed since then.
     """
     records_confirmed_position: bool = False
     """True if the broker records its confirmed journal positions in shared memory
     (:mod:`raftlog.storage.journal.confirmed`). False if an earlier build was the last to run here.
     """
     doubtful: tuple[int, ...] = ()
-    """The replicas in ``amnesiac`` that are only in doubt: they lost nothing unless the dropped end of the
-    journal (WAL) had been synced and was corrupted afterwards.
+    """The subset of ``amnesiac`` (replicas that may have lost acknowledged entries) for which a loss is only
+    suspected.
+
+    Startup dropped an invalid end of the journal (WAL). These replicas lost entries only if that end had been
+    synced and was corrupted afterwards.
     """
     journal_end: int = 0
     """The position at which the journal (WAL) ended at a clean stop, or 0 if unknown."""
     dropped_end: int = 0
-    """Set while a start is dropping an in-doubt end of the journal (WAL): the position up to which the
-    journal had been synced. If that start is interrupted, this tells the next one why the journal is shorter
-    than what was confirmed.
+    """The last synced position of the journal (WAL), stored only while startup is truncating an invalid end
+    that may have been synced.
+
+    If that startup is interrupted, the value tells the next one why the journal is shorter than what was
+    confirmed.
     """
 
     def rebooted(self, boot_id: str) -> bool:

@@ -87,8 +87,8 @@ class RealFile:
         self._path = path
         self.fd = fd
         self._writers = [-1, -1]
-        """The descriptor for each :class:`_WritePath`, or -1 if not open yet. Whichever kind writes first
-        uses ``fd``.
+        """The separate file descriptors for journal (WAL) writes and for background writes, indexed by
+        :class:`_WritePath`. An item is -1 until it is opened. The kind that writes first reuses ``fd``.
         """
         self._pool = pool
         self._users = 0

@@ -65,8 +65,8 @@ class RecoveredLogState:
     """All entries above the flushed index."""
     last_crc: int
     last_leader_time_ms: int
-    """The leader time of the last entry. If the log is empty after a snapshot, this is the time of the
-    snapshot's last entry.
+    """The timestamp that the leader gave to the last entry. If the log is empty after a snapshot, it is that
+    of the snapshot's last entry.
     """
 
 
@@ -151,8 +151,8 @@ class ReplicaLog:
         :meth:`clear_amnesia`.
         """
         self.is_doubtful = False
-        """Qualifies ``amnesiac``. If True, the replica is only in doubt: nothing is missing unless synced
-        data was corrupted.
+        """True if the loss that ``amnesiac`` reports is only suspected. Acknowledged entries are then missing
+        only if data was corrupted after it had been synced.
         """
         last = segments[-1]
         base_time = max(segment.max_timestamp for segment in segments)
@@ -170,12 +170,13 @@ class ReplicaLog:
         """
         self._direct: dict[int, FrameLocation] = {}
         self._direct_barrier = 0
-        """The number of pending appends that must become durable before the last truncation is durable. Until
-        then, large entries are not written directly to segments.
+        """How many pending appends still have to become durable before the last log truncation is durable.
+
+        While this is above 0, large entries go to the journal (WAL) instead of directly to their segments.
         """
         self._truncated: list[Segment] = []
-        """The segments that a not yet durable truncation removed. They stay open, because the journal may
-        still be writing to their files.
+        """The segments that were removed by a log truncation which is not durable yet. They stay open,
+        because the journal (WAL) may still be writing to their files.
         """
         for entry in recovered.tail:
             self._append_entry(entry)
@@ -199,7 +200,7 @@ class ReplicaLog:
 
     @property
     def last_leader_time_ms(self) -> int:
-        """The leader time of the log's last entry at the time of recovery."""
+        """The timestamp that the leader gave to the last entry that recovery found."""
         return self.recovered.last_leader_time_ms
 
     def conf_at(self, index: int) -> ConfState:
@@ -245,8 +246,10 @@ class ReplicaLog:
 
     @property
     def recovery_read_bytes(self) -> int:
-        """The number of bytes of this log that a restart would have to read: the entries that are only in the
-        journal (WAL), plus the part of the active segment that its index file does not cover.
+        """The number of bytes of this log that a restart would have to read.
+
+        The count covers the entries that are only in the journal (WAL), and the part of the active segment
+        that its index file does not describe yet.
         """
         tail, first = self.tail, self.flushed_index + 1 - self.tail.first_index
         entries = sum(len(entry.frame) for entry in tail.entries[max(first, 0) :])
@@ -278,9 +281,9 @@ class ReplicaLog:
         dropped = 0
         if first < end:
             dropped = self._truncate(first)
-            # A direct write of a large entry could overwrite the bytes of truncated entries, which a crash
-            # would bring back as long as this append is not durable. Until then, write all entries to the
-            # journal.
+            # Write all entries to the journal until this append is durable. A crash before then would undo
+            # the truncation, so a large entry written directly to its segment must not overwrite the
+            # truncated entries yet.
             self._direct_barrier = len(self._pending) + 1
             end = self.tail.last_index + 1
         ensure(first == end, "an append leaves a gap", first, self.last_index)
@@ -382,10 +385,10 @@ class ReplicaLog:
         self.on_evicted(index)
 
     def checkpoint(self) -> Checkpoint:
-        """Return the content of a CHECKPOINT record for this replica.
+        """Return the content of a CHECKPOINT journal record for this replica.
 
-        Its commit index must not cover entries that the journal may still lack, because the journal may hold
-        other entries at those indexes.
+        The record's commit index must not include entries that have yet to reach the journal (WAL). The
+        journal may still hold older, replaced entries at those indexes.
         """
         state = self.hard_state
         return msgspec.structs.replace(
@@ -542,8 +545,8 @@ class ReplicaLog:
         return None
 
     def newest_segment_times(self) -> tuple[int, int]:
-        """Return the leader times of the first and last batch in the newest segment, which must contain a
-        batch.
+        """Return the leader's timestamps for the first and last batch in the newest segment, which must
+        contain a batch.
         """
         newest, tail = self.segments[-1], self.tail
         first_ms, last_ms = newest.first_batch_ms, newest.last_batch_ms
@@ -606,7 +609,9 @@ class ReplicaLog:
         return self.segments[-1].last_index == index and self.segments[-1].is_full
 
     def entry_or_checkpoint_at(self, index: int) -> Entry | Checkpoint | None:
-        """Return the entry at ``index`` if it is in memory, or the flush checkpoint if that is at ``index``.
+        """Return the entry at ``index`` if it is in memory.
+
+        If it is not in memory but is the last flushed entry, return the checkpoint that describes it.
         Otherwise return None.
         """
         if self.tail.first_index <= index <= self.tail.last_index:
@@ -627,7 +632,9 @@ class ReplicaLog:
             self._owner.request_flush(self)
 
     def _position_after(self, index: int) -> tuple[int, int]:
-        """Return the record offset after the entry at ``index``, and that entry's leader time."""
+        """Return the record offset after the entry at ``index``, and the timestamp that the leader gave to
+        that entry.
+        """
         memory = self.tail
         if index >= memory.first_index:
             return memory.ends[index - memory.first_index], memory.at(index).leader_time_ms

@@ -28,7 +28,7 @@ class LogSnapshot(Snapshot, frozen=True, array_like=True):
     next_offset: int = 0
     """The record offset after the entry at ``index``."""
     leader_time_ms: int = 0
-    """The leader time of the entry at ``index``."""
+    """The timestamp that the leader gave to the entry at ``index``."""
 
     def encode(self) -> bytes:
         """Return the content of the snapshot's file."""

@@ -48,8 +48,8 @@ OnFault: TypeAlias = Callable[[RaftlogError | None], None]
 _LOGS_PER_YIELD: Final = 128
 """Yield to the event loop after preparing this many new logs, which takes a few milliseconds."""
 _RECOVERY_READ_BYTES_MAX: Final = 16 << 20
-"""A clean stop flushes logs until the next start has at most this much to re-read, which takes less than 0.1
-s.
+"""On a clean stop, logs are flushed until the next startup has at most this many bytes to re-read. Reading
+that much takes less than 0.1 s.
 """
 
 
@@ -344,10 +344,10 @@ class BrokerStore:
             await self._release()
 
     async def flush_largest_logs(self) -> None:
-        """Flush the logs with the most unflushed data, until the next start has little to re-read.
+        """Flush the logs with the most unflushed data, so that the next startup has little to re-read.
 
-        Each flush costs several syncs, and thousands of logs may hold only a few entries each. Those entries
-        stay in the journal.
+        Small logs keep their entries in the journal (WAL). There may be thousands of them, and each flush
+        costs several syncs.
         """
         left = {log: log.recovery_read_bytes for log in self.logs.values()}
         total = sum(left.values())
@@ -447,7 +447,8 @@ class BrokerStore:
             self._flusher.on_recovered(log)
             await self._flusher.finish_sealing(log)
         await self._store_manifest(dropped_end=dropped_end)
-        # This overwrites the evidence of lost writes, so the manifest must list the affected replicas first.
+        # The next call overwrites the previous process's confirmed journal positions, which are the evidence
+        # of lost writes. The manifest must therefore list the affected replicas first.
         self._journal.note_confirmed()
         if dropped_end:
             await self._store_manifest()
@@ -476,7 +477,7 @@ class BrokerStore:
         await self._flusher.finish_sealing(log)  # If this fails, the replica stays damaged.
         if (
             self.damage.unrecovered.pop(log.spec.replica_id, None) is not None
-        ):  # Otherwise the replica was removed in the meantime.
+        ):  # None means that the replica was removed in the meantime.
             self.logs[log.spec.replica_id] = log
             self._flusher.on_recovered(log)
 
@@ -544,8 +545,10 @@ class BrokerStore:
         await self._remove_files(log, dropped, old_snapshots)
 
     async def _last_droppable_end(self, log: ReplicaLog, index: int) -> int:
-        """Return the highest index up to ``index`` that ends a sealed segment and has a valid snapshot, or 0
-        if there is none.
+        """Return the highest index, at most ``index``, up to which the log's prefix can be removed, or 0 if
+        there is none.
+
+        The index must be the end of a sealed segment, and must have a valid snapshot.
         """
         ends = []
         for segment in log.segments[:-1]:

@@ -86,11 +86,11 @@ class BrokerDescription(Description, frozen=True):
     """The broker's state: "alive", "draining" or "lost"."""
     pid: int
     replicas: int
-    """The number of topic replicas on the broker. If the broker does not respond, the number comes from the
-    metadata.
+    """The number of replicas on the broker. A broker can safely be stopped once this number is 0.
 
-    Every broker also has a replica of the metadata. That replica counts only if it is a voter and the broker
-    is draining or lost, so a broker can safely be stopped once this number is 0.
+    The number counts replicas of topics. The broker's replica of the metadata group, which every broker has,
+    is added only if it is a voter and the broker is draining or lost. If the broker does not respond, the
+    number comes from the cluster's metadata.
     """
     leaders: int
     """The number of partitions that the broker leads."""
@@ -137,8 +137,9 @@ class BrokerDescription(Description, frozen=True):
     taken over the archive since then.
     """
     knows_no_cut: bool = False
-    """True if the broker has not taken part in an archive cut (cluster snapshot) since it started.
-    ``unsaved_s`` is then measured from the broker's start, and the real lag may be larger.
+    """True if the broker has not taken part in an archive cut (cluster snapshot) since it started. In that
+    case ``unsaved_s``, the archive's lag, is measured from the broker's start, and the real lag may be
+    larger.
     """
     settings: dict[str, Any] | None = None
     """The BrokerConfig settings that were set explicitly. The value is None if the broker does not respond,
@@ -212,11 +213,14 @@ class GroupDescription(Description, frozen=True):
 
     @property
     def doubt(self) -> str:
-        """A caveat for ``lag``, which is counted from the first record in partitions without a committed
+        """A note that warns when ``lag`` includes partitions in which the group has never committed an
         offset.
 
-        The value is "not committed" if the group has no committed offsets at all, "partly committed" if some
-        partitions with records have none, and an empty string otherwise.
+        In those partitions, the lag is counted from the first record. The note is one of:
+
+        - "not committed": the group has no committed offsets at all.
+        - "partly committed": some partitions have records but no committed offset.
+        - An empty string in all other cases.
         """
         return _lag_caveat(self.offsets)
 
@@ -228,7 +232,9 @@ class Reader(msgspec.Struct, frozen=True):
     lag: int
     """The group's lag in this topic, in offsets."""
     doubt: str
-    """A caveat for ``lag`` if offsets have not been committed. See :attr:`GroupDescription.doubt`."""
+    """A note that warns when ``lag`` includes partitions without a committed offset. See
+    :attr:`GroupDescription.doubt`.
+    """
 
 
 class ClusterDescription(Description, frozen=True):
@@ -246,7 +252,7 @@ class ClusterDescription(Description, frozen=True):
     controller runs in the metadata actor, and normally polls the brokers every few seconds.
     """
     nodes_without_brokers: dict[str, list[str]] = {}
-    """Reason -> the Ray nodes that have no broker for that reason, by their ids cut to 12 characters."""
+    """The Ray nodes that have no broker, grouped by the reason. Node ids are shortened to 12 characters."""
 
     _first_fields = 5
 
@@ -304,7 +310,10 @@ def controller_silent_s(statuses: Sequence[BrokerStatusResponse]) -> int | None:
 
 
 def nodes_without_brokers(statuses: Sequence[BrokerStatusResponse]) -> dict[str, list[str]]:
-    """Return why nodes have no broker, according to the broker that the controller contacted last."""
+    """Return the reasons why some Ray nodes have no broker.
+
+    The reasons come from the broker that the controller contacted most recently.
+    """
     informed = [each for each in statuses if each.controller_silent_s >= 0]
     newest = min(informed, key=lambda each: each.controller_silent_s, default=None)
     return {} if newest is None else newest.nodes_without_brokers
@@ -344,9 +353,8 @@ def _describe_partition(
 def _count_records(row: ReplicaRow) -> int:
     missing = sum(end - first for first, end in row.missing)
     records = (row.committed_offset - row.start_offset - row.markers - missing) % GAP_OFFSETS
-    return (
-        records if records < GAP_OFFSETS // 2 else 0
-    )  # the modulo wrapped around because a few too many markers were counted
+    # If a few too many markers were subtracted, the negative count has wrapped around to a huge value.
+    return records if records < GAP_OFFSETS // 2 else 0
 
 
 def _progress(row: ReplicaRow) -> tuple[int, int]:
@@ -465,8 +473,11 @@ def describe_offsets(
 ) -> list[GroupOffsetDescription]:
     """Describe a group's committed offset and lag in each partition of ``spans``.
 
-    ``spans`` maps a partition to the offset at which the group resumes and the end offset. ``read`` lists the
-    partitions that have no readable record between these two offsets, and whose lag is therefore 0.
+    Args:
+        committed: The group's committed offsets.
+        members: The members of the group.
+        spans: For each partition, the offset at which the group resumes and the partition's end offset.
+        read: The partitions that have no readable record between those two offsets. Their lag is 0.
     """
     owners = {name: member.member_id for member in members for name in member.partitions}
     found = []

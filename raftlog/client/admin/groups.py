@@ -76,8 +76,8 @@ ResetTo: TypeAlias = Literal["earliest", "latest"] | datetime | int | Mapping[Pa
 
 
 MARKERS_MAX = 100
-"""If a group lags by at most this many offsets, the client checks whether they hold only transaction markers,
-which do not count as lag.
+"""The largest lag, in offsets, that the client inspects to see whether it consists only of transaction
+markers. Markers do not count as lag.
 """
 
 

@@ -191,7 +191,8 @@ def _count_partitions(
     topics: Sequence[TopicDescription],
     matches: Callable[[PartitionDescription], bool],
 ) -> tuple[str, int]:
-    """Count the partitions that match ``matches``, and return the count both as a phrase and as a number.
+    """Count the partitions for which ``matches`` returns True, and return (a phrase for a message, the
+    count).
 
     The phrase mentions internal partitions separately, because they do not appear in topic listings.
     """
@@ -267,7 +268,8 @@ def _power_loss_problems(topics: Sequence[TopicDescription], cluster: str) -> It
 def _is_damaged(partition: PartitionDescription, cluster: ClusterDescription) -> bool:
     """Return whether the partition is leaderless because all of its replicas report a fault.
 
-    Return False if the disk of one of their brokers has failed, because that disk may recover.
+    If one of the replicas is on a failed disk, the partition does not count as damaged, because that disk may
+    recover.
     """
     failed = {broker.id for broker in cluster.brokers if broker.storage_fault}
     faults, replicas = partition.faults, set(partition.replicas)
@@ -396,8 +398,8 @@ def unsaved_s(cluster: ClusterDescription) -> int | None:
     """Return how many seconds the archive lags behind the acknowledged writes, or None if there is no
     archive.
 
-    Writes acknowledged in that period would be lost if all disks failed now. The result is only a lower bound
-    unless :func:`knows_cut` is true.
+    Writes acknowledged in that period would be lost if all disks failed now. If no broker knows when the last
+    cluster snapshot was archived (see :func:`knows_cut`), the real lag may be larger than the result.
     """
     ages = [(each.unsaved_s, each.knows_no_cut) for each in cluster.brokers if each.unsaved_s is not None]
     if knows_cut(cluster):
@@ -456,10 +458,11 @@ def archive_problems(cluster: ClusterDescription) -> Iterator[Problem]:
 
 
 def _takeover_warning(cluster: ClusterDescription) -> str:
-    """Return a clause which warns that another cluster may have taken over the archive.
+    """Return a clause for a message, which warns that another cluster may have taken over the archive.
 
-    A cluster that starts elsewhere assumes that this one has stopped if nothing new appears in the archive.
-    This cluster only learns of such a takeover once it can reach the object store again.
+    If nothing new appears in the archive, a cluster that starts elsewhere assumes that this cluster has
+    stopped, and becomes the archive's owner. This cluster finds out only when it can reach the object store
+    again.
     """
     known = [each.archive_claimed_s for each in cluster.brokers if each.archive_claimed_s is not None]
     if not known:
@@ -626,7 +629,10 @@ def _lags(groups: Iterable[GroupDescription], lag_max: int, cluster: str) -> Ite
 
 
 def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Iterator[Problem]:
-    """Report queues that have tasks but no workers, and queues with too many gaps between finished tasks."""
+    """Report queues that have waiting tasks but no workers, and queues that hold back new tasks.
+
+    A queue holds back new tasks when too many old, unfinished tasks are scattered among the finished ones.
+    """
     for each in queues:
         if each.group.endswith(DEAD_LETTER_GROUP_SUFFIX):
             continue  # dead letters are handled by operators, so this group needs no workers

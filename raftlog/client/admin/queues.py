@@ -64,7 +64,9 @@ class QueueDescription(Description, frozen=True):
     idle_s: float
     """Seconds since the queue last had a worker, or 0 if it has workers now."""
     is_full: bool
-    """True if there are too many gaps between finished tasks, so that only the oldest tasks are delivered."""
+    """True if the queue delivers only its oldest tasks and holds back new ones. This happens when too many
+    unfinished tasks are scattered among the finished ones.
+    """
     partitions: list[QueuePartitionDescription]
     keeps: bool = True
     """True if retention keeps the queue's unfinished tasks."""

@@ -341,8 +341,8 @@ async def _call_non_idempotent(
 ) -> None:
     """Send a non-idempotent request, with retries.
 
-    The error ``already_done_error`` is ignored if an earlier attempt, whose response was lost, may have made
-    the change.
+    An attempt may succeed although its response is lost. If that may have happened, an ``already_done_error``
+    from a retry is treated as success.
     """
     check_timeout(timeout)
     attempts = UncertainAttempts()

@@ -116,8 +116,8 @@ class TransactionMethods(ClusterMethods):
         known = {
             identity: each.transactional_id
             for each in await self.transactions()
-            # While a transaction is ending, its transactional id has already moved on to the next epoch or to
-            # another producer id.
+            # Match the previous epoch and the ending identity too. While a transaction is ending, its
+            # transactional id has already moved on to the next epoch or to another producer id.
             for identity in ((each.producer_id, each.epoch), (each.producer_id, each.epoch - 1), each.ending)
             if identity is not None
         }

@@ -53,8 +53,8 @@ REQUEST_TIMEOUT_S: Final = 10.0
 LOOKUP_ROUND_S: Final = 0.25
 """How long one round of leader lookups waits for responses."""
 _QUERY_ALL_HOSTS_MAX: Final = 8
-"""If more brokers than this host partitions with an unknown leader, each lookup round queries only a
-subset.
+"""The maximum number of brokers to query all at once for unknown partition leaders. If more brokers host such
+partitions, each lookup round queries only some of them.
 """
 UNKNOWN_TOPIC_GRACE_S: Final = 0.3
 """How long the client keeps retrying the lookup of an unknown topic, which may just have been created through
@@ -76,7 +76,9 @@ queried brokers may be down.
 _REFRESH_FANOUT: Final = 3
 """The number of brokers that a metadata refresh queries concurrently."""
 LEAVE_S: Final = 30.0
-"""How long ``close`` waits for producers that the user left open. Other handles get the same time again."""
+"""How long ``close`` waits for the producers that the user left open. It waits equally long for the other
+open handles, such as consumers.
+"""
 
 LeadersChanged = Callable[[list[PartitionView]], None]
 
@@ -135,8 +137,8 @@ class ClusterClient:
         self.last_error: RaftlogError | None = None
         """The most recent error from a failed attempt to reach any broker."""
         self.suggestions: Suggestions | None = None
-        """Suggests similar names for unknown topics and groups. Set only for users' clients, whose errors
-        people read.
+        """Suggests similar names for unknown topics and groups. Only clients that users create have one,
+        because only their errors are read by people.
         """
         self.full_disk: Final = FullDiskTracker(runtime.wall_ms)
         self.leaderless = LeaderlessDiagnosis(bootstrap.name)
@@ -148,15 +150,16 @@ class ClusterClient:
         self._seek_task: asyncio.Task[None] | None = None
         self._outdated: set[str] = set()
         self._last_refreshes: dict[int, tuple[RpcConnection, list[str], int]] = {}
-        """The connection, topics and state token of each broker's last response to a refresh, by broker
-        id.
+        """Remembers each broker's last metadata refresh, so that the next one can request only the changes.
+
+        Maps a broker id to (the connection, the requested topics, the state token in the response).
         """
         self._is_refreshing = False
         self._age_timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closed = False
         self.ending: object = None
-        """Holds the object that closes this client when its event loop ends, unless it was closed earlier."""
+        """Keeps alive the helper object that closes this client when the event loop shuts down."""
 
     # -- metadata --------------------------------------------------------------------------------------------
 
@@ -365,9 +368,9 @@ class ClusterClient:
             self.spawn(self._refresh())
 
     async def _refresh(self) -> None:
-        """Refresh all outdated topics in one request, and pause before the next refresh.
+        """Refresh the metadata of all outdated topics in one request, and pause before the next refresh.
 
-        Hundreds of consumers may find responses from busy leaders overdue at the same time. A separate
+        When leaders are busy, hundreds of consumers may ask for a refresh at the same time. A separate
         request for each of them would add to the brokers' load.
         """
         loop = asyncio.get_running_loop()
@@ -569,8 +572,9 @@ class ClusterClient:
         self._seek_task = None
         is_loop_stopping = task.cancelled() and not self._closed  # the event loop is shutting down
         if self._leader_waiters and (is_loop_stopping or (not task.cancelled() and task.exception() is None)):
-            # Restart the search: either producers are still delivering during shutdown, or a caller started
-            # waiting after the task found no waiters but before this callback ran.
+            # Restart the leader search, which is still needed in two cases. Producers may still be delivering
+            # records while the loop shuts down. Or a new caller began to wait just after the search task had
+            # ended.
             self._seek_task = self.spawn(self._seek())
             self._seek_task.add_done_callback(self._seek_ended)
             return

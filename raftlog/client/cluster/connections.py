@@ -54,8 +54,8 @@ class Bootstrap(msgspec.Struct, frozen=True):
     secret: bytes
     addresses: tuple[Address, ...]
     transport: str | None = None
-    """The ``transport`` argument of :func:`raftlog.connect`. None means TCP streams to a cluster that was not
-    found through Ray.
+    """The ``transport`` argument of :func:`raftlog.connect`. It is None if the cluster was not found through
+    Ray, in which case the client uses TCP.
     """
     uses_tls: bool = False
     """If True, connections start with TLS. Otherwise the client detects whether the cluster requires TLS."""
@@ -244,7 +244,8 @@ class Connections:
             self._search.add_done_callback(ignore_exception)
         search = self._search
         try:
-            return await asyncio.shield(search)  # this caller's timeout must not cancel it for others
+            # If this caller times out, the search must continue for other callers.
+            return await asyncio.shield(search)
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if search.cancelled() and not (task and task.cancelling()):

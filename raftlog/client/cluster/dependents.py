@@ -24,21 +24,27 @@ class Core(Protocol):
 
 
 class Dependents:
-    """The cores of the queues, runs and consumers that use a cluster client.
+    """Tracks the queues, runs and consumers that must be closed before a cluster client's connections.
 
-    All methods except :meth:`add` must run on the client's event loop.
+    Each is represented by its *core*, the asynchronous object behind the user's handle. All methods except
+    :meth:`add` must run on the client's event loop.
     """
 
     def __init__(self) -> None:
         self._cores: dict[Core, asyncio.Task[None] | None] = {}
-        """Maps each core to the task that is closing it, or to None if closing has not started."""
+        """Maps each core (the object behind a queue, run or consumer) to the task that is closing it. The
+        value is None until closing starts.
+        """
 
     def add(self, core: Core) -> None:
         """Register a core to be closed before the connections. Thread-safe."""
         self._cores[core] = None
 
     def close_soon(self, core: Core) -> asyncio.Task[None] | None:
-        """Start closing a core if necessary, and return the closing task, or None if it is already closed."""
+        """Start closing a core (the object behind a user's handle), and return the task that closes it.
+
+        Return None if the core is already closed.
+        """
         if core not in self._cores:
             return None
         closing = self._cores[core]

@@ -31,8 +31,8 @@ class ExitTimeBudget:
     """The remaining time budget for waiting on an unresponsive cluster at process exit.
 
     Use it as a context manager around a wait for deliveries. If the wait fails, the error is suppressed and
-    the time spent is deducted. Dropped records are logged only while some budget was left, because the log
-    output may itself go to a topic.
+    the time spent is deducted from the budget. Once the budget is used up, dropped records are no longer
+    logged, because the log output may itself be sent to a topic.
     """
 
     def __init__(self) -> None:

@@ -17,8 +17,8 @@ count = 0
 """A counter that increases whenever this process forks."""
 
 _sockets: dict[int, os.stat_result] = {}
-"""The ``fstat`` of each registered socket, by file descriptor. It reveals whether the descriptor has since
-been reused for another file.
+"""The ``fstat`` result of each registered socket, by file descriptor. A forked child compares it with a new
+``fstat`` to detect a descriptor that has since been reused for another file.
 """
 
 

@@ -53,8 +53,8 @@ class Inbox:
         self.turn = 0
         self.asked = self.due = -1
         self.done = False
-        """Always False, so that the inbox can stand in for the unfinished :class:`Completion` of the records
-        in it.
+        """Always False. The attribute lets the inbox act as a pending :class:`Completion` for the records
+        that are still waiting in it.
         """
         self.error: BaseException | None = None
 

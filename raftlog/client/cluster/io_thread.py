@@ -235,8 +235,10 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 _forget_task: Callable[[asyncio.Task[Any]], object] = getattr(
     asyncio.tasks, "_unregister_task", lambda _: None
 )
-"""Removes a task from asyncio's registry. The function is private and may disappear, in which case everything
-still works except that a Ctrl-C is occasionally lost.
+"""asyncio's private function that removes a task from its task registry.
+
+A future Python release may drop the function. Everything would still work, except that a Ctrl-C would
+occasionally be lost.
 """
 
 

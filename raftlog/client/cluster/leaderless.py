@@ -33,8 +33,8 @@ _STATUS_TIMEOUT_S: Final = 0.5
 
 
 def lost_power(replicas: Collection[int], faults: Mapping[int, str]) -> bool:
-    """Return whether too many replicas lost power for the rest to elect a leader, even if all of them
-    respond.
+    """Return whether so many replicas have lost power that the others cannot form a majority to elect a
+    leader.
 
     Args:
         replicas: The ids of the brokers that hold a replica.
@@ -51,8 +51,9 @@ RECOVER_ADVICE: Final = "or see `raftlog recover --help` if their disks are lost
 
 
 def _without_voters(statuses: Sequence[BrokerStatusResponse]) -> str:
-    """Return an explanation if too many metadata voters did not respond to form a majority, or else an empty
-    string.
+    """Return a message that explains that the metadata group has lost its majority of voters.
+
+    Return an empty string if enough voters have responded.
     """
     rows = [row for status in statuses for row in status.replicas if row.topic == METADATA]
     voters = max(rows, key=lambda row: (row.term, row.last_index)).voters if rows else []

@@ -39,10 +39,10 @@ class PartitionView:
         return f"{self.topic}[{self.index}]"
 
     def learn(self, leader: int, term: int) -> bool:
-        """Record that ``leader`` leads in ``term``, and return whether the known leader has changed.
+        """Record that ``leader`` leads in ``term``, and return whether the cached leader has changed.
 
-        Older terms are ignored. The known leader's own term is ignored too, because no other broker can lead
-        in it.
+        A report about an older term is ignored. So is a report about the cached leader's own term, because a
+        term has only one leader.
         """
         if leader == NO_LEADER or term < self.term or (term == self.term and self.leader != NO_LEADER):
             return False
@@ -51,12 +51,12 @@ class PartitionView:
         return changed
 
     def deny(self, broker: int, term: int) -> None:
-        """Record that ``broker``, which is in ``term``, reports that it is not the leader.
+        """Forget the cached leader if it is ``broker``, which has reported in ``term`` that it does not lead.
 
-        The report matters only if it comes from the known leader. If the broker's term is newer, it no longer
-        leads in the known term either, so from now on only later terms are accepted. The newer term itself is
-        not stored: that term may never get a leader, and a broker that dies before persisting its term
-        restarts in an older one.
+        If ``term`` is newer than the cached term, the cached term is over. The cache then advances its term
+        by one, so that it rejects stale reports about the old term. It does not jump to ``term``, for two
+        reasons: that term may never get a leader, and a broker that dies before persisting its term restarts
+        in an older one.
         """
         if broker == self.leader and term >= self.term:
             self.leader = NO_LEADER

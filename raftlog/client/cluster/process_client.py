@@ -34,8 +34,10 @@ REFRESH_TIMEOUT_S: Final = 10.0
 CLOSE_TIMEOUT_S: Final = 2.0
 
 attach: Callable[[], None] | None = None
-"""A function that attaches this process to the Ray cluster on which raftlog runs. CLI commands that connected
-without Ray set it. It is None if the process is already attached, or should never attach.
+"""An optional function that attaches this process to the Ray cluster on which raftlog runs.
+
+CLI commands set it when they have connected without Ray. It is None if the process is already attached, or
+should never attach.
 """
 
 _clients: weakref.WeakSet[ProcessClient] = weakref.WeakSet()
@@ -75,7 +77,8 @@ class ProcessClient:
         self.handles: weakref.WeakSet[Closable] = weakref.WeakSet()
         """The handles that have to be closed before the connections."""
         _clients.add(self)
-        if threading.main_thread().is_alive():  # otherwise atexit may already be running
+        # Once the main thread has ended, atexit may already be running.
+        if threading.main_thread().is_alive():
             # Re-register so that this runs before Ray's atexit function, which is registered by now if the
             # cluster runs on Ray.
             atexit.unregister(_at_exit)
@@ -216,7 +219,7 @@ def _before_exit(pid: int) -> None:
 
     The first user of a Log may be an ``atexit`` function, and these functions cannot start threads.
     """
-    if pid == os.getpid():  # children of multiprocessing end without atexit
+    if pid == os.getpid():  # skip in forked multiprocessing children, which exit without atexit
         with contextlib.suppress(ConfigError):  # gevent or eventlet has replaced threads
             io_thread()
 

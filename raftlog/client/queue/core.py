@@ -98,7 +98,9 @@ MIN_OPEN_TIMEOUT_S: Final = 5.0
 is very short.
 """
 RESULT_BYTES_MAX: Final = 64 << 20
-"""A process starts no new tasks while more than this many bytes of results are waiting to be written."""
+"""The limit on the bytes of task results that are waiting to be written. Above it, the process starts no new
+tasks.
+"""
 _DELAY_LIMIT_S: Final = 10 * 365 * 86_400
 _offset_of: Final = attrgetter("offset")
 _TRACEBACKS_MAX: Final = 20
@@ -124,14 +126,19 @@ class QueueCore:
         self._cluster = cluster
         self._call_soon = call_soon
         self._pending_outcomes: deque[tuple[Task, Callable[[Task], None] | None]] = deque()
-        """Settled tasks that the event loop has not processed yet, each with the function that applies its
-        outcome. The function is None if the task is done and has no result.
+        """The settled tasks that the event loop has not processed yet.
+
+        Each item pairs a task with the function that applies its outcome. The function is None for a task
+        that is done and has no result.
         """
         self._collect_count = 0
         """The number of times that :meth:`collect` has run."""
         self._collect_scheduled_at = -1
-        """The value of ``_collect_count`` when a collection was last scheduled on the event loop. It is set
-        after scheduling, so if a thread is interrupted in between, the next thread schedules one again.
+        """The value of ``_collect_count`` when :meth:`collect` was last scheduled. It prevents duplicate
+        scheduling.
+
+        A thread sets this value only after it has scheduled the call. If the thread is interrupted between
+        the two steps, the next thread schedules the call again.
         """
         self._dropped: deque[HeldTask] = deque()
         self._opening: asyncio.Task[TopicView] | None = None
@@ -522,7 +529,8 @@ class QueueCore:
         assert self._worker is not None, "a receiver cannot exist without a worker"
         receiver.arrived = arrived
         try:
-            # Ask first: if the receiver now has to wait, the outcomes of its last tasks are sent immediately.
+            # Ask for tasks before collecting outcomes. If the receiver has to wait for new tasks, the
+            # outcomes of its previous tasks are then sent immediately.
             self._worker.ask(receiver)
             self.collect()
             self._acknowledgements.send_if_receiver_waits()
@@ -533,8 +541,9 @@ class QueueCore:
             receiver.wake()
 
     def _collect_soon(self) -> None:
-        """Schedule one collection for all tasks that finish within a short interval. Collecting each task
-        separately would keep taking the GIL from the threads that process tasks.
+        """Schedule a single :meth:`collect` call for all tasks that finish within a short interval.
+
+        One call per task would keep taking the GIL from the threads that process tasks.
         """
         self._acknowledgements.send_soon()
 
@@ -599,8 +608,8 @@ class QueueCore:
         self._add_unwritten_bytes(-self._unwritten.pop(task, 0))
 
     def result_rejected(self, task: Task, value: bytes) -> None:
-        """Write a result in a transaction, because the task's leader cannot accept it with the
-        acknowledgement.
+        """Write a task's result in a transaction. This is the fallback when the task's leader cannot accept
+        the result together with the acknowledgement.
         """
         if not self._result_topic.is_known:
             self._spawn(self._create_and_send_result, task, value)
@@ -631,7 +640,9 @@ class QueueCore:
         self._result_topic.forget()
 
     async def _recreate_topics(self, outputs: Sequence[Output]) -> Sequence[Output]:
-        """Recreate the topics of these outputs, after one of them was found to be deleted."""
+        """Recreate the topics to which these records (results or dead letters) go, because one of the topics
+        was deleted.
+        """
         self._result_topic.forget()
         self._dead_letters.forget()
         for topic in {each.topic for each in outputs} - {self._result_topic.name, None}:
@@ -643,9 +654,10 @@ class QueueCore:
     async def _replace_rejected_result(
         self, task: Task, outputs: Sequence[Output], error: RaftlogError
     ) -> Sequence[Output]:
-        """Return the outputs to write after a result was rejected.
+        """Return the records to write in place of a task's result, which the brokers have rejected.
 
-        If the result topic was deleted, recreate it and retry. Otherwise the task fails and is dead-lettered.
+        If the result topic was deleted, recreate it and return the result again. After any other error, fail
+        the task and return its dead letter.
         """
         if isinstance(error, UnknownTopic):
             return await self._recreate_topics(outputs)
@@ -690,8 +702,8 @@ class QueueCore:
 
     def _write(self, task: Task, outputs: Sequence[Output], fix_rejected: Any) -> None:
         """Finish a task and write its outputs in one transaction."""
-        # The task was lost while its outputs were prepared. By now the worker may belong to a recreated
-        # topic.
+        # The worker may have lost the task while its output records were being prepared. Write nothing in
+        # that case, because the current worker may already belong to a recreated topic.
         if task.is_lost:
             self._add_unwritten_bytes(-self._unwritten.pop(task, 0))
             return
@@ -954,8 +966,8 @@ class QueueCore:
 
     async def _flush(self) -> None:
         self.collect()
-        # Two rounds: a rejected result falls back to a transaction, and a failed transaction returns its task
-        # with an acknowledgement.
+        # Flush twice, because the first round can cause more work. A rejected result is written again in a
+        # transaction, and a failed transaction sends an acknowledgement that returns its task to the queue.
         for _ in range(2):
             while self._background_tasks:
                 await asyncio.wait(self._background_tasks)

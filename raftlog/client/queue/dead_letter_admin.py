@@ -219,8 +219,8 @@ class DeadLetterAdmin:
                     outcomes += await self._finish_batch(
                         producer, partition, [each for each, _ in page.unfinished], retry
                     )
-                    # Finish offsets without records too, or each would leave a gap among the finished
-                    # offsets.
+                    # Also mark offsets without a record as finished. Otherwise each would remain as a hole in
+                    # the queue's ranges of finished offsets.
                     await self._settle(partition, page.empty_offsets)
         return outcomes
 
@@ -257,8 +257,9 @@ class DeadLetterAdmin:
     async def _finish_batch(
         self, producer: Producer, partition: QueuePartition, letters: list[Record], retry: bool
     ) -> list[LetterOutcome]:
-        """Retry or remove these dead letters together. Omit the outcome of any that another caller finishes
-        first.
+        """Retry or remove these dead letters together, and return their outcomes.
+
+        A dead letter that another caller has handled first is left out of the result.
         """
         clock = asyncio.get_running_loop().time
         deadline, failures = clock() + _RETRY_TIMEOUT_S, 0
@@ -283,9 +284,10 @@ class DeadLetterAdmin:
     async def _commit(
         self, producer: Producer, partition: QueuePartition, letters: Sequence[Record], retry: bool
     ) -> list[LetterOutcome]:
-        """Retry or remove these dead letters in one transaction.
+        """Retry or remove these dead letters in one transaction, and return their outcomes.
 
-        If some cannot be turned back into tasks, abort the transaction and return outcomes only for those.
+        If some of them cannot be turned back into tasks, abort the transaction and return only the outcomes
+        of those that failed.
         """
         view = partition.view
         owner = TaskOwner(view.topic, view.topic_id, self._group, NO_WORKER)

@@ -21,11 +21,13 @@ BACKLOG_MIN: Final = 16
 BACKLOG_CHECK_INTERVAL_S: Final = 0.02
 """How often to check whether a loop that reached its backlog limit may receive tasks again."""
 _SHRINK_AFTER_S: Final = 0.2
-"""If a loop has been blocked by its backlog limit for this long, the backlog is too large and the limit is
-halved.
+"""If a ``for task in queue`` loop has waited this long for its backlog of unstarted tasks to shrink, the
+limit on that backlog is halved.
 """
 _SINGLE_TASK_GROW_AFTER_S: Final = 1.0
-"""If a loop has been blocked for this long while only one task is running, its backlog limit is doubled."""
+"""If a ``for task in queue`` loop has waited this long while only one task is running, the limit on its
+backlog of unstarted tasks is doubled.
+"""
 
 
 class OpenTasks:
@@ -62,8 +64,8 @@ class OpenTasks:
         if since is not None and now - since >= BACKLOG_CHECK_INTERVAL_S / 2 and not (running and backlog):
             # Either the program is collecting tasks, or the pool has run out of work.
             self.limit = 2 * max(self.limit, backlog)
-        # Single-thread pools are rare, so this is probably a program that collects tasks and has passed one
-        # on.
+        # Only one task is running. Thread pools with one thread are rare, so the program is probably
+        # collecting tasks and has passed just one of them to another thread.
         elif running == 1:
             if since is not None and now - since >= _SINGLE_TASK_GROW_AFTER_S:
                 self.limit = 2 * max(self.limit, backlog)

@@ -54,8 +54,10 @@ RANGES_MAX: Final = 5_000
 leader's event loop is blocked while it processes them.
 """
 SMALL_RESULT_BYTES: Final = 64 << 10
-"""Results up to this size are sent with the task's acknowledgement. The replicas of both the task topic and
-the result topic write them, and the former also keep them in memory for a second.
+"""Task results up to this size are sent with the task's acknowledgement.
+
+The limit is low because such a result is written twice, by the replicas of the task topic and by those of the
+result topic. The task topic's replicas also keep it in memory for a second.
 """
 TRANSACTION_TIMEOUT_MS: Final = 15_000
 _REQUEST_TIMEOUT_S: Final = 10.0
@@ -73,9 +75,10 @@ class _PendingOutcomes:
     returned: dict[int, tuple[int, int]] = field(default_factory=dict)
     """Maps each returned task's offset to (failed attempts, milliseconds until it may be redelivered)."""
     held_entry: dict[int, object] = field(default_factory=dict)
-    """Maps each returned task's offset to its entry in ``Worker.held`` at the time it was returned. This
-    identifies the delivery, since the task may be redelivered to this worker before the leader confirms the
-    return.
+    """Maps the offset of each returned task to the entry that it had in ``Worker.held`` when it was returned.
+
+    The entry tells two deliveries of the same task apart. This is needed because the task may be redelivered
+    to this worker before the leader confirms the return.
     """
     newest: tuple[int, int] = (-1, -1)
     """The (offset, term) of the task with the highest offset."""
@@ -96,7 +99,8 @@ class _PendingOutcomes:
         self.newest = max(self.newest, (offset, term))
 
     def split(self, term_of: Callable[[int], int]) -> _PendingOutcomes | None:
-        """Keep only as many outcomes as fit in one request, and return the rest, or None if all fit.
+        """Split off the outcomes that do not fit in one request, and return them. Return None if all of them
+        fit.
 
         ``term_of`` returns the Raft term of the record at an offset.
         """
@@ -213,8 +217,9 @@ class Acknowledgements:
         self._timer = self._loop.call_later(0.0 if is_urgent else self._linger_s, self.send)
 
     def send_if_receiver_waits(self) -> None:
-        """Send the pending outcomes immediately if a receiver is now waiting, since no more would join the
-        batch.
+        """Send the pending outcomes immediately if a receiver is waiting for tasks.
+
+        A waiting receiver produces no further outcomes, so there is no point in batching any longer.
         """
         if self._ended:
             self.send_soon()
@@ -366,7 +371,7 @@ class Acknowledgements:
         return True
 
     def _give_up(self, partition: int, ended: _PendingOutcomes, error: RaftlogError) -> None:
-        if not isinstance(error, Closed):  # the caller of close() has already been warned
+        if not isinstance(error, Closed):  # after a close, the caller of close() has already been warned
             log.error("cannot record the outcomes of tasks of %s[%d]: %s", self._topic.name, partition, error)
         self._clear_pending_returns(partition, ended)
         for task in ended.results:
@@ -569,7 +574,11 @@ async def wait_for_outcome(txn: Transaction, group: str) -> None:
 async def _send(
     producer: Producer, batch: list[TaskCompletion]
 ) -> tuple[TaskCompletion, RaftlogError] | None:
-    """Send all outputs. If one is permanently rejected, stop and return its entry and the error."""
+    """Send all output records (results and dead letters) in the open transaction.
+
+    If one is permanently rejected, stop and return the batch entry that it belongs to, together with the
+    error.
+    """
     for each in batch:
         try:
             for output in each.outputs:
@@ -601,8 +610,9 @@ def _merge_tasks(batch: Iterable[TaskCompletion]) -> dict[int, FinishedTasks]:
 
 
 def _find_lost_tasks(error: BaseException | None) -> tuple[int, Runs] | None:
-    """Return the partition and offsets of the lost tasks that caused this error, or None if it has another
-    cause.
+    """If a TaskLost error caused ``error``, return the partition and offsets of the lost tasks.
+
+    Return None for any other cause.
     """
     while error is not None:
         if isinstance(error, TaskLost) and "partition" in error.details:

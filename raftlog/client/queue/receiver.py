@@ -18,10 +18,12 @@ from raftlog.errors import RaftlogError
 PREFETCH_S: Final = 0.05
 """The worker prefetches as many tasks as a receiver is expected to start within this time."""
 CHUNK_S: Final = 0.01
-"""Each chunk holds as many tasks as its receiver is expected to start within this time."""
+"""The amount of work, in seconds, that a receiver (a thread or asyncio task) is handed at once."""
 CHUNK_MAX: Final = 1_000
-"""Maximum number of tasks handed to a receiver at once. If the process dies without reporting which of them
-it started, any of them may have caused the crash, so each is redelivered alone, which is slow.
+"""The maximum number of tasks that are handed to a receiver at once.
+
+If the process dies without reporting which of these tasks it started, any of them may have caused the crash.
+Each is then redelivered alone, which is slow.
 """
 
 
@@ -130,8 +132,10 @@ class TaskReceiver:
         self.error: RaftlogError | None = None
         """The error to raise in the receiver instead of returning more tasks."""
         self.arrived: Callable[[], object] | None = None
-        """Called once when tasks or an error arrive. Only the event loop may change it, because a thread
-        whose wait has timed out may already be asking again while it is being woken.
+        """The callback that wakes the receiver when tasks or an error arrive. It is called once.
+
+        Only the event loop may change this attribute. A thread whose wait has timed out may already be asking
+        for tasks again while it is being woken.
         """
         self.room = room or 1
         self.open = OpenTasks()
@@ -144,11 +148,15 @@ class TaskReceiver:
         self._seconds_per_task = PREFETCH_S if room is None else -1.0
         """Estimated seconds per task, or -1 if the caller has fixed the number of tasks to receive."""
         self.began_at = 0.0
-        """When the receiver started the first task of its chunk. Measuring from here excludes time spent
-        waiting for a CPU, which is not a reason to prefetch less.
+        """When the receiver started the first of the tasks that it was last handed.
+
+        Task durations are measured from this time. Time spent waiting for a CPU beforehand is thus excluded,
+        since it is no reason to prefetch fewer tasks.
         """
         self.last_position: tuple[TaskChunk, int] = self.chunk, 0
-        """The receiver's chunk and its index in it, as of the last :meth:`is_stuck` check."""
+        """The receiver's task list (chunk) and its position in that list at the last :meth:`is_stuck` check.
+        An unchanged value means that the receiver has made no progress.
+        """
 
     def measure(self, now: float) -> None:
         """Update the time-per-task estimate from the chunk just processed. Call this from the thread or
@@ -164,8 +172,9 @@ class TaskReceiver:
         self.room = max(1, min(int(PREFETCH_S / self._seconds_per_task), self._room_max))
 
     def is_stuck(self) -> bool:
-        """Return whether the receiver has started no task since the previous call. If so, stop prefetching
-        for it.
+        """Return whether the receiver is stuck, meaning that it has started no task since the previous call.
+
+        No more tasks are prefetched for a stuck receiver.
         """
         before, self.last_position = self.last_position, (self.chunk, self.chunk.at)
         if self.last_position != before:
@@ -204,8 +213,9 @@ class TaskReceiver:
 
     @property
     def marks(self) -> bool:
-        """Whether the receiver announces each task with :meth:`TaskChunk.announce_start`, rather than
-        starting a whole chunk at once.
+        """Whether the receiver notifies the leader before each task, with :meth:`TaskChunk.announce_start`.
+
+        If False, all tasks that the receiver gets together (a chunk) count as started at once.
         """
         return self._seconds_per_task >= 0 and self._chunk_s == CHUNK_S
 

@@ -55,7 +55,9 @@ _PREFETCH_BYTES: Final = 4 << 20
 _STATE_POLL_FIRST_S: Final = 0.1
 _STATE_POLL_MAX_S: Final = 2.0
 _STATE_POLL_WAIT_FRACTION: Final = 0.1
-"""After a long wait for a result, the task's state is polled at this fraction of the time waited so far."""
+"""Slows down polling during a long wait for a result. The interval between polls of the task's state is this
+fraction of the time waited so far.
+"""
 _POLL_S: Final = 0.1
 _POLL_S_MAX: Final = 0.5
 """Longest poll timeout of a result reader. The timeout grows to this value while no new lookups arrive."""
@@ -204,8 +206,9 @@ class _Reader:
         return found
 
     def _begin(self, begin_ms: int, *, again: bool = False) -> None:
-        """Start reading results from this timestamp, unless that range is already covered and ``again`` is
-        false.
+        """Make the reader read the results from timestamp ``begin_ms`` on, and start the reader if necessary.
+
+        The reader seeks back only if it has not covered that timestamp yet, or if ``again`` is true.
         """
         begin_ms = max(begin_ms, 0)
         if again or self._covered_from_ms is None or begin_ms < self._covered_from_ms:
@@ -350,8 +353,10 @@ class Results:
         self._state_of = state_of
         self._readers: dict[int, _Reader] = {}
         self._queries_state_first = False
-        """True if the last task ended without a result. The next one may have none either, so its state is
-        queried immediately instead of first waiting for a result record.
+        """True if the most recently looked-up task ended without a result.
+
+        The next task may have no result either. Its state is therefore queried immediately, without first
+        waiting for a result record.
         """
 
     async def get(self, task: TaskId, *, has_ended: bool = False) -> Result:

@@ -41,7 +41,9 @@ INTERRUPT_GRACE_S: Final = 1.0
 clean up.
 """
 RUN_ALONE_AFTER_FAILURES: Final = 2
-"""A task whose last worker was lost runs alone once it has this many failed attempts."""
+"""A task that may have crashed its previous worker runs alone, with no other task in the process, once it has
+failed this many times.
+"""
 RUN_ALONE_WAIT_S: Final = 60.0
 """How long a task that must run alone waits for the other running tasks to finish."""
 LOST_CHECK_INTERVAL_S: Final = 0.5
@@ -98,7 +100,7 @@ class RunningTasks:
         self.receivers: set[TaskReceiver] = set()
         """The receivers of the active iterators."""
         self.has_paused = False
-        """Whether the iterators have ever been ended to let a task run alone."""
+        """True if task processing has been paused at least once so that one task could run alone."""
         self._core = core
         self._call_soon = call_soon
         self._changed = changed

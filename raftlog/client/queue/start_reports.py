@@ -21,7 +21,9 @@ from raftlog.net.rpc_queues import UNSTARTED_RELEASE_MS, ReportTasksRequest, Rep
 from raftlog.record.runs import Runs
 
 SAFE_START_WINDOW_S: Final = UNSTARTED_RELEASE_MS / 3000
-"""A start report sent within this time after delivery reaches the leader before it redelivers the task."""
+"""For this long after receiving a task, a worker may start it without waiting for the leader's confirmation.
+The report of the start still arrives before the leader would redeliver the task.
+"""
 _PROGRESS_INTERVAL_S: Final = 0.2
 """Minimum interval between progress reports."""
 
@@ -83,7 +85,8 @@ class TaskReporter:
         noted, self._progress = self._progress, {}
         for partition, tasks in noted.items():
             connection = self._cluster.route(self._topic.partitions[partition])
-            # otherwise the progress is sent when the task is reported to the next leader
+            # Without a connection, the progress is sent later, when the task is reported to the partition's
+            # next leader.
             if connection is not None:
                 rows = [(offset, *each) for offset, each in tasks.items()]
                 connection.ask(self._request(partition, [], 0, rows), (), _ignore)

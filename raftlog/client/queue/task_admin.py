@@ -50,7 +50,9 @@ class TaskDetails(msgspec.Struct, frozen=True):
     reason: str | None = None
     """Why the task failed permanently."""
     letter: str | None = None
-    """The id of the task's dead letter, unless that was retried or removed, or the user may not read it."""
+    """The id of the task's dead letter. There is no id if the dead letter was retried or removed, or if the
+    user may not read it.
+    """
     timestamp_ms: int | None = None
     """When the task was added. If its record has been deleted, this is None and the key, value and headers
     are unknown too.

@@ -62,7 +62,9 @@ _REFETCH_DELAY_S: Final = 0.001
 them.
 """
 _EMPTY_LEADER_SKIP_S: Final = 0.05
-"""A leader that had no more tasks is skipped for this long, as long as other leaders have some."""
+"""A leader that has run out of tasks is not asked again for this many seconds, provided that other leaders
+still have tasks.
+"""
 STUCK_CHECK_INTERVAL_S: Final = 0.1
 """Interval between checks for unusually slow tasks. Tasks queued behind one wait at most twice this long."""
 _REFRESH_S: Final = 0.05
@@ -70,8 +72,8 @@ _REFRESH_S: Final = 0.05
 yet.
 """
 _SURPLUS_FACTOR: Final = 10
-"""While the brokers have enough tasks for all workers, a worker may keep a surplus of up to this multiple of
-its prefetch target.
+"""How many surplus tasks a worker may keep, as a multiple of the number that it wants to prefetch. This
+allowance applies only while the brokers have enough tasks for all workers.
 """
 _UNSETTLED_WARN: Final = 10_000
 _start_deadline: Final = attrgetter("_start_deadline")
@@ -121,11 +123,11 @@ class _BrokerLink:
         self.room = 0
         """The number of tasks that the latest request asked for."""
         self.waits = False
-        """Whether the latest request is a long poll or is overdue, so other brokers may be asked
-        meanwhile.
+        """True if the latest request is a long poll or is overdue. The worker may then ask other brokers for
+        tasks without waiting for this one.
         """
         self.claimed_partitions: set[int] = set()
-        """The partitions for which this broker already knows which tasks the worker holds."""
+        """The partitions for which the worker has already told this broker which tasks it holds."""
         self.timer: asyncio.TimerHandle | None = None
 
 
@@ -155,21 +157,26 @@ class Worker:
     ) -> None:
         self.id: Final = cluster.runtime.random.randbytes(12).hex()
         self.held: dict[int, dict[int, tuple[int, int, ref[Task]]]] = {}
-        """The tasks leased to this worker, as partition -> offset -> (record's Raft term, failed attempts,
-        task). The reference to the task is weak, so a task that user code drops is garbage-collected and
+        """The tasks that are leased to this worker, by partition and then by offset.
+
+        Each entry is (the Raft term of the task's record, the number of failed attempts, a weak reference to
+        the task). Because the reference is weak, a task that user code drops is garbage-collected and
         retried.
         """
         self.pending_returns: dict[tuple[int, int], object] = {}
-        """Maps (partition, offset) to the ``held`` entry of each returned task, until its leader confirms the
-        return. These tasks must not be claimed at a new leader, because nothing would ever release them
-        again.
+        """The tasks that this worker has returned to the queue, until their leader confirms the return.
+
+        Maps (partition, offset) to the task's entry in ``held``. The worker must not tell a new leader that
+        it holds these tasks, because it would never release them again.
         """
         self.call_soon = call_soon
         self._has_rate = bool(config.rate_limit or config.key_rate_limit)
         self.chunk_max: Final = CHUNK_MAX if config.retries and not self._has_rate else 1
-        """Maximum number of tasks per chunk. It is 1 without retries, because a crash can cost every task in
-        a chunk an attempt, started or not. It is also 1 with a rate limit, because tasks must then start when
-        delivered.
+        """The maximum number of tasks that a receiver gets at once (a chunk).
+
+        The limit is 1 in two cases. If the queue has no retries, a crash could use up the only attempt of
+        every task in the chunk, even of those that never started. If the queue has a rate limit, tasks must
+        start as soon as they are delivered.
         """
         self.takes_results = False
         """Whether the leaders accept results together with acknowledgements."""
@@ -330,10 +337,10 @@ class Worker:
                     self._stuck_timer = self._loop.call_later(STUCK_CHECK_INTERVAL_S, self._check_for_stuck)
 
     def _give(self, receiver: TaskReceiver, tasks: list[Task]) -> None:
-        """Hand a chunk to a receiver, and report its first task as started.
+        """Hand a list of tasks (a chunk) to a receiver, and report the first task to its leader as started.
 
-        The receiver reports each further task itself if direct connections are available. Otherwise all are
-        reported now.
+        If the receiver has direct connections to the leaders, it reports each further task itself. Otherwise
+        all tasks are reported as started now.
         """
         partitions = {task.partition for task in tasks if task._start_deadline < math.inf}
         able = [self.marks.can_mark(each) for each in partitions] if receiver.marks and len(tasks) > 1 else []
@@ -423,9 +430,9 @@ class Worker:
         return min(ahead, 2 * CHUNK_MAX)
 
     def _give_back_surplus(self) -> None:
-        """Release tasks that no receiver will start soon.
+        """Release prefetched tasks that no receiver will start soon, so that other workers can take them.
 
-        While the brokers still have tasks for other workers, this is only worthwhile for a large surplus.
+        While the brokers still have tasks for other workers, only a large surplus is worth releasing.
         """
         if not self._ready:
             return
@@ -444,7 +451,9 @@ class Worker:
             self.update()
 
     def update(self) -> None:
-        """Send whichever task requests, claims and heartbeats the current state calls for."""
+        """Send the requests that are currently needed: requests for more tasks, heartbeats, and reports that
+        tell new leaders which tasks this worker holds.
+        """
         if self._update_timer is not None:
             self._update_timer.cancel()
             self._update_timer = None
@@ -494,8 +503,10 @@ class Worker:
                 self._drop(link)
 
     def _choose(self, now: float) -> list[_BrokerLink]:
-        """Choose the brokers to ask for tasks: one that may have more, in round-robin order, or all if none
-        has more.
+        """Choose the brokers to ask for tasks.
+
+        If any broker has reported more tasks, ask one broker at a time, in round-robin order. Otherwise ask
+        all of them.
         """
         links = list(self._links.values())
         if not any(link.has_more for link in links):

@@ -69,8 +69,8 @@ class RunStore:
         self._renewed_at: float | None = None
         """The event loop time at which this program last started rewriting all results."""
         self._has_head = False
-        """Whether this program has written a head (checkpoint) record, after which results can simply be
-        appended.
+        """Whether this program has written a head record, which starts a checkpoint of all results. Once it
+        has, new results can simply be appended.
         """
         self._migrated_steps: list[str] = []
         """Migrated steps that have yet to be deleted from the legacy shared topic."""

@@ -29,8 +29,9 @@ log = logging.getLogger("raftlog.client")
 
 PREFIX: Final = "raftlog.runs."
 SWEEP_TOPICS_MAX: Final = 32
-"""Number of run topics checked for expiry whenever a new one is created. About one run topic in this many is
-then expired but not yet deleted, however many there are.
+"""How many run topics are checked for expiry each time a new one is created.
+
+As a result, about one in this many run topics is expired but not yet deleted, regardless of the total number.
 """
 CLEANUP_TIMEOUT_S: Final = 5.0
 """How long a program waits for expired run topics to be deleted. A later program deletes any that are
@@ -59,7 +60,8 @@ async def find_or_create(cluster: ClusterClient, name: str, retention_ms: int | 
     raise_if_denied(await cluster.metadata([name], timeout=CALL_TIMEOUT_S), name)
     if name not in cluster.cache.topics:
         config = {}
-        # Add one renewal interval, since the last rewrite can be that much older than the program's exit.
+        # Extend the retention by one renewal interval. The results are rewritten only once per interval, so
+        # they may already be that old when the program exits.
         if retention_ms is not None:
             renewal = renewal_ms(retention_ms)
             config = {"retention_ms": retention_ms + renewal, "segment_ms": renewal}

@@ -26,10 +26,10 @@ WARN_AFTER_S: Final = 3.0
 
 
 class GaveUp(Exception):
-    """The retries have timed out.
+    """Raised when the retries have timed out.
 
-    The last error is chained as the cause, unless its message contains a URL with credentials or query
-    parameters.
+    The last error is normally chained as the cause. It is left out if its message contains a URL with
+    credentials or query parameters.
     """
 
 

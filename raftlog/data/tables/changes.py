@@ -92,8 +92,10 @@ class Keyed:
 
     @property
     def exact(self) -> tuple[str, ...]:
-        """The columns whose integers must not be widened to doubles: the keys, or Debezium's already typed
-        database rows.
+        """The columns whose integers must not be widened to doubles.
+
+        These are the key columns. For Debezium events, they are the columns that hold database rows, whose
+        types the database has already fixed.
         """
         return ("before", "after", "payload") if self.is_debezium else self.key
 

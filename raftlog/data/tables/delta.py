@@ -71,8 +71,8 @@ _PERMANENT_ERRORS: Final = (
 """Permanent errors, which are not retried."""
 _DELETED: Final = "raftlog_deletes_this_key"
 _WRITER_RULE_KEYS: Final = {"delta.generationExpression", "delta.identity.start", "delta.invariants"}
-"""Field metadata keys for rules that writers must enforce. raftlog does not, so it rejects tables that have
-them.
+"""The metadata keys by which a Delta column declares a rule that writers must enforce. raftlog cannot enforce
+these rules, so it rejects tables that use them.
 """
 
 
@@ -166,7 +166,9 @@ class DeltaLog:
         return table
 
     def positions(self, step: Step) -> Positions:
-        """Return the table's stored offsets for the pipeline and the partitions of ``step``."""
+        """Return the offsets that the table has stored for the pipeline and partitions of a pending write,
+        ``step``.
+        """
 
         def attempt() -> Positions:
             table = self._find()

@@ -146,10 +146,10 @@ def lacking(rows: pa.Table, target: pa.Schema, widens: bool = False) -> list[pa.
 
 
 def additional_fields(schema: pa.Schema, target: pa.Schema, integers: bool = False) -> list[pa.Field]:
-    """Return the columns of ``schema`` that the table lacks, has only some nested fields of, or has with less
-    precision.
+    """Return the columns of ``schema`` that must be added to the table or widened in it.
 
-    With ``integers``, also return the columns for which the table has a narrower integer type.
+    A column is returned if the table lacks it, lacks some of its nested fields, or stores it with less
+    precision. If ``integers`` is true, a narrower integer type also counts as less precision.
     """
     fields = []
     for field in schema:
@@ -166,8 +166,9 @@ def additional_fields(schema: pa.Schema, target: pa.Schema, integers: bool = Fal
 
 
 def _wider(present: Kind, kind: Kind, integers: bool) -> Kind:
-    """Return ``kind``, but keep the table's type in each nested part where it suffices. Such parts are cast
-    instead.
+    """Return the type to which a table's column must be widened, so that it can hold values of type ``kind``.
+
+    Nested parts keep the table's type (``present``) where that is sufficient. Their values are cast instead.
     """
     if _covers(present, kind, integers):
         return _storable_type(present)

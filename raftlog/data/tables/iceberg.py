@@ -51,9 +51,10 @@ AnyCatalog: TypeAlias = Catalog | Mapping[str, Any] | str | None
 """A catalog, its properties, or its name in pyiceberg's configuration."""
 
 METADATA_CLEANUP_PROPERTIES: Final = {"write.metadata.delete-after-commit.enabled": "true"}
-"""Table properties that are set unless the table already has a value for them.
+"""Default table properties that make Iceberg delete old metadata files. A value that the table already has
+takes precedence.
 
-They delete old metadata files, because every commit writes a new one that lists all snapshots so far.
+Old files would pile up otherwise, because every commit writes a new one that lists all snapshots so far.
 """
 MANIFEST_MERGE_PROPERTY: Final = "commit.manifest-merge.enabled"
 PERMANENT_ERRORS: Final = (
@@ -187,7 +188,7 @@ class IcebergTable:
         return table
 
     def positions(self, step: Step) -> Positions:
-        """Return the table's stored offsets for the pipeline of ``step``. See
+        """Return the offsets that the table has stored for the pipeline of a pending write, ``step``. See
         :meth:`OffsetStore.positions`.
         """
 

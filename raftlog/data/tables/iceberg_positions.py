@@ -46,8 +46,8 @@ The group's name follows the prefix, and the value is the snapshot's id.
 """
 SUMMARY_CHARACTERS_MAX: Final = 160
 IN_MANIFEST_LIST: Final = "manifest-list"
-"""The placeholder in a snapshot summary for offsets that were too long for it, and are in the manifest
-list.
+"""The value that a snapshot summary holds in place of offsets that are too long for it. The offsets are then
+stored in the snapshot's manifest list.
 """
 _NEW_GROUP_HINT: Final = (
     "continue with another group and with start={(topic, partition): offset} set after the last records "
@@ -162,11 +162,11 @@ class OffsetStore:
         )
 
     def _check_for_rollback(self, metadata: TableMetadata, kept: _OffsetsProperty, head: Snapshot) -> None:
-        """Check for signs of a rollback when the history no longer reaches the snapshot named in the table
-        property.
+        """Check whether the table may have been rolled back, when its snapshot history is too short to tell.
 
-        Raise ConfigError if the table now has fewer rows than it had then, and otherwise only log a warning.
-        The user can override the check with a table property.
+        This applies if the history no longer reaches back to the pipeline's last snapshot. Raise ConfigError
+        if the table now has fewer rows than it had in that snapshot, and otherwise only log a warning. The
+        user can override the check with a table property.
         """
         vouched = NOT_ROLLED_BACK_PREFIX + self.pipeline
         if metadata.properties.get(vouched) == str(kept.snapshot):

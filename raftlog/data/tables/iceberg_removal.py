@@ -31,10 +31,10 @@ class Removal:
     def __init__(self, keys: pa.Table) -> None:
         self._keys = keys
         self._rewritten_files: dict[tuple[str, ...], list[DataFile] | None] = {}
-        """A cache of rewrites, keyed by the paths of a data file and its delete files.
+        """Caches the result of rewriting each data file without the removed keys.
 
-        The value lists the new files with the remaining rows, or is None if the file contains none of the
-        keys.
+        A cache key consists of the paths of a data file and its delete files. The value lists the new files
+        with the remaining rows, or is None if the data file needed no rewrite.
         """
 
     def files(self, table: Table, head: Snapshot | None) -> tuple[list[DataFile], list[DataFile]]:

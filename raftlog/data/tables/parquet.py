@@ -40,8 +40,8 @@ MANIFESTS: Final = "_raftlog"
 NO_PIPELINE_FOLDER: Final = "-"
 """The folder name for rows that belong to no pipeline."""
 SUMMARY_EVERY: Final = 100
-"""Once per this many manifests, a manifest also lists all earlier files, so that readers can skip older
-manifests.
+"""Every n-th manifest also lists the files of all earlier manifests, so that readers can skip those. This
+constant is n.
 """
 
 
@@ -85,7 +85,7 @@ class ParquetFolder:
         return f"folder {self._bucket.url}"
 
     def positions(self, step: Step) -> Positions:
-        """Return the folder's stored offsets for the pipeline of ``step``.
+        """Return the offsets that the folder has stored for the pipeline of a pending write, ``step``.
 
         Raises:
             ConnectionLost: The store does not respond.
@@ -93,10 +93,10 @@ class ParquetFolder:
         return self._with_retries(lambda: self._newest(_folder_of(step)))[1]
 
     def columns(self, pipeline: str | None) -> pa.Schema | None:
-        """Return the schema of the pipeline's files so far, or that of another pipeline's files if it has
-        none.
+        """Return the schema of the files that the pipeline has written so far.
 
-        Return None if the folder has no files at all.
+        If the pipeline has no files yet, return the schema of another pipeline's files. Return None if the
+        folder has no files at all.
 
         Raises:
             ConnectionLost: The store does not respond.

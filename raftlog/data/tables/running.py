@@ -111,7 +111,8 @@ class _Sink(Datasink[_Result]):
         self._keyed = keyed
         self._columns = pa.schema([]) if files is None else files.columns
         if files is None and keyed is not None and RECORD_KEY in keyed.key:
-            # Name the columns as they will be named once the table exists with its ``_key`` column.
+            # The table does not exist yet, but will have a ``_key`` column. Choose the column names as if it
+            # already had one.
             self._names = pa.schema({RECORD_KEY: pa.null()})
         else:
             self._names = self._columns
@@ -268,10 +269,10 @@ class TasksTarget(Generic[W]):
 
 
 def _required_file_columns(rows: pa.Table, table: pa.Schema, partition_columns: Sequence[str]) -> list[str]:
-    """Return the columns that every data file must be given, even if they are all null.
+    """Return the columns that must be present in the rows of every data file, even if they are entirely null.
 
-    These are the partition columns, plus one stored column if the rows have none, because a file without
-    columns has no rows.
+    The partition columns are always required. A file also needs at least one other column, because a file
+    without columns has no rows. If the rows have no such column, one of the table's is added to the result.
     """
     plain_first = sorted(table, key=lambda each: pa.types.is_nested(each.type))
     stored = [each.name for each in plain_first if each.name not in partition_columns]

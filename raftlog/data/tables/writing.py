@@ -1,14 +1,18 @@
 """Writes a Dataset to a table of any format, and advances the pipeline's offsets.
 
-The table's stored offsets determine where the next rows start. A Dataset that was read for the pipeline's
-group starts at the group's committed offsets, which may differ: the program may have died between the table's
-commit and the group's, or the table may have been rolled back. Such a Dataset is moved to the table's
-offsets, but only for this write, because the next table may have different offsets again.
+The offsets stored in the table determine where the next rows must start. A Dataset that was read for the
+pipeline's consumer group starts at the group's committed offsets instead. The two can differ if the program
+died between the table's commit and the group's, or if the table was rolled back. The Dataset's start is then
+moved to the table's offsets. The move lasts only for this write, because the next table may have different
+offsets again.
 
-A table without offsets starts where the Dataset does. The group must therefore not advance past a stream
-batch that another table may still need. The stream advances the group itself when the next batch is
-requested. A ``read_topic`` has no such moment of completion, so there a new table starts at the same offsets
-as the tables that received the same Dataset before it.
+A new table has no offsets, and starts where the Dataset does. This matters when one Dataset is written to
+several tables:
+
+- In a stream, the group must not advance past a batch that another table may still need. The stream therefore
+  advances the group itself, when the next batch is requested.
+- With ``read_topic``, there is no such signal that all writes are done. A new table therefore starts at the
+  same offsets as the tables that received the same Dataset before it.
 """
 
 from __future__ import annotations
@@ -66,17 +70,18 @@ class Target(Protocol[W]):
     """
 
     def positions(self, step: Step) -> Positions:
-        """Return the table's stored offsets for the pipeline of ``step``."""
+        """Return the offsets that the table has stored for the pipeline of a pending write, ``step``."""
 
     def write(self, ds: ray.data.Dataset) -> W:
         """Run a Dataset, and write its rows to files that readers cannot see yet."""
 
     def append(self, written: W, step: Step | None) -> None:
-        """Commit the files together with the step's end offsets, provided that the step starts at the table's
-        offsets.
+        """Commit the written files together with the offsets at which their rows end.
+
+        ``step`` holds the rows' offset ranges, which must start at the table's stored offsets.
 
         Raises:
-            StaleOffsets: The table's offsets differ from where the step starts.
+            StaleOffsets: The table's offsets differ from where the rows start.
         """
 
 
@@ -98,8 +103,9 @@ def write_table(ds: ray.data.Dataset, target: Target[Any], commit: Commit | None
 
 @contextlib.contextmanager
 def _restoring_sources(sources: Sequence[TopicDatasource]) -> Iterator[None]:
-    """Restore the sources' start offsets and decoded types on exit, because a write adapts them to its
-    table.
+    """Restore the sources' start offsets and column types when the ``with`` block ends.
+
+    A write changes both to suit its table, and the next write may go to a different table.
     """
     states = [dict(vars(each)) for each in sources]
     try:
@@ -186,7 +192,8 @@ class _Write:
                 # "latest" to a later offset.
                 self._commit_group(given.starts, offsets.starts)
             self._target.append(written, step)
-            # There were no rows, so the future table misses nothing if it starts after these offsets.
+            # The Dataset had no rows, so no table was created. A table that is created later can start after
+            # these offsets without missing anything.
             if written == Unmade(has_rows=False):
                 self._required_starts = dict(offsets)
         self._report_to_streams(offsets)
@@ -196,10 +203,11 @@ class _Write:
     # -- where to begin --------------------------------------------------------------------------------------
 
     def _origins(self) -> dict[TopicPartition, int]:
-        """Return the offsets at which a table with this name originally started, according to the group's
-        metadata.
+        """Return the offsets at which the first write to this table started, as recorded in the group's
+        offset metadata.
 
-        Partitions in which the Dataset was given an explicit, different start are omitted.
+        A partition is omitted if the user gave an explicit start that differs from the group's committed
+        offset.
         """
         return {
             name: each.tables[self._table].origin
@@ -209,11 +217,14 @@ class _Write:
         }
 
     def _starts_from_siblings(self) -> dict[TopicPartition, int]:
-        """Return the start offsets for a new table when other tables have just received the same Dataset.
+        """Return the start offsets for a new table, when the same Dataset has just been written to other
+        tables.
 
-        The new table starts where those tables started, because the program may have died between their
-        commits and this one. If the group has also written to further tables, the new table may be their
-        successor (as with one table per day), so it does not get the records that they have.
+        The new table starts where those sibling tables started, because the program may have died after their
+        commits but before this one.
+
+        The group may also have written to older tables that did not receive this Dataset, as with one table
+        per day. The new table may be their successor, so it starts after the records that they contain.
         """
         begins = {}
         for name, start in self._given.starts.items() if self._siblings else ():
@@ -224,10 +235,10 @@ class _Write:
         return {} if begins == self._given.starts else begins
 
     def _skip_removed_records(self) -> dict[Place, int]:
-        """Skip records that the table needs but the topic no longer has, provided that the user has reset the
-        group.
+        """Skip the records that the table needs next but the topic has already deleted.
 
-        Return the table's stored offset for each partition in which records were skipped.
+        This is allowed only after the user has reset the consumer group. Return the table's stored offset for
+        each partition in which records were skipped.
 
         Raises:
             OffsetOutOfRange: Records are missing, and the group was not reset to the earliest remaining
@@ -261,8 +272,10 @@ class _Write:
         return passed
 
     def _has_nothing_for_table(self) -> bool:
-        """Return whether the batch can be skipped: the table is at other offsets, and the batch has no
-        records that it lacks.
+        """Return whether the batch can be skipped for this table.
+
+        A batch can be skipped if it starts at different offsets than the table needs, and contains no record
+        that the table lacks.
         """
         given, begins = self._given, self._required_starts
         if all(given.starts.get(name) == at for name, at in begins.items()):
@@ -272,10 +285,11 @@ class _Write:
         )
 
     def _move(self) -> Offsets:
-        """Move the Dataset's start to the table's offsets if it was read for the group, and return the
-        offsets that it now reads.
+        """Move the Dataset's start to the table's stored offsets, and return the offsets that the Dataset now
+        reads.
 
-        Log a warning if the table contains records that the topic has since lost.
+        Only a Dataset that was read for the consumer group is moved. A warning is logged if the table
+        contains records that the topic has since lost.
         """
         offsets = self._given
         for source in self._movable:
@@ -351,7 +365,9 @@ class _Write:
         _try_commit_offsets(self._log, self._group, rows)
 
     def _step_of(self, offsets: Offsets) -> Step:
-        """Return the :class:`Step` that describes a write of these offsets."""
+        """Describe the offset ranges of one write as a :class:`Step`, which the table checks and stores when
+        it commits.
+        """
         return Step(
             self._group,
             {topic_id.hex(): name for name, topic_id in offsets.topic_ids.items()},

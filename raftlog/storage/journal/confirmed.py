@@ -27,13 +27,15 @@ class Confirmed(NamedTuple):
     """The journal (WAL) positions up to which a broker had written and synced data."""
 
     written: int
-    """No data above this position was confirmed. WRITES_UNTRUSTED means that written data may be lost, even
-    if reads still return it.
+    """The journal (WAL) position up to which writes may have been confirmed. The special value
+    WRITES_UNTRUSTED means that written data may be lost, even if reads still return it.
     """
     synced: int
     """All data below this position was synced."""
     is_end_dropped: bool = False
-    """True if an interrupted start may already have truncated the end of the synced data."""
+    """True if an earlier startup was interrupted, and may already have truncated synced data at the end of
+    the journal (WAL).
+    """
 
     def encode(self) -> bytes:
         return _NOTE.pack(self.written, self.synced)
@@ -43,8 +45,10 @@ WRITES_UNTRUSTED: Final = (1 << 64) - 1
 
 
 async def recall_confirmed(disk: Disk, manifest: Manifest) -> Confirmed | None:
-    """Return the journal (WAL) positions that the previous process in this directory confirmed, or None if
-    they are unknown. After a clean stop, they come from the manifest.
+    """Return the journal (WAL) positions that the previous broker process had written and synced, or None if
+    they are unknown.
+
+    After a clean stop, the positions come from the manifest.
     """
     note = await disk.recall(manifest.disk_id)
     if manifest.clean and manifest.journal_end:

@@ -23,7 +23,10 @@ from raftlog.storage.replica_log import ReplicaLog
 
 @dataclass(slots=True)
 class JournalFile:
-    """One journal (WAL) file, and the highest index for which each replica needs it."""
+    """One journal (WAL) file.
+
+    ``needed`` maps each replica id to the highest log index for which that replica still needs the file.
+    """
 
     sequence: int
     base: int
@@ -100,8 +103,9 @@ class JournalFiles:
     # -- what they are needed for ----------------------------------------------------------------------------
 
     def mark_needed(self, file: JournalFile, replica_id: int, first: int, last: int) -> None:
-        """Record that ``file`` now holds the replica's entries [first, last], so that earlier files are
-        needed only for entries below ``first``.
+        """Record that ``file`` now holds the replica's entries ``first`` to ``last``.
+
+        From now on, the replica needs earlier journal files only for its entries below ``first``.
         """
         for older in self._files:
             if older is not file and older.needed.get(replica_id, 0) >= first:

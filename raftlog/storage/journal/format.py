@@ -84,8 +84,9 @@ class RecordKind(IntEnum):
     replica's earlier journal records no longer apply.
     """
     ENTRY_REF_AGAIN = 7
-    """A copy of an ENTRY_REF whose entry was already synced when this record was written. If that entry is
-    invalid, the cause is damage and not a torn write, wherever this record is in the journal.
+    """Like ENTRY_REF, a reference to a large entry in a segment, but written after that entry was synced.
+
+    An invalid entry behind this reference is therefore always damage, and never a torn write.
     """
 
 

@@ -112,8 +112,8 @@ class Journal:
         self._unsynced = UnsyncedWrites()
         self._sync_timer: asyncio.TimerHandle | None = None
         self._sync_at = 0.0
-        """When the sync timer fires. It is stored here because uvloop's handle does not report the time of a
-        timer that is due immediately.
+        """The loop time at which the sync timer fires. It is stored separately because uvloop's timer handle
+        does not report the time if the timer is due immediately.
         """
         self._on_fault = on_fault
         self._on_durable = on_durable
@@ -186,8 +186,10 @@ class Journal:
             self._advance()
 
     def checkpoint_due(self, log: ReplicaLog) -> None:
-        """Schedule a checkpoint for a replica whose flushed index has advanced. It goes into the next synced
-        write, or is written immediately if that might allow old files to be removed.
+        """Schedule a checkpoint record for a replica that has flushed more entries to its segments.
+
+        The record normally waits for the next synced write. It is written immediately if that might allow old
+        journal files to be removed.
         """
         self._due_checkpoints[log.spec.replica_id] = log
         if len(self._files) > 1:
@@ -231,8 +233,9 @@ class Journal:
         self._copies.pop(replica_id, None)
 
     def copy_from_oldest_file(self) -> None:
-        """If there are too many journal files, copy the uncommitted entries that pin the oldest file to the
-        newest one.
+        """If there are too many journal files, make the oldest one removable.
+
+        The uncommitted entries for which that file is still needed are copied to the newest file.
         """
         if len(self._files) <= self._config.journal_files_max or self.failed is not None:
             return
@@ -380,7 +383,7 @@ class Journal:
             self._unsynced.clear()
         file = await self._retry(lambda: self._files.create(self._position))
         if self.failed is not None:
-            return  # The store failed in the meantime, so checkpoints would describe abandoned writes.
+            return  # The store has failed meanwhile. Checkpoints would now describe abandoned writes.
         self._write(file, header=encode_file_header(FileHeader(self._disk_id, file.sequence, file.base)))
 
     def _build(self, items: list[_PendingAppend], *, first: bool, now: float) -> JournalWrite:
@@ -440,7 +443,8 @@ class Journal:
         for log in write.resets:
             self._files.forget(log.spec.replica_id)
         for replica_id, first, last in write.entries:
-            # This must wait until now, because earlier files held the only copy of these entries.
+            # Release the earlier files only now that the write is complete. Until then, they held the only
+            # copy of these entries.
             if replica_id in self._logs or replica_id in self._unrecovered:
                 self._files.mark_needed(file, replica_id, first, last)
         for log, index in write.checkpoints:
@@ -501,8 +505,10 @@ class Journal:
     # -- writing ---------------------------------------------------------------------------------------------
 
     async def _write_in_steps(self, file: JournalFile, part: Write, write: JournalWrite, now: float) -> None:
-        """Perform a write that needs several steps: its large entries open a new segment, its sync must cover
-        earlier writes, or it did not fit on the device.
+        """Perform a journal write that needs several steps.
+
+        This is the case if a large entry opens a new segment, if the sync must also cover earlier writes, or
+        if the write did not fit on the device.
         """
         parts: list[Write] = []
 

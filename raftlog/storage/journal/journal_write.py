@@ -87,8 +87,8 @@ class JournalWrite:
                 self.term_or_vote_changes[replica_id] = log
             log.hard_state = state
             if entries and state.commit >= entries[0].index:
-                # Lower the commit index. If only this record survives a crash, it must not commit the old
-                # entries that were about to be replaced.
+                # Store a commit index below the first new entry. A crash may keep this record but lose the
+                # new entries, and any old entries that they replace must not then count as committed.
                 state = HardState(state.term, state.vote, entries[0].index - 1)
             self.add(encode_hard_state(self.position, replica_id, state))
         if not entries:
@@ -154,8 +154,10 @@ class JournalWrite:
                 self.add_frame(replica_id, entry.frame)
 
     def finish(self, synced: int) -> None:
-        """Finish a write that will be synced: repeat the new terms and votes, which no peer could restore,
-        and add the end mark.
+        """Finish a write that will be synced, by adding the end-of-write mark.
+
+        New terms and votes are written a second time before the mark, because no peer could restore them if
+        the first copy were damaged.
         """
         for replica_id, log in self.term_or_vote_changes.items():
             if not log.removed:

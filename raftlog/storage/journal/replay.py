@@ -163,8 +163,8 @@ class ReplicaReplay:
         for newest in runs[-1][:1]:
             at = newest.header.index - checkpoint.index - 1
             if at >= len(found) or found[at] is not newest:
-                # The newest records always belong to the log. The chain does not reach them, so some earlier
-                # entries are missing. Keep the entries that are left.
+                # The checksum chain does not reach the newest records, although those always belong to the
+                # log. Some earlier entries must therefore be missing. Keep the entries that are left.
                 del found[at:]
                 rest = {each.header.index: each for run in runs for each in run}
                 found += [rest[index] for index in sorted(rest) if index > checkpoint.index + len(found)]
@@ -205,10 +205,11 @@ class ReferencedFrames:
 
 
 async def replay_consistent(scan: JournalScan, source: ReferencedFrames) -> dict[int, ReplayedReplica]:
-    """Replay the journal, treating references to unwritten large entries as a torn write.
+    """Replay the journal, and detect a torn write of a large entry.
 
-    If a referenced entry never reached its segment, and its record is not known to have been synced, the
-    journal is truncated before that record and replayed again.
+    The journal holds only a reference to each large entry, whose bytes go to a segment. If those bytes are
+    missing and the reference is not known to have been synced, the write was torn. The journal is then
+    truncated before the reference, and replayed again.
     """
     while True:
         replicas = replay(scan)

@@ -117,15 +117,18 @@ class JournalScan:
 
     @property
     def is_doubtful(self) -> bool:
-        """True if records after the journal's valid ``end`` may have been confirmed, so that acknowledged
-        entries may be lost.
+        """True if the invalid end of the journal (WAL) may contain writes that were confirmed. Acknowledged
+        entries may then be lost.
         """
         return self.write_end > self.end and (self.confirmed is None or self.confirmed.synced > self.end)
 
     @property
     def dropped_end(self) -> int:
-        """The position up to which the journal had been synced, if its end is in doubt and will be dropped at
-        startup. The value is 0 if the end is not in doubt, or if that position is unknown.
+        """The last synced position of the journal (WAL), for a startup that is about to drop possibly
+        confirmed writes.
+
+        Startup drops the journal's invalid end even if :attr:`is_doubtful` says that it may have been
+        confirmed. The value is 0 in all other cases, and if the synced position is unknown.
         """
         return self.confirmed.synced if self.is_doubtful and self.confirmed is not None else 0
 

@@ -37,8 +37,8 @@ class SuspectReplicas:
     amnesiac: frozenset[int] = frozenset()
     """The ids of all replicas that may have lost acknowledged entries."""
     doubtful: frozenset[int] = frozenset()
-    """The subset that is only in doubt: these lost nothing unless the last journal (WAL) write was corrupted
-    after its sync.
+    """The subset for which a loss is only suspected. These lost entries only if the last journal (WAL) write
+    was corrupted after it had been synced.
     """
 
     def without(self, replica_id: int) -> SuspectReplicas:
@@ -47,8 +47,10 @@ class SuspectReplicas:
 
 
 def known_losses(manifest: Manifest, directory: RecoveredDirectory, boot_id: str) -> SuspectReplicas:
-    """Return the possible losses that the manifest and journal reveal, without asking the kernel about failed
-    write-backs.
+    """Return the replicas that may have lost acknowledged entries, judging only by the manifest and the
+    journal (WAL).
+
+    The kernel is not asked about failed write-backs.
     """
     is_whole = manifest.clean or (directory.is_whole and not manifest.rebooted(boot_id))
     lost = set() if is_whole else manifest.deferred_sync_replicas
@@ -81,8 +83,9 @@ async def find_losses(disk: Disk, manifest: Manifest, directory: RecoveredDirect
 
 
 async def _has_lost_writes(disk: Disk, scan: JournalScan, replicas: Iterable[RecoveredReplica]) -> bool:
-    """Return whether the device lost any of these replicas' writes that were unsynced when the previous
-    process ended. The kernel reports such a loss to the next process that syncs the file.
+    """Return whether the device lost any unsynced writes that the previous process made for these replicas.
+
+    The kernel reports such a loss to the next process that syncs the file.
     """
     paths = [file.path for file in scan.files[-1:]]
     for replica in replicas:

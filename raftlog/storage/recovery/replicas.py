@@ -89,8 +89,8 @@ class RecoveredDirectory:
     lost: list[ReplicaSpec]
     """The replicas for which the journal (WAL) holds nothing, so that their term and vote are lost."""
     is_whole: bool
-    """True if the journal (WAL) is known to contain everything that was confirmed, provided that the machine
-    has not rebooted.
+    """True if the journal (WAL) is known to contain every confirmed write. This guarantee holds only if the
+    machine has not rebooted.
     """
 
 
@@ -148,8 +148,9 @@ async def recover_directory(
 
 
 def _salvage_hard_states(scan: JournalScan, replayed: dict[int, ReplayedReplica]) -> None:
-    """Keep the terms and votes found in the in-doubt end of the journal, because they may have been sent to
-    peers.
+    """Keep the terms and votes from the invalid end of the journal (WAL), which is about to be dropped.
+
+    That end may have been confirmed, so peers may already have received them.
     """
     for replica_id, salvaged in scan.hard_states_after_end():
         replica = replayed.get(replica_id)
@@ -290,11 +291,13 @@ async def _load_snapshots(disk: Disk, spec: ReplicaSpec, first_index: int, flush
 def _consistent_hard_state(
     state: HardState, flushed: Checkpoint, last_index: int, tail: list[Entry]
 ) -> HardState:
-    """Return the hard state, adjusted to match the entries that were found.
+    """Return the Raft hard state, adjusted to match the entries that recovery found.
 
-    The commit index may point beyond those entries, because it is never synced for its own sake. After a torn
-    write, entries may have a newer term than the last HARD_STATE record. The replica has not voted in that
-    term, because nothing was sent.
+    The stored commit index may point beyond those entries, because it is not synced on its own. It is then
+    lowered.
+
+    After a torn write, entries may have a newer term than the last HARD_STATE record. The term is then raised
+    and the vote is cleared. This is safe, because the replica never sent a vote in that term.
     """
     term, vote = state.term, state.vote
     newest = max(flushed.term, tail[-1].term if tail else 0)

@@ -98,8 +98,9 @@ async def _copy_unrecovered_frames(
 
 
 async def truncate_unsynced(disk: Disk, replica: RecoveredReplica) -> None:
-    """Truncate the newest segment after its last synced entry, unless the journal refers to later entries in
-    it.
+    """Truncate the newest segment after its last synced entry.
+
+    The segment is left unchanged if it holds later, large entries that the journal (WAL) refers to.
     """
     segment = replica.segments[-1]
     if replica.locations or segment.is_full or not await disk.exists(segment.path):

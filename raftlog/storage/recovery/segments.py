@@ -122,9 +122,9 @@ async def _first_segment(disk: Disk, config: StorageConfig, spec: ReplicaSpec, b
 def _is_unreferenced(name: str, first_index: int, flushed_index: int) -> bool:
     """Return whether a file that is not one of the log's segments is a leftover.
 
-    Snapshots above the flushed index count as leftovers. Such a snapshot may come from a leader whose
-    timeline was lost, and once the log had grown past it, recovery would mistake it for this log's. The log's
-    own snapshots are simply taken again.
+    Snapshots above the flushed index count as leftovers. Such a snapshot may come from a leader whose log was
+    later lost. If it were kept until this log had grown past its index, recovery would mistake it for one of
+    this log's snapshots. A snapshot that really belonged to this log is simply taken again.
     """
     snapshot = parse_snapshot_name(name)
     return snapshot is None or not first_index - 1 <= snapshot <= flushed_index

@@ -159,11 +159,10 @@ class DamageRegistry:
     # -- repair ----------------------------------------------------------------------------------------------
 
     async def next_damage(self, replica_id: int) -> DamagedData | None:
-        """Find the replica's next remaining damage.
+        """Return the next damage to repair in a replica, or None if no damage is left and the replica is
+        running.
 
-        Returns:
-            A BrokenLog or BrokenSnapshot to repair next, or another DamagedData if the damage cannot be
-            repaired. The result is None if no damage is left, in which case the replica is running.
+        A BrokenLog or BrokenSnapshot can be repaired from peers. Any other DamagedData cannot be repaired.
         """
         damaged = self.unrecovered.get(replica_id)
         if damaged is not None:

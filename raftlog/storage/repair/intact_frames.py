@@ -79,13 +79,16 @@ async def find_first_damage(disk: Disk, segment: Segment) -> BrokenLog | None:
 
 
 async def find_anchors(disk: Disk, broken: BrokenLog) -> frozenset[Anchor]:
-    """Return the *anchors* for a repair: the entries after the damage whose CRCs this disk knows.
+    """Return the *anchors* for a repair: the entries after the damage whose CRCs this disk still knows.
 
-    These are the entries that ``broken`` names, the entry before the next valid frame in the file, and the
-    entries before the following segments. The next valid frame may belong to another log if a write was
-    misdirected, so the start of the run of frames that leads to a known entry is included too.
+    A repair is proved correct when the entries from a peer lead to an anchor. The anchors are:
 
-    A few of the following segments are enough, because a repair stops at the first anchor that it reaches.
+    - The entries that ``broken`` names.
+    - The entry before the next valid frame (encoded entry) in the file.
+    - The entry before each of the next few segments. A few are enough, because a repair stops at the first
+      anchor that it reaches.
+    - The start of the run of frames that leads to a known entry. This is needed because, after a misdirected
+      write, the next valid frame may belong to another log.
     """
     segment = broken.segment
     needed = segment.last_index + 1 if segment.header_written else segment.last_index

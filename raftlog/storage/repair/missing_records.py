@@ -139,8 +139,10 @@ async def skip_lost_entries(
 
 
 async def _find_end(disk: Disk, segment: Segment, checkpoint: Checkpoint) -> _SegmentEnd:
-    """Find the segment's last entry. It is the one before the next flushed segment, or else the checkpoint's
-    entry.
+    """Determine the last entry of a damaged segment.
+
+    The entry is described in the header of the next flushed segment. If there is no such segment, it is the
+    entry of the journal's checkpoint.
     """
     replica_id = segment.spec.replica_id
     names = [name for name in map(parse_segment_name, await disk.list(replica_folder(replica_id))) if name]

@@ -63,7 +63,9 @@ class SegmentSummary(msgspec.Struct, frozen=True, array_like=True):
     """True if a SEGMENT_END entry ended the segment before it reached ``segment_bytes``."""
     first_batch_ms: int = 0
     last_batch_ms: int = 0
-    """The leader times of the first and last batch. The first release did not write them."""
+    """The timestamps that the leader gave to the segment's first and last batch. raftlog's first release did
+    not write them.
+    """
 
 
 class SparseIndex:

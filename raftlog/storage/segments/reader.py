@@ -80,8 +80,10 @@ class SegmentReader:
     async def _frames(
         self, segment: Segment, index: SparseIndex, slot: int, bytes_max: int
     ) -> tuple[Buffer, list[_Frame], DamagedData | None]:
-        """Read from the indexed block ``slot`` on. Return the bytes, the valid entries in them, and any
-        damage that follows those.
+        """Read the segment, starting at the block of entries that item ``slot`` of the sparse index points
+        to.
+
+        Return (the bytes, the valid entries in them, any damage that follows those entries).
         """
         start, size = _range(segment, index, slot, bytes_max)
         data = await self._read(segment, start, size)
@@ -245,8 +247,10 @@ class SegmentReader:
 def _select_frames(
     data: Buffer, frames: list[_Frame], offset: int, limit_index: int, damage: DamagedData | None
 ) -> list[memoryview]:
-    """Return the encoded entries from the batch that contains ``offset`` up to ``limit_index`` or the damage.
-    Raise ``damage`` if it comes before that batch.
+    """Return the encoded entries, starting with the batch that contains ``offset``.
+
+    The result ends at ``limit_index`` or at the first damaged entry. If the damage comes before the requested
+    batch, ``damage`` is raised.
     """
     begin, end = -1, 0
     for at, after, kind, found in frames:
@@ -274,8 +278,10 @@ def _close(segment: Segment) -> None:
 
 
 def _range(segment: Segment, index: SparseIndex, slot: int, bytes_max: int) -> tuple[int, int]:
-    """Return (position, size) of whole indexed blocks from ``slot`` on, covering at least ``bytes_max`` bytes
-    or the rest of the segment.
+    """Return the (position, size) of the file range to read, starting at item ``slot`` of the sparse index.
+
+    The range consists of whole indexed blocks. It covers at least ``bytes_max`` bytes, or else the rest of
+    the segment.
     """
     start = index.positions[slot]
     after = index.slot_after(slot, start + bytes_max)

@@ -209,7 +209,9 @@ class Segment:
         self.last_crc = prev_crc
         self.last_leader_time_ms = 0
         self.first_batch_ms = self.last_batch_ms = 0
-        """The leader times of the first and last batch, or 0 if the segment has no batch."""
+        """The timestamps that the leader gave to the first and last batch, or 0 if the segment has no
+        batch.
+        """
         self.end_position = SEGMENT_HEADER_BYTES
         self.end_offset = base_offset
         self.max_timestamp = NO_TIMESTAMP

@@ -182,8 +182,10 @@ async def copy_to_memory(
 
 
 def must_be_read(part: Volume | SealedSegment, finished: Runs) -> bool:
-    """Return whether :func:`compact` with ``keep_all_versions`` has to read this input. It skips inputs that
-    are lost or hold only finished tasks.
+    """Return whether :func:`compact` has to read this segment or volume file when it runs with
+    ``keep_all_versions``.
+
+    An input need not be read if its records are lost, or if it holds only finished tasks.
     """
     if isinstance(part, Volume) and part.is_lost:
         return False
@@ -255,8 +257,8 @@ class _Compaction:
         self._has_finished_tasks: set[Volume | SealedSegment] = set()
         """The inputs that contain finished tasks to remove."""
         self._last_ms = 0
-        """The leader time of the last batch read in the copy pass. It is tracked only when finished tasks are
-        removed.
+        """The leader's timestamp for the last batch that the copy pass has read. It is tracked only when
+        finished tasks are removed.
         """
         self._kept = BitSet()
         self._tombstones = BitSet()
@@ -269,8 +271,8 @@ class _Compaction:
         self._removed: _Batch | None = None
         """The most recently read batch if it was removed entirely, and None otherwise."""
         self._pinned_bytes = 0
-        """The number of bytes read since pending output was last written or copied. That much input may still
-        be pinned in memory.
+        """The number of input bytes that the pending output may still keep in memory. The count is reset when
+        that output is written or copied.
         """
 
     async def run(self) -> _Result:

@@ -46,8 +46,8 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
     last_crc: int
     start_position: int = SEGMENT_HEADER_BYTES
     lost_ms: int | None = None
-    """If this part's entries are lost, an upper bound on their leader time. The value is None if the entries
-    exist.
+    """For a part of a segment whose entries are lost, an upper bound on the leader's timestamps in those
+    entries. The value is None if the entries still exist.
     """
     lost_end: int = 0
     """The offset after the lost records."""
@@ -167,9 +167,10 @@ async def read_segment(
 
 
 def _next_read_size(data: bytes, at: int, read_bytes: int) -> int:
-    """Return the size of the next read: a whole number of entries, assuming that all are as long as the one
-    at ``at``, plus the header of the following one. This avoids partly read entries, which would have to be
-    read again.
+    """Return how many bytes to read next, so that the read is likely to end at an entry boundary.
+
+    A partly read entry would have to be read again. The size assumes that all entries are as long as the one
+    at ``at``, and includes the header of the entry that follows them.
     """
     length = frame_length(data, at) if len(data) - at >= FRAME_HEADER_BYTES else 0
     if not FRAME_HEADER_BYTES <= length <= FRAME_BYTES_MAX:

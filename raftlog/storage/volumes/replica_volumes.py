@@ -97,7 +97,10 @@ class ReplicaVolumes:
         return self._config.volume_bytes
 
     def count_empty_offsets(self, end: int) -> int:
-        """Return how many offsets have no record in the volume files that end at or below ``end``."""
+        """Count the offsets that have no record, for example because compaction removed it.
+
+        Only the volume files that end at or below offset ``end`` are counted.
+        """
         return sum(
             volume.end_offset - volume.base_offset - volume.record_count
             for volume in self.listed
@@ -162,8 +165,10 @@ class ReplicaVolumes:
         return None
 
     def next_volume(self, offset: int) -> Volume | None:
-        """Return the volume file that a reader at this offset will need next. Return None if there is none,
-        or if the reader is not yet halfway through the current one.
+        """Return the volume file to prefetch for a reader at this offset, or None if there is nothing to
+        prefetch yet.
+
+        The next volume is returned once the reader is more than halfway through the current one.
         """
         number = self._number_at(offset)
         if number + 1 >= len(self.listed):

@@ -117,16 +117,20 @@ class VolumeIndex:
         return bisect_left(self.positions, position, slot + 1)
 
     def extent(self, slot: int, bytes_max: int) -> tuple[int, int]:
-        """Return (position, size) of whole indexed blocks from ``slot`` on, covering at least ``bytes_max``
-        bytes or the rest of the entries.
+        """Return the (position, size) of the file range to read, starting at item ``slot`` of the sparse
+        index.
+
+        The range consists of whole indexed blocks. It covers at least ``bytes_max`` bytes, or else the rest
+        of the entries.
         """
         start = self.positions[slot]
         after = self.slot_after(slot, start + bytes_max)
         return start, (self.positions[after] if after < len(self.positions) else self.end) - start
 
     def valid_bytes(self, slot: int, size: int, data: Buffer) -> int:
-        """Return the length of the prefix of ``data`` that consists of valid indexed blocks. ``data`` is the
-        result of reading ``size`` bytes from the start of block ``slot``.
+        """Return how many leading bytes of ``data`` pass their checksums, counting only whole indexed blocks.
+
+        ``data`` is the result of reading ``size`` bytes from the start of block number ``slot``.
         """
         view = memoryview(data)
         start = self.positions[slot]
