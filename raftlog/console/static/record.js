@@ -128,7 +128,7 @@ function sendButtons(page, row, shown) {
 function batchOf(batch) {
   const records = batch.records === 1 ? "1 record" : `${count(batch.records)} records`;
   if (batch.compression === "none") return `${records} in ${bytes(batch.size)}, not compressed`;
-  return `${records} in ${bytes(batch.size)}, compressed with ${batch.compression} from ${bytes(batch.plain_size)}`;
+  return `${records} in ${bytes(batch.size)}, ${batch.compression} from ${bytes(batch.plain_size)}`;
 }
 
 /** Renders a key or value with JSON, text and hex views. `page` may provide `marked` and `save`, or be empty. */

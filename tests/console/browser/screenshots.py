@@ -94,7 +94,7 @@ def traffic(log: Log) -> Iterator[None]:
                     sent += 1
 
     def read(group: str, behind: int) -> None:
-        with log.consumer("orders", group=group) as consumer:
+        with log.consumer("orders", group=group, session_timeout_ms=600_000) as consumer:
             while not is_over.is_set():
                 consumer.poll(0.5, 50_000)
                 places = {place: consumer.position(place) for place in consumer.assignment()}
@@ -172,7 +172,7 @@ def shoot_all(pages: Pages, console: Console, log: Log) -> None:
     """Take a screenshot of each page."""
     pages.open(console, "/", "/s in")
     pages.until(lambda: "writes" in pages.text(".table"))
-    pages.until(lambda: int(pages.text(".now").split("/")[0]) > PER_SECOND * 0.9)
+    pages.until(lambda: int(pages.text(".now").split("/")[0].replace(",", "")) > PER_SECOND * 0.9)
     shoot(pages, "console-overview")
     pages.open(console, "/topics", "search-index")
     shoot(pages, "console-topics")

@@ -274,7 +274,7 @@ def test_a_record_shows_its_json_and_large_numbers_as_they_are(pages: Pages, con
     pages.wait_for('sku: "A-7"', ".tree")
     pages.find(".choice button", "Bytes").click()
     pages.wait_for("7b 22 6f 72 64 65 72", ".value")
-    assert "compressed with lz4 from" in pages.text(".detail")
+    assert "lz4 from" in pages.text(".detail")
 
 
 def run(cluster: LocalCluster, command: str) -> list[dict[str, Any]]:

@@ -31,7 +31,7 @@ export function open(view) {
   const why = (letter) => h("span", { class: "line bad", title: letter.reason }, letter.reason ?? "no reason given");
   const small = (verb, open, { id }) => button(`${verb}…`, open(id), { class: "small", "aria-label": `${verb} dead letter ${id}` });
   const columns = [
-    { label: "Dead letter", cell: (letter) => [button(letter.id, () => show(letter.id), { class: "link id" }), h("div", { class: "narrow" }, why(letter), preview(letter.value))] },
+    { label: "Id", cell: (letter) => [button(letter.id, () => show(letter.id), { class: "link id" }), h("div", { class: "narrow" }, why(letter), preview(letter.value))] },
     { label: "Failure reason", wide: true, cell: why },
     { label: "Value", wide: true, cell: (letter) => preview(letter.value) },
     { label: "Attempts", right: true, wide: true, cell: (letter) => (letter.attempts === null ? "–" : count(letter.attempts)) },
