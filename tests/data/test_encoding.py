@@ -129,9 +129,14 @@ def test_large_values_make_several_batches() -> None:
 @pytest.mark.parametrize(
     ("table", "settings", "error", "text"),
     [
-        ({"v": [1]}, {}, InvalidRecord, "column 'v': a record's value is bytes, and this column holds int64"),
-        ({"v": [b""], "k": [1]}, {"key": "k"}, InvalidRecord, "column 'k': a record's key is bytes"),
-        ({"v": [b""], "h": [b"x"]}, {"headers": "h"}, InvalidRecord, "column 'h' holds binary, and headers"),
+        (
+            {"v": [1]},
+            {},
+            InvalidRecord,
+            "column 'v': a record's value must be bytes, but this column holds int64",
+        ),
+        ({"v": [b""], "k": [1]}, {"key": "k"}, InvalidRecord, "column 'k': a record's key must be bytes"),
+        ({"v": [b""], "h": [b"x"]}, {"headers": "h"}, InvalidRecord, "column 'h' holds binary, but headers"),
         ({"v": [b""], "t": ["now"]}, {"timestamp": "t"}, InvalidRecord, "column 't' holds string"),
         ({"v": [b""]}, {"headers": "h"}, ConfigError, "headers='h' is not a column; the columns are v"),
         ({"v": [b""]}, {"timestamp": "t"}, ConfigError, "timestamp='t' is not a column; the columns are v"),

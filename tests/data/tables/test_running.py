@@ -1,4 +1,4 @@
-"""What tasks write of Ray's blocks."""
+"""Tests how write tasks convert Ray's blocks."""
 
 from __future__ import annotations
 
@@ -24,5 +24,5 @@ def test_lists_that_were_numpys_are_lists() -> None:
 
 def test_objects_are_refused() -> None:
     block = BlockAccessor.batch_to_arrow_block({"it": np.array([{1, 2}, object], object)})
-    with pytest.raises(InvalidRecord, match="column 'it' holds"):
+    with pytest.raises(InvalidRecord, match="column 'it' has type .*, which cannot be encoded"):
         list(tables_of([block]))
