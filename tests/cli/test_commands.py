@@ -60,7 +60,7 @@ def test_records_are_deleted(run: Run, topic: str) -> None:
     for wrong in (["--before", "2"], ["--before", "soon"], ["--before", "latest", "--partition", "1"]):
         assert "--before" in run("topics", "delete-records", topic, "--yes", *wrong).stderr
     beyond = run("topics", "delete-records", topic, "--yes", "--before", "4", "--partition", "1")
-    assert "up to offset 3" in beyond.stderr
+    assert "end at offset 3" in beyond.stderr
     ok(run("topics", "delete-records", topic, "--before", "2", "--partition", "1", input="y\n"))
     assert ok(run("consume", topic)).split() == ["c"]
     ok(run("topics", "delete-records", topic, "--before", "1d", "--yes"))

@@ -117,7 +117,7 @@ def test_arguments_take_units(run, cluster):
     ).stdout
     assert "producer_byte_rate 10MB" in shown
     assert "consumer_byte_rate 1GiB" in shown
-    with pytest.raises(ConfigError, match="retention_ms='1s'"):
+    with pytest.raises(ConfigError, match=r"retention_ms must be .*, got '1s'"):
         log.run("short", retention_ms="1s")
     with log.run("long", retention_ms="2d") as kept:
         kept.step("one", int)
@@ -127,4 +127,6 @@ def test_arguments_take_units(run, cluster):
 
 
 def test_help_shows_no_value_for_a_flag(run):
-    assert "bool" not in (run("consume", "--help").stdout + run("topics", "list", "--help").stdout).lower()
+    lines = (run("consume", "--help").stdout + run("topics", "list", "--help").stdout).lower().splitlines()
+    # Typer adds --help itself, and has no public way to hide the type of that flag.
+    assert [line for line in lines if "bool" in line and "--help" not in line] == []

@@ -101,7 +101,7 @@ def test_each_setting_has_a_flag_and_the_defaults_are_those_of_the_method() -> N
         ("no_jobs.videos:render", "cannot find module 'no_jobs.videos' in"),
         ("needy:render", "cannot be imported: ModuleNotFoundError(\"No module named 'not_installed'\")"),
         ("os:rendr", "os.py does not define 'rendr'"),
-        ("os:sep", "cannot be called"),
+        ("os:sep", "must be callable"),
         ("os:getpid", "must take one argument"),
         ("os:fspath --order random", "order"),
         ("os:fspath --serde yaml", "for jobs/videos.py, got 'yaml'"),

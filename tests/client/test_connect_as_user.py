@@ -77,8 +77,8 @@ def test_nothing_shows_the_password(cluster: LocalCluster, caplog: pytest.LogCap
 
 def test_invalid_login_arguments_are_rejected(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     for message, arguments in {
-        "no user": {},
-        "no password": {"user": "ann"},
+        "the user is missing": {},
+        "the password is missing": {"user": "ann"},
         "a token already names its user": {"user": "ann", "token": "x"},
         "needs Ray": {"user": "ann", "password": "x", "transport": "actor"},
         "cannot be read": {"user": "ann", "password": "x", "ca_file": "/no/such/file"},

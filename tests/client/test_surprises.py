@@ -138,8 +138,8 @@ WRONG: list[tuple[Any, str]] = [
     (lambda log, consumer: log.allow("ann", "read", "topic", 7), "7"),
     (lambda log, consumer: log.allow("ann", 7, "topic", TOPIC), "7"),
     (lambda log, consumer: log.allow("ann", "read", "topic", TOPIC, host=7), "7"),
-    (lambda log, consumer: log.process(TOPIC, None, "g", 7), "fn=7"),
-    (lambda log, consumer: log.process(TOPIC, None, 7, print), "group=7"),
+    (lambda log, consumer: log.process(TOPIC, None, "g", 7), "fn must be callable, got 7"),
+    (lambda log, consumer: log.process(TOPIC, None, 7, print), "group must be a non-empty string, got 7"),
     (lambda log, consumer: log.remove_acls(7), "describe_security().acls"),
 ]
 

@@ -112,16 +112,16 @@ class Kept(QueueWorld):
         """The sizes of the volumes that the leader makes from now on. ``before`` is awaited each time."""
         sizes: list[int] = []
         volumes = self.head.log.volumes
-        thin = volumes.thin
+        compact_queue = volumes.compact_queue
 
         async def counted(*arguments: Any, **options: Any) -> Any:
             if before is not None:
                 await before()
-            made = await thin(*arguments, **options)
+            made = await compact_queue(*arguments, **options)
             sizes.append(sum(each.length for each in made))
             return made
 
-        volumes.thin = counted
+        volumes.compact_queue = counted
         return sizes
 
     def counted_records(self) -> int:
