@@ -1,38 +1,41 @@
-"""Deterministic simulation tests: whole raftlog clusters in virtual time, with injected faults.
+"""Deterministic simulation tests, which run whole raftlog clusters in virtual time and inject faults.
 
-``python -m simulator --help`` runs them; docs/contributing/TESTING.md says what a run does and how to repeat
-one that has failed. Each module's docstring says what its part is for. Begin with ``workload`` (one run) and
-``swarm`` (what a seed draws). Then read
+Run ``python -m simulator --help`` for the options. docs/contributing/TESTING.md explains what a run does and
+how to reproduce a failed one. To learn the code, start with ``workloads.workload``, which performs one run,
+and ``swarm``, which derives a run's configuration from its seed.
 
-- ``loop``, ``network`` with ``transport``, and ``disk`` with ``page_cache``: the simulated world, in which
-  ``sim_cluster`` runs brokers;
-- ``nemesis`` with ``leaders``, ``disks`` and ``clocks``: the faults, and how many of them
-  the log has to survive at once (``damage_map`` for damaged files);
-- ``invariants``, ``ownership``, ``transaction_ends`` and ``expiry``: what has to hold after every event, as
-  ``observed_state`` knows it;
-- ``history`` and ``checker``: what clients did and were told, and what must not be in that;
-- ``pipeline``, ``offset_committers``, ``compacted_topic``, ``queue_workers`` and ``kafka``: further
-  clients;
-- ``last_voters``, ``late_duplicates``, ``restricted_client`` and ``reassignments``: further trouble;
-- ``bucket``, ``archive`` and ``next_cluster``: archives, and the clusters that go on from them;
-  ``total_loss`` and ``whole_cuts``: clusters that are lost at once;
-- ``life``: clusters that are scaled, stopped, started, restored and upgraded, one step after another;
-- ``catalogue`` and ``planting``: bugs that are planted, and the seeds that find them.
+The subpackages are:
 
-To add
+- ``environment``: the simulated event loop, network, disks and object store. Its module ``sim_cluster`` runs
+  production brokers on top of them.
+- ``faults``: the injected faults. ``nemesis`` chooses them, and limits them to what the log must survive.
+  ``total_loss`` destroys all brokers and disks at once and restores the cluster from its archive.
+- ``workloads``: programs that use raftlog's own clients (producers, consumers, groups, transactions,
+  compacted topics and queues), each with its final checks.
+- ``kafka``: simulated Kafka clients, which share topics with raftlog's own clients.
+- ``checks``: the rules that judge a run. ``invariants`` checks the brokers after every event, and ``checker``
+  looks for anomalies in the history of client operations.
+- ``life``: lifecycle runs, which scale, stop, start, restore and upgrade a cluster, one step after another.
+- ``planted``: bugs that are planted on purpose (mutation testing), and the seeds that find them.
 
-- **a fault**: write a method of ``Nemesis``, ``LeaderFaults`` or ``DiskFaults``. Register it by name in
-  ``_faults`` or ``faults`` if it affects one broker, else in ``_possible``, and give it a weight in
-  ``swarm``. If it makes a broker unavailable, its name also belongs into ``_ONE_UNAVAILABLE``. Use
-  ``self.random`` only. If it loses data for good, it calls ``mark_lost``; if the damage can be repaired, it
-  asks ``DamageMap.may_damage`` first.
-- **a step of administration**: see ``life``.
-- **an invariant**: write a check in ``InvariantChecker`` that raises ``Violation("name: …")``. Then plant a
+At the top level, ``simulate`` implements the command, ``workers`` provides its worker processes, and ``run``
+runs one seed and shrinks a failure.
+
+To extend the simulator:
+
+- **Add a fault** as a method of ``Nemesis``, ``LeaderFaults`` or ``DiskFaults``. Register it by name in
+  ``_faults`` or ``faults`` if it affects one broker, and in ``_possible`` otherwise. Give it a weight in
+  ``swarm``. If it makes a broker unavailable, also add its name to ``_ONE_UNAVAILABLE``. Take all randomness
+  from ``self.random``. A fault that loses data permanently must call ``mark_lost``. A fault that causes
+  repairable damage must first check ``DamageMap.may_damage``.
+- **Add an administrative step** as described in ``life``.
+- **Add an invariant** as a check in ``InvariantChecker`` that raises ``Violation("name: …")``. Then plant a
   bug that only this check finds.
-- **a planted bug**: write a ``Mutation``, which is a piece of source and its replacement, into one of the
-  ``catalogue`` modules. A rare bug also names the faults and settings that reveal it. It is an error if the
-  piece is not in the source any more, or if the seed that finds the bug fails without it, too.
-  ``python -m simulator --mutations --only NAME --keep`` looks for that seed and keeps it.
-- **a regression test**: write it into ``tests/simulation/test_regressions.py``, with a ``Profile`` that has
-  only the faults that it needs.
+- **Add a planted bug** as a ``Mutation`` (a fragment of source code and its replacement) in
+  ``planted.catalogue`` or one of the ``planted.bugs_*`` modules. For a rare bug, also list the faults and
+  settings that reveal it. It is an error if the fragment is no longer in the source, or if the seed that
+  finds the bug also fails without it. ``python -m simulator --mutations --only NAME --keep`` searches for
+  such a seed and saves it.
+- **Add a regression test** to ``tests/simulation/test_regressions.py``, with a ``Profile`` that contains only
+  the faults needed to reproduce the bug.
 """

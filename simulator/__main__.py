@@ -1,4 +1,4 @@
-"""``python -m simulator``."""
+"""The entry point of ``python -m simulator``."""
 
 import logging
 import os

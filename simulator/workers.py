@@ -1,4 +1,4 @@
-"""The processes that run seeds."""
+"""The worker processes that run seeds."""
 
 from __future__ import annotations
 

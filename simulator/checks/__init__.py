@@ -1,1 +1,3 @@
-"""Judges a run: ``invariants`` watches every event, and ``checker`` examines what the clients saw."""
+"""The checks that judge a run: ``invariants`` runs after every event, and ``checker`` examines what the
+clients observed.
+"""

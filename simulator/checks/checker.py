@@ -19,23 +19,23 @@ precommitted read     a transaction polled a value that it sent itself
 garbage read          a value was read that was never sent to this partition
 poll skip             a gap in what one consumer polled
 non-monotonic poll    a step back in what one consumer polled
-stale end             a client that asked for the end offset got one that is not above a record which was
-                      acknowledged or committed before
-send skip             an offset between two values of one producer holds nothing
-non-monotonic send    a producer's values are in another order than it sent them
+stale end             a client received an end offset that does not cover a record which had already been
+                      acknowledged or committed
+send skip             an offset between two values of one producer has no record
+non-monotonic send    a producer's values are not in the order in which it sent them
 write cycle           (G0) transactions overwrote one another in a cycle
 information cycle     (G1c) the same with reads: each saw or followed the next one's writes
 consume count         exactly-once work processed a value twice or never, or the group's offsets do not match
                       it; an at-most-once group processed one twice; an at-least-once group never did
 ===================== ==================================================================================
 
-Allowed are: send skips over values of other producers, because producers interleave; poll skips over a
-rebalance, where the reader gets a new name and continues at the group's offset; and missing records below a
-committed log start, at which a poll may continue. The longest time from an acknowledgement to its visibility
-is reported, not judged.
+Three things are allowed: send skips over the values of other producers, because producers interleave; poll
+skips across a rebalance, where the reader gets a new name and resumes at the group's offset; and missing
+records below a committed log start offset, where a poll may resume. The longest delay between a record's
+acknowledgement and its visibility is reported but not checked.
 
-Transactions of several producers may interleave within a partition. Write cycles are then no anomaly:
-``writes_interleave`` leaves out the edges between writes.
+Transactions of several producers may interleave within a partition. Write cycles are then not an anomaly, so
+``writes_interleave`` omits the edges between writes.
 """
 
 from __future__ import annotations

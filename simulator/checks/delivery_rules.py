@@ -1,7 +1,8 @@
 """The checker's rules for groups that commit offsets without transactions.
 
-*At least once*: some member has processed everything below the group's offset, because members commit what
-they have processed. *At most once*: nothing was processed twice, because members commit before they process.
+*At least once*: every record below the group's committed offset was processed by some member, because members
+commit after processing. *At most once*: no record was processed twice, because members commit before
+processing.
 """
 
 from __future__ import annotations

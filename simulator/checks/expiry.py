@@ -1,9 +1,9 @@
-"""Nothing expires before its time: an invariant by the simulation's own time, which no broker can read.
+"""Checks that nothing expires early, measured by the simulation's true time, which brokers cannot read.
 
-Brokers' clocks jump, drift and are set right, whole clusters rest, and leaders change meanwhile. Whatever a
-leader removes because it is old must be that old all the same: records, idle producers, groups and their
-offsets, transactional ids, the tombstones of compacted topics, and what compaction leaves alone for a while.
-Time in which no broker runs makes nothing older.
+The brokers' clocks jump, drift and are corrected, whole clusters stay down for a while, and leaders change.
+Even so, anything that a leader removes because of its age must really be that old. This applies to records,
+idle producers, groups and their offsets, transactional ids, tombstones in compacted topics, and recent
+records that compaction must not remove yet. Time during which no broker runs does not count towards an age.
 """
 
 from __future__ import annotations

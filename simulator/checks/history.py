@@ -1,7 +1,7 @@
-"""The history of a run: what clients did and what they were told. The checker judges it.
+"""The history of a run: the clients' operations and their results, which the checker examines.
 
-Every value is sent once, so a value identifies its send. A *place* is a partition of a topic, such as
-``"work/0"``. Times are seconds of the simulated loop.
+Every value is sent only once, so a value identifies its send. A *place* is a partition of a topic, such as
+``"work/0"``. Times are in seconds of the simulated event loop.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ durable before acknowledged a replica acknowledges only what its disk has synced
                             committed only when the disks of a majority have
 commit rule                 a leader counts replicas only for entries of its own term (Raft, figure 8)
 durability                  a restarted replica still has everything that was synced
-amnesia                     a replica that lost entries that it had acknowledged knows that it may have
+amnesia                     a replica that lost acknowledged entries knows that it may have lost some
 high watermark              commit and applied index never decrease while a replica runs; a new leader
                             serves only once it holds everything that was ever served
 joint overlap               every quorum of a configuration meets every quorum of the next one in the
@@ -27,18 +27,18 @@ joint overlap               every quorum of a configuration meets every quorum o
                             section 4.3)
 retention                   the log start moves only as far as the topic's settings allow or a client
                             has asked for, and no replica drops a record above it
-held before dropped         whatever a replica has dropped of the records above the log start is in its
-                            volumes, and these are on its disk or in the archive, for as long as they are
-                            needed
+held before dropped         every record above the log start that a replica has dropped from its log is in
+                            one of its volume files, which stay on its disk or in the archive for as long
+                            as they are needed
 expiry                      what is removed for its age is that old by the simulation's own time, without
                             the time in which no broker ran
 bounds                      messages and bytes in flight to a follower, and uncommitted bytes of a leader
 node                        ``RawNode.check_invariants``, at every change of role, term or configuration
-ends of transactions        no partition holds a transaction open that its coordinator takes for complete
+ends of transactions        no partition holds a transaction open that its coordinator has completed
 halted                      no replica stops because it cannot apply an entry or handle a message
-calm                        before the first fault of disk, network or process no leader is replaced,
-                            however much there is to do, unless it hands over itself, its broker ends,
-                            or it was elected when a later term had begun
+calm                        before the first disk, network or process fault, no leader is replaced under any
+                            load, unless it transfers leadership, its broker stops, or a later term had
+                            already begun when it was elected
 =========================== ============================================================================
 """
 

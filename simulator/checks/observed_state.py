@@ -1,7 +1,7 @@
-"""What the :class:`~simulator.checks.invariants.InvariantChecker` has observed of every group, replica and
-entry.
+"""The state of every group, replica and entry, as observed by
+:class:`~simulator.checks.invariants.InvariantChecker`.
 
-Nothing here comes from the state of the code under test: entries are recorded when they are handed to a disk,
+None of this comes from the state of the code under test. Entries are recorded when they are passed to a disk,
 and their content is decoded from their own bytes.
 """
 

@@ -1,9 +1,10 @@
-"""One owner per partition: what the group coordinator has recorded, compared with what members really
-consume.
+"""Checks that each partition has one owner in a group, by comparing the coordinator's assignments with what
+the members really consume.
 
-A member that has to give up a partition tells the coordinator when it has stopped. Only then may the
-coordinator assign the partition to another member. If a late copy of a message or a bug makes it assign the
-partition earlier, two members consume it. Clients do not notice that, but the simulator sees both sides.
+A member that must give up a partition notifies the coordinator once it has stopped consuming. Only then may
+the coordinator assign the partition to another member. If a delayed duplicate message or a bug makes it
+assign the partition earlier, two members consume it. The clients cannot notice this, but the simulator sees
+both sides.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""No transaction begins after its end: what the coordinators have recorded, compared with what is open in
-partitions.
+"""Checks that no partition reopens a completed transaction, by comparing the coordinators' state with the
+open transactions of the partitions.
 
-When all partitions have the marker of a transaction, its coordinator takes it for complete. If a late batch
-opened it again in a partition, nobody would end it, and readers of committed records would wait there until
-the producer's next abort.
+A coordinator considers a transaction complete once all its partitions have the marker. If a delayed batch
+reopened the transaction in a partition, nothing would end it, and read_committed consumers would be blocked
+there until the producer's next abort.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The checker's rules for transactions: when their records become visible, how they depend on one another,
-and what exactly-once work has consumed.
+and what exactly-once processing has consumed.
 
-A transaction counts as *committed* if its producer was told so, or if a read_committed reader has seen any of
-its records.
+A transaction counts as *committed* if its commit was acknowledged to the producer, or if a read_committed
+consumer has seen any of its records.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""Whether cuts are whole: each transaction, as far as its coordinator has decided it by then.
+"""Checks that no archive cut (cluster snapshot) contains only part of a transaction that had been decided.
 
-For every cut it is known how far each log was. So the logs of the cluster that still runs say what a restore
-would have found (but for Kafka clients that keep their epoch, whose records do not tell their transactions
-apart):
+Each cut records how far every log had advanced. The logs of the running cluster therefore show what a restore
+from that cut would find. The exception is Kafka clients that keep their epoch, because their records do not
+identify the transaction. The check reports:
 
-- a commit that is in the cut, and a record or position of that transaction that is not;
-- a marker that is in the cut, and the decision that it carries is not.
+- a commit that is in the cut, while a record or committed offset of that transaction is not;
+- a marker that is in the cut, while the coordinator's decision behind it is not.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The simulated surroundings of a cluster: event loop, network, disks and object store."""
+"""The simulated environment of a cluster: event loop, network, disks and object store."""

@@ -1,7 +1,7 @@
 """A simulated object store, which all brokers share.
 
-Each request takes time. While the store *is away*, requests fail after a while, and what they were to write
-may be there all the same.
+Each request takes time. During an outage (``is_away``), requests fail after a delay, and a failed write may
+still have taken effect.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """An event loop in virtual time: a whole cluster in one thread, repeatable from one seed.
 
-Nothing here waits. When no callback is ready, the clock jumps to the next timer, so hours pass in a second,
-and no result depends on the machine's speed. The order of callbacks is drawn from a seeded Random, and so is
-everything else that is random in the simulation, also what ``secrets`` and ``uuid`` get from the operating
-system. The same seed gives the same run, callback for callback, and :attr:`SimLoop.trace` proves it.
+The loop never sleeps. When no callback is ready, the clock jumps to the next timer, so hours pass in a second
+and no result depends on the machine's speed. A seeded Random decides the order of callbacks and every other
+random choice, including the bytes that ``secrets`` and ``uuid`` would get from the operating system. The same
+seed gives the same run, callback for callback, which :attr:`SimLoop.trace` verifies.
 
 A simulated process is a *node*. Code belongs to the node in whose context it was started: ``current_node`` is
 a context variable, which tasks and callbacks inherit. Callbacks of one node run in the order in which they
@@ -11,8 +11,8 @@ were scheduled, as on a real loop. Between nodes the order is random, as between
 SIGKILL: the node's callbacks and timers never run, and its tasks stop where they are, without running
 ``finally`` blocks.
 
-Work takes no time unless the code that stands for it says so (:meth:`SimLoop.spend`): then the node does
-nothing else until that time is over, and what arrives meanwhile waits, as on the loop of a busy process.
+Computation takes no virtual time unless the code calls :meth:`SimLoop.spend`. The node then does nothing else
+for that time, and incoming events wait, as they do in a busy process.
 """
 
 from __future__ import annotations

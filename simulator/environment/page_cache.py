@@ -1,5 +1,4 @@
-"""The page cache: one file as Linux has it in memory and as the device has it, also after a failed
-write-back.
+"""Models one file in the Linux page cache and on the device, including the state after a failed write-back.
 
 After a failed write-back the pages stay in memory, marked clean. They can be read as if nothing had happened
 until they are evicted, and no later sync writes them. A new write to the *same place* may not reach the

@@ -1,4 +1,6 @@
-"""Archives are looked after in minutes and hours, which would take a run too long. So they become seconds."""
+"""Shortens the intervals of archive maintenance from minutes or hours to seconds, so that they fit in a
+run.
+"""
 
 from __future__ import annotations
 

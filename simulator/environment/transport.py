@@ -9,8 +9,8 @@ Bytes beyond the window wait in the sender's buffer. So ``pause_writing`` and ``
 on a real transport whose receiver does not read. Chunks are split and joined at random. The simulation fails
 if a buffer changes between ``write`` and its departure.
 
-Cuts, clogs and dead nodes take effect when bytes *arrive*. If packets are dropped then, the arrival is
-overdue and happens after the cut has ended.
+Network cuts, clogs (long delays) and dead nodes take effect when bytes *arrive*. If packets are being dropped
+at that moment, the bytes arrive after the cut has healed.
 """
 
 from __future__ import annotations

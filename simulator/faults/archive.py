@@ -1,6 +1,7 @@
-"""An archive in some runs: older records leave the brokers' disks, and the store is away now and then.
+"""Gives some runs an archive, so that older records leave the brokers' disks, and injects object store
+outages.
 
-Whatever happens, every record can be read at its leader, from its log or from the archive.
+Whatever happens, every record must remain readable through its leader, from the log or from the archive.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Clocks that are wrong and set right again, and a cluster that rests: what must not make anything expire.
+"""Clock faults, none of which may make anything expire: clocks go wrong and are corrected, and the whole
+cluster stays down for a while.
 
-No broker can tell the time from its own wall clock. It may be wrong since the start, as on a machine without
-a clock battery, or for a moment. Then another broker leads, which has not seen that.
+A broker cannot trust its wall clock. The clock may be wrong from the start, as on a machine without a clock
+battery, or only briefly. Leadership may then move to a broker that never saw the wrong time.
 """
 
 from __future__ import annotations

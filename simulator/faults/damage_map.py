@@ -1,4 +1,4 @@
-"""The damage map: which copies of which entries are damaged, so that one good copy of each entry is left.
+"""Tracks which copies of which entries are damaged, so that faults leave one good copy of each entry.
 
 A replica's segments, indexes, snapshots and volumes are repaired from any peer that has the bytes. So every
 broker may be damaged, as long as each damaged entry is intact on the disk of at least one member of its

@@ -1,8 +1,8 @@
-"""Groups at their limit: as many brokers are away as a partition survives, so all others have to agree on its
-next leader. That must take no longer than with three replicas.
+"""Tests elections with a bare quorum. As many brokers are down as a partition can tolerate, so all the others
+must agree on the next leader. The election must take no longer than with three replicas.
 
-This comes before the other faults of a run, on a topic of its own whose partitions are idle, for only then is
-it known since when a leader could have been elected.
+This test runs before the other faults, on a separate topic with idle partitions, because only then is it
+known from which moment an election was possible.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""Late duplicates: copies of earlier requests that arrive when everybody has moved on.
+"""Injects late duplicates: copies of earlier requests that arrive long after the original.
 
 A connection delivers each request once and in order. But a request that was abandoned on one connection may
-still be in flight when its retry, and many other requests, have arrived on another. So every request must
-identify what it is about so precisely that a late copy does no harm. Here random recent requests are sent
-again to the current leader of their partition. Requests that were refused are not repeated: their sender may
-rely on the refusal, because no connection delivers a request again after answering it.
+still be in flight after its retry, and many later requests, have arrived on another. Every request must
+therefore identify its subject precisely enough that a late copy is harmless. This module resends random
+recent requests to the current leader of their partition. Rejected requests are not resent: the sender may
+rely on the rejection, because no connection delivers a request again after responding to it.
 
-Some answers of transaction coordinators to the leaders of partitions are held back, too, until the
-transaction may have ended.
+Some responses from transaction coordinators to partition leaders are also delayed, until the transaction may
+have ended.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """The nemesis: it injects faults into a simulated cluster, and never more than the log guarantees to survive.
 
-Each fault has a number, and its own Random seeded with the run's seed and that number. So a failing run can
-be repeated without some of its faults.
+Each fault has a number, and its own Random that is seeded with the run's seed and that number. A failing run
+can therefore be repeated without some of its faults.
 
-Which faults may overlap: brokers that are *down* or *isolated* come back, so a minority of them is allowed.
-Brokers whose data is *lost* (a wiped directory, a journal that recovery refuses) count against the minority
-until other brokers have replaced them. With ``flush=interval``, a broker that lost power also counts until it
-has caught up. Damage that can be repaired may be anywhere, as long as one good copy of every entry is left
+Overlapping faults are limited as follows. A minority of the brokers may be *down* or *isolated*, because they
+come back. Brokers whose data is *lost* (a wiped directory, or a journal that recovery rejects) count towards
+that minority until they have been replaced. With ``flush=interval``, a broker that lost power also counts
+until it has caught up. Repairable damage may be anywhere, as long as one good copy of every entry remains
 (:mod:`simulator.faults.damage_map`).
 """
 

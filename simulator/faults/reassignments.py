@@ -1,5 +1,6 @@
-"""Reassignment of replicas in a simulated cluster: the production controller as a simulated process, a second
-one that interferes, and checks of what is still to be done."""
+"""Replica reassignment in a simulated cluster: runs the production controller as a simulated process, adds a
+second controller that interferes, and checks which work remains.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A snapshot of a member's identity, used while the group moves on."""
+"""A frozen copy of a group member's identity, for sending requests with an outdated epoch."""
 
 from __future__ import annotations
 

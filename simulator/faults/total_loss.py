@@ -1,20 +1,21 @@
-"""All brokers and their disks are lost at once, at any instant, and another number of brokers goes on from
-the archive. That happens a few times in a row.
+"""Destroys all brokers and their disks at an arbitrary moment, and restores a cluster with a different number
+of brokers from the archive. This happens several times in a row. A *cut* is a snapshot of the cluster in the
+archive.
 
 Feeders write transactions to the topic ``in``. Workers process them exactly once into ``out``. Copiers do the
-same without transactions: they write to ``copies`` first, and then commit their positions. Of the topic
-``short`` only the newest records are kept. In half of the runs some feeders are Kafka clients, and others of
-these process ``in`` into ``kafka-out``, exactly once, too.
+same without transactions: they first write to ``copies``, and then commit their offsets. The topic ``short``
+retains only its newest records. In half of the runs, some feeders are Kafka clients, and other Kafka clients
+process ``in`` exactly once into ``kafka-out``.
 
 =============== ========================================================================================
 invariant       how it is checked
 =============== ========================================================================================
-whole cuts      no cut has a part of a transaction (``whole_cuts``). After each loss, every transaction is
-                there whole or not at all; no position of the copiers is ahead of their results; and when the
-                workers have caught up, ``out`` and ``kafka-out`` have each input once
-nothing is lost what was acknowledged before a cut began is there after it
-one owner       some clusters live when another one takes over: they make no cut after that
-named stays     whatever a cut of the last while names is there: tails, and volumes
+whole cuts      no cut contains part of a transaction (``whole_cuts``). After each loss, every transaction
+                is complete or absent; the copiers' committed offsets are not ahead of their output; and once
+                the workers have caught up, ``out`` and ``kafka-out`` contain each input once
+nothing is lost every record acknowledged before a cut began survives a restore from that cut
+one owner       an old cluster that is still running when a new one takes over takes no further cuts
+named stays     every tail (archived log segment) and volume file that a recent cut refers to exists
 =============== ========================================================================================
 """
 

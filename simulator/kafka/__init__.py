@@ -1,1 +1,1 @@
-"""Kafka clients in simulated runs, beside native ones in the same topics."""
+"""Simulated Kafka clients, which use the same topics as raftlog's own clients."""

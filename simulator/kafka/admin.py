@@ -1,7 +1,7 @@
-"""A Kafka admin client: it creates a topic, and changes it while others write and read.
+"""A Kafka admin client that creates a topic and alters it while other clients write and read.
 
-Each change is asked for until a broker says that it is done, so at the end the topic is as the client wants
-it. Records are deleted in any topic without transactions.
+The client retries each change until a broker confirms it, so the topic must end up in the requested state. It
+also deletes records from topics that have no transactions.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""A member of a classic Kafka group: it joins, gets partitions, and commits offsets.
+"""A member of a classic Kafka group, which joins, receives partitions and commits offsets.
 
-One member, the leader, assigns the partitions of each *generation*. When the coordinator says that the
-group rebalances, a member finishes and commits what it has, and joins again (the *eager* protocol).
-Heartbeats go on while it works. A commit without an answer may still arrive later, so the member then joins
-as a new one: that begins a generation in which the late commit is refused.
+One member, the leader, assigns the partitions for each *generation*. When the coordinator reports a
+rebalance, a member finishes and commits its records, and rejoins (the *eager* protocol). Heartbeats continue
+while it works. A commit that got no response may still arrive later, so the member then rejoins as a new
+member. That starts a generation in which the late commit is rejected.
 
 Sources: ``ConsumerCoordinator`` and ``AbstractCoordinator`` of the Java client.
 """

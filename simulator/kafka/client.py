@@ -1,10 +1,9 @@
-"""What all simulated Kafka clients share: connections to brokers, and who leads what.
+"""The base of all simulated Kafka clients: connections to brokers, and cached partition leaders.
 
-Real clients cannot run in virtual time, because they bring threads, sockets and clocks of their own. This one
-has kio's schemas and the simulated network, and does what the real ones do: it asks a broker for the versions
-that it serves, keeps one connection to each broker and
-one more to a group's coordinator, sends requests without waiting for earlier answers, and
-closes a connection on which an answer is overdue.
+Real clients cannot run in virtual time, because they have their own threads, sockets and clocks. This client
+uses kio's schemas and the simulated network, and behaves like a real one. It asks each broker for its API
+versions, keeps one connection to each broker and another to the group coordinator, pipelines requests, and
+closes a connection when a response is overdue.
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
-"""The Kafka clients of one run. They use the same topics as native clients, and the same checker judges them.
+"""The Kafka clients of one run. They use the same topics as raftlog's own clients, and the same checker
+examines their history.
 
-Writers send unique values to the topic of the workload and, if the run has a pipeline, to its input,
-without transactions. Two groups process this input and commit offsets: one after processing, one before.
-Some are classic, and some have a coordinator that assigns the partitions (KIP-848). Others write
-transactions. Readers read along: the workload's topic, and what is committed in the pipeline's topics. An
-admin client creates a topic of its own,
-in which others write too, changes it, and deletes records. At the end a new reader reads everything.
+Writers send unique values without transactions to the workload's topic and, if the run has a pipeline, to its
+input topic. Two groups process this input: one commits offsets after processing, and the other before. A
+group uses either the classic protocol or server-side assignment (KIP-848). Other clients write transactions.
+Readers follow the workload's topic and the committed records of the pipeline's topics. An admin client
+creates its own topic, to which other clients also write, alters it, and deletes records. At the end, a new
+reader reads everything.
 """
 
 from __future__ import annotations

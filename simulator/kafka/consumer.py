@@ -1,8 +1,9 @@
-"""A Kafka consumer that is told which partitions to read.
+"""A Kafka consumer with manually assigned partitions.
 
-Each poll returns what the first broker answers, while requests to the others go on. When the leader of a
-partition changes, the consumer first asks the new one whether the records that it has read are still there
-(KIP-320). Readers of committed records skip aborted ones by the list that comes with them.
+Each poll returns the first fetch response to arrive, while the requests to other brokers stay in flight. When
+a partition's leader changes, the consumer first checks with the new leader that the records it has read were
+not truncated (KIP-320). A read_committed consumer skips aborted records by using the list of aborted
+transactions in the response.
 
 Sources: ``Fetcher``, ``CompletedFetch`` and ``SubscriptionState`` of the Java client.
 """

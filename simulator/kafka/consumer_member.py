@@ -1,11 +1,11 @@
 """A member of a Kafka group whose coordinator assigns the partitions (KIP-848).
 
-Heartbeats bring a new assignment. The member stops reading, commits what it has, and says with the next
-heartbeat which partitions it owns then. A *static* member may come back after it has left, and then gets its
-partitions again.
+New assignments arrive in heartbeat responses. The member stops reading, commits its offsets, and reports the
+partitions that it now owns in its next heartbeat. A *static* member may return after leaving, and then gets
+its partitions back.
 
-A commit without an answer may still arrive later. The member then leaves, and joins under another member id,
-so that the late commit is refused.
+A commit that got no response may still arrive later. The member then leaves and rejoins with a new member id,
+so that the late commit is rejected.
 
 Sources: ``AbstractMembershipManager`` and ``ConsumerHeartbeatRequestManager`` of the Java client.
 """

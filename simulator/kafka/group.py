@@ -1,5 +1,6 @@
-"""What members of Kafka groups have in common: they ask the group's coordinator, which may move, for its
-offsets, and commit offsets."""
+"""Code shared by the members of Kafka groups: finding the coordinator, which may move, and fetching and
+committing offsets.
+"""
 
 from __future__ import annotations
 

@@ -1,19 +1,18 @@
-"""Invariants of the Kafka listener, checked with every answer that a simulated client gets.
+"""Invariants of the Kafka listener, checked on every response that a simulated client receives.
 
 ====================== =================================================================================
 invariant              how it is checked
 ====================== =================================================================================
-order of answers       a broker answers the requests of a connection in their order
-leader epochs          whichever broker is asked, an epoch's leader is the one that was elected in that
-                       term
-stored bytes           a fetched batch has the bytes of the committed entry at its offset: with them the
-                       entry's checksum is as it was when it was handed to a disk
-sequences              a producer that has given up no record is never told of a gap before its next one
-generations            members of one generation are told of one leader; once one of them has joined, an
+order of answers       a broker responds to the requests of a connection in order
+leader epochs          every broker reports, as an epoch's leader, the replica elected in that term
+stored bytes           a fetched batch has the bytes of the committed entry at its offset, so it matches
+                       the checksum that the entry had when it was passed to a disk
+sequences              a producer that has not given up on a record never gets a sequence gap error
+generations            all members of a generation see the same leader. Once one of them has joined, an
                        older generation cannot commit offsets, unless the group mixes protocols.
-                       :mod:`simulator.checks.ownership` checks that generations only grow
-deleted records        the log starts where a client has asked for it, or later
-changed topics         at the end, a topic has the partitions and settings that were asked for
+                       :mod:`simulator.checks.ownership` checks that generations only increase
+deleted records        the log starts at or after the offset that a client requested
+changed topics         at the end, a topic has the requested partitions and settings
 ====================== =================================================================================
 """
 

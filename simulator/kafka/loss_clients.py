@@ -1,5 +1,5 @@
-"""Kafka clients of runs in which all brokers and disks are lost (:mod:`simulator.faults.total_loss`): feeders
-that write transactions, and a group that copies records, each exactly once.
+"""Kafka clients for runs that lose all brokers and disks (:mod:`simulator.faults.total_loss`): feeders that
+write transactions, and a group that copies each record exactly once.
 """
 
 from __future__ import annotations

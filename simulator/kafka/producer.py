@@ -1,12 +1,12 @@
-"""A Kafka producer, idempotent or not.
+"""A Kafka producer, with or without idempotence.
 
-An *idempotent* producer numbers its records in each partition and sends a batch again, unchanged, until a
-broker accepts it. Up to five batches of a partition are on their way at once; repeated ones go one at a time.
-When it gives up a batch, there may be a gap in its sequence: it sends nothing new to this partition until the
-other batches are settled. If the gap remains, it begins with sequence 0 again, under a new epoch or producer
-id.
+An *idempotent* producer numbers its records per partition, and resends a batch unchanged until a broker
+accepts it. Up to five batches per partition are in flight at once, but retries are sent one at a time. Giving
+up on a batch may leave a gap in the sequence, so the producer then sends nothing new to that partition until
+its other batches are resolved. If the gap remains, it restarts at sequence 0 with a new epoch or producer id.
 
-Others have one batch on its way in each partition, and repeat it only if it was certainly not written.
+A non-idempotent producer has one batch in flight per partition, and retries it only if it was certainly not
+written.
 
 Sources: KIP-98, KIP-360; ``TransactionManager`` and ``Sender`` of the Java client; ``rdkafka_idempotence.c``.
 """

@@ -1,4 +1,4 @@
-"""Draw a seed's Kafka clients."""
+"""Chooses the Kafka clients of a run from its seed."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""A member of a share group (KIP-932): it gets single records, and says what it has done with each.
+"""A member of a share group (KIP-932), which acquires individual records and acknowledges each one.
 
-It asks the brokers one after another, and sends its acknowledgements with the next request to the same
-broker. Those for records that a broken session had are dropped: others get the records.
+The member fetches from the brokers in turn, and sends its acknowledgements with the next request to the same
+broker. If a share session breaks, its pending acknowledgements are dropped, and the records are delivered to
+other members.
 
 Sources: ``ShareConsumeRequestManager``, ``ShareSessionHandler`` and ``ShareHeartbeatRequestManager`` of the
 Java client.

@@ -1,12 +1,12 @@
-"""A transactional Kafka producer, classic or of KIP-890.
+"""A transactional Kafka producer, which uses either the classic protocol or that of KIP-890.
 
-A *classic* producer keeps its epoch. It adds partitions and groups to the transaction before it writes to
-them, and its sequence numbers continue. A newer one gets an epoch with each end, and leaves the rest to the
-brokers.
+A *classic* producer keeps its epoch across transactions, and its sequence numbers continue. It adds
+partitions and groups to the transaction before writing to them. A KIP-890 producer gets a new epoch at the
+end of each transaction, and leaves the rest to the brokers.
 
-After a failure the producer aborts, and asks for a new epoch (KIP-360). It does the same when the answer to a
-request about the transaction is missing: no broker can tell a late copy of such a request from one of the
-next transaction. Real classic clients take that risk.
+After a failure, the producer aborts and requests a new epoch (KIP-360). It does the same when a transaction
+request gets no response, because a broker cannot distinguish a late copy of that request from a request of
+the next transaction. Real classic clients accept that risk.
 
 Sources: KIP-98, 360, 447 and 890; ``TransactionManager`` of the Java client.
 """

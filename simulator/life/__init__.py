@@ -1,16 +1,18 @@
-"""The life of a cluster: ordinary administration, step by step, with programs that go on and faults between.
+"""Lifecycle runs: a sequence of ordinary administrative steps, with running clients and occasional faults.
 
-Each promise may hold when it is tried alone, and break when one step follows another: a drain, a stop of all
-and a start; a deletion and a creation; a loss, a restore and the next records. A seed draws the steps
-(``profile``), and ``run`` takes them one after another. After each one everything is read.
+A guarantee may hold for each step alone, yet break in a sequence, such as a drain followed by a full restart,
+a topic's deletion followed by its recreation, or a restore followed by new records. One such run is called a
+*life*. ``profile`` chooses the steps from a seed, and ``run`` performs them in order. After each step, all
+topics are read and checked.
 
-- ``site``: the cluster of the day, and how it is stopped, started and restored, as the product decides;
-- ``steps``, ``archive_steps`` and ``restores``: what an operator does, as the manual says;
-- ``maintenance``: what platforms do to nodes: SIGTERM, drains, and returning one at a time;
-- ``trouble``: the faults meanwhile;
-- ``programs``: the clients; ``ledger``: what they were told, and what must therefore be there;
-- ``archive_watch``: the archive from outside.
+- ``site`` holds the current cluster, and stops, starts and restores it with the product's own logic.
+- ``steps``, ``archive_steps`` and ``restores`` contain the operator's actions, as the manual describes them.
+- ``maintenance`` contains what platforms do to nodes: SIGTERM, drains, and restarts one at a time.
+- ``trouble`` injects faults during the steps.
+- ``programs`` contains the clients. ``ledger`` records what was acknowledged to them and must therefore
+  exist.
+- ``archive_watch`` inspects and damages the archive directly.
 
-To add a step, write a method of ``Steps``, ``ArchiveSteps`` or ``Restores``, name it in their ``possible``,
-and give it a weight in ``profile``.
+To add a step, write a method of ``Steps``, ``ArchiveSteps`` or ``Restores``, list it in the ``possible``
+method of that class, and give it a weight in ``profile``.
 """

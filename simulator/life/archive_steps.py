@@ -1,4 +1,6 @@
-"""What happens to the archive of a cluster that keeps its disks, as docs/ARCHIVE.md describes it."""
+"""Lifecycle steps that affect the archive of a cluster whose disks survive, as described in
+docs/ARCHIVE.md.
+"""
 
 from __future__ import annotations
 

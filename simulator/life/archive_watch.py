@@ -1,4 +1,4 @@
-"""The archive of a life from outside: what it has, and what others do to it. None of that is a request."""
+"""Inspects, copies and damages the archive of a lifecycle run directly, without simulated requests."""
 
 from __future__ import annotations
 

@@ -1,14 +1,14 @@
-"""What the programs of a life were told, and what must therefore be in the topics.
+"""Records what was acknowledged to the clients of a lifecycle run, and checks that the topics contain it.
 
 ================== ========================================================================================
 anomaly            what it is
 ================== ========================================================================================
-lost write         an acknowledged record is not at its offset, and no loss that was allowed explains that
-duplicate          a record is there twice
-offset given twice two records had the same offset, also if the first was lost: whoever has stored it misses
-                   the second
-torn transaction   some of its records are there, and others are not
-back from deletion a record of a deleted topic is in the next one of its name
+lost write         an acknowledged record is not at its offset, and no permitted loss explains that
+duplicate          a record appears twice
+offset given twice two records got the same offset. This counts even if the first was lost, because a reader
+                   that has stored the offset would miss the second
+torn transaction   only some of a transaction's records exist
+back from deletion a record of a deleted topic appears in a new topic with the same name
 ================== ========================================================================================
 """
 

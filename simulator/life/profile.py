@@ -1,4 +1,4 @@
-"""What a seed draws for the life of a cluster."""
+"""Chooses the settings and steps of a lifecycle run from its seed."""
 
 from __future__ import annotations
 

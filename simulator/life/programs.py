@@ -1,13 +1,13 @@
-"""The programs that use the cluster all its life, and the audit that reads everything after each step.
+"""The clients that run throughout a lifecycle run, and the audit that reads everything after each step.
 
 ============ ================================================================================================
 topic        what it is for
 ============ ================================================================================================
-``orders``   transactions and large records. A *table* reads it, which keeps its positions outside of the log
-``scratch``  is deleted and made again
-``events``   gets more partitions. A group reads it that has begun at the latest record
-``metrics``  ``flush="interval"``, in some lives. The table reads it, too
-``payments`` ``flush="archive"``, once there is an archive
+``orders``   has transactions and large records. A *table* reads it, and stores its offsets outside the log
+``scratch``  is deleted and recreated
+``events``   gets more partitions. A group that started at the latest record reads it
+``metrics``  uses ``flush="interval"`` in some runs. The table also reads it
+``payments`` uses ``flush="archive"`` once there is an archive
 ============ ================================================================================================
 """
 

@@ -1,4 +1,4 @@
-"""Steps in which all disks are gone, and another cluster goes on from the archive."""
+"""Lifecycle steps in which all disks are lost and a new cluster is restored from the archive."""
 
 from __future__ import annotations
 

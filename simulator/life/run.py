@@ -1,4 +1,4 @@
-"""One life, from its first step to its last."""
+"""Performs one lifecycle run, from its first step to its last."""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""The cluster of a life as its operator has it: machines that come and go, and starts and stops of all.
+"""The cluster of a lifecycle run, as its operator sees it: machines are added and removed, and the whole
+cluster stops and starts.
 
-Whether disks can start, and from which cut a cluster goes on, the product decides as in ``raftlog start``.
+The code behind ``raftlog start`` decides whether a set of disks can start, and from which archive cut
+(cluster snapshot) a cluster is restored.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What an operator does to a cluster in an ordinary year, in the way that docs/CHANGE.md describes."""
+"""Lifecycle steps for routine administration, performed as described in docs/CHANGE.md."""
 
 from __future__ import annotations
 

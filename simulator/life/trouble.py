@@ -1,4 +1,6 @@
-"""Ordinary faults amid the steps of a life. Each ends by itself within seconds, and loses nothing."""
+"""Ordinary faults during the steps of a lifecycle run. Each ends by itself within seconds, and loses no
+data.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs of the archive; see ``catalogue``."""
+"""Planted bugs in the archive. See ``catalogue``."""
 
 from __future__ import annotations
 

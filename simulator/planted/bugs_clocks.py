@@ -1,4 +1,4 @@
-"""Planted bugs of what expires; see ``catalogue``."""
+"""Planted bugs in clocks and expiry. See ``catalogue``."""
 
 from __future__ import annotations
 

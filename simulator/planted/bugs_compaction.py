@@ -1,4 +1,4 @@
-"""Planted bugs of compaction; see ``catalogue``."""
+"""Planted bugs in compaction. See ``catalogue``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs of the controller and of reassignments; see ``catalogue``."""
+"""Planted bugs in the controller and in replica reassignment. See ``catalogue``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs of groups and transactions; see ``catalogue``."""
+"""Planted bugs in consumer groups and transactions. See ``catalogue``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs of cuts while a cluster runs; see ``catalogue``."""
+"""Planted bugs in taking archive cuts (snapshots) of a running cluster. See ``catalogue``."""
 
 from __future__ import annotations
 

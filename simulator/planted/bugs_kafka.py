@@ -1,4 +1,4 @@
-"""Planted bugs of the Kafka listener; see ``catalogue``."""
+"""Planted bugs in the Kafka listener. See ``catalogue``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Planted bugs that need a sequence of administration (:mod:`simulator.life`); see ``catalogue``."""
+"""Planted bugs that only a sequence of administrative steps reveals (:mod:`simulator.life`). See
+``catalogue``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs about replicas that have lost what they acknowledged; see ``catalogue``."""
+"""Planted bugs in the handling of replicas that have lost acknowledged entries. See ``catalogue``."""
 
 from __future__ import annotations
 

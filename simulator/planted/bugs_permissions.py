@@ -1,4 +1,4 @@
-"""Planted bugs of permissions; see ``catalogue``."""
+"""Planted bugs in permission checks. See ``catalogue``."""
 
 from __future__ import annotations
 

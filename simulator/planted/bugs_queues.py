@@ -1,10 +1,15 @@
-"""Planted bugs of queues of tasks; see ``catalogue``.
+"""Planted bugs in task queues. See ``catalogue``.
 
-Clients of a whole cluster cannot tell six others from bad luck, or hardly ever meet them. Tests find those
-(``tests/broker/queues/test_deliveries.py``, ``tests/state/test_queues.py``): a claim that counts whatever
-its attempt; a late acknowledgement that beats the present holder; the end of tasks without the marker of the
-transaction before; a snapshot without the attempts of failed tasks; a queue that moves when it is opened
-again; a producer that only finishes tasks, and is forgotten.
+Six other bugs are not planted here, because the clients of a whole cluster rarely hit them or cannot
+distinguish them from bad luck. ``tests/broker/queues/test_deliveries.py`` and ``tests/state/test_queues.py``
+cover them:
+
+- a claim is accepted regardless of its attempt number;
+- a late acknowledgement wins over the task's current holder;
+- tasks are finished without the marker of the preceding transaction;
+- a snapshot omits the attempt counts of failed tasks;
+- a queue changes its position when it is reopened;
+- a producer that only finishes tasks is forgotten.
 """
 
 from __future__ import annotations

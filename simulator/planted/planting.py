@@ -1,4 +1,4 @@
-"""Plants a bug in a copy of this process, and runs a seed there."""
+"""Plants a bug in a forked copy of this process, and runs a seed there."""
 
 from __future__ import annotations
 

@@ -1,11 +1,12 @@
-"""Plants every bug of :mod:`simulator.planted.catalogue`, one at a time: a run has to show each.
+"""Plants each bug of :mod:`simulator.planted.catalogue` in turn, and requires that some run detects it.
 
-1. Each bug is planted in the run that has shown it before, that of its *kept seed*.
-2. The same runs have to pass without a bug. Many bugs share one.
-3. For a bug that no run has shown yet, other seeds are tried, but not for ever: the code has changed, or the
-   bug is new. All of these get a short search first, so that a rare one keeps no other waiting.
+1. Each bug is tried with its *kept seed*, the seed that detected it before.
+2. The same seeds must pass without the bug. Many bugs share a seed.
+3. If a bug is still undetected, because it is new or the code has changed, a limited number of other seeds is
+   tried. Every such bug gets a short search first, so that a rare bug does not delay the others.
 
-Every outcome is noted at once. So an interrupted command goes on where it was, unless a source has changed.
+Each outcome is saved immediately. An interrupted command therefore resumes where it stopped, unless a source
+file has changed.
 """
 
 from __future__ import annotations
