@@ -1,4 +1,4 @@
-"""Without an extra, its functions name all that has to be installed."""
+"""If an extra is not installed, its functions raise an error that names everything to install."""
 
 from __future__ import annotations
 

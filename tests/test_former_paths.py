@@ -1,4 +1,4 @@
-"""Modules are found where earlier releases had them."""
+"""Moved modules can still be imported under the paths of earlier releases."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What takes the place of Linux's system calls. tests/compat/test_without_linux.py runs clusters so."""
+"""Tests the fallbacks for Linux-only system calls. tests/compat/test_without_linux.py runs whole clusters
+with them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Random inputs that are made of those that Hypothesis has drawn."""
+"""Tests the helper that derives more random inputs from those that Hypothesis has drawn."""
 
 from __future__ import annotations
 

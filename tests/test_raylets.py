@@ -1,4 +1,4 @@
-"""After somebody has cleaned /tmp, commands go on, or say in a sentence why they cannot."""
+"""After /tmp has been cleaned, commands either still work or explain why they cannot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Serializers: both directions, what users may pass, and that nothing is pickled."""
+"""Tests serializers: both directions, the accepted arguments, and that nothing is pickled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Small parsers of what others have written: each gives a result or its own error, whatever it gets."""
+"""Fuzzes the small parsers of untrusted input. Each must return a result or raise its documented error."""
 
 from __future__ import annotations
 

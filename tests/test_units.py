@@ -1,4 +1,4 @@
-"""Spans of time and sizes, as people type them and as they are shown."""
+"""Tests parsing and formatting of durations and sizes."""
 
 from __future__ import annotations
 

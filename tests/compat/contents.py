@@ -1,6 +1,7 @@
-"""Everything that can be read of a cluster, as JSON. The release that made the data writes it down, and
-today's code must read the same. Only the public API of that first release is used here, because both run
-it."""
+"""Dumps everything that can be read from a cluster as JSON. The release that wrote the data records this
+dump, and the current code must produce the same. Both run this module, so it uses only the public API of the
+first release.
+"""
 
 from __future__ import annotations
 

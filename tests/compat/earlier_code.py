@@ -1,4 +1,4 @@
-"""The code of earlier releases, out of git."""
+"""Extracts the code of earlier releases from git."""
 
 from __future__ import annotations
 

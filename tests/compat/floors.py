@@ -1,7 +1,7 @@
-"""Prints the lowest versions that pyproject.toml allows users of some extras, as constraints for pip.
+"""Prints the lowest dependency versions that pyproject.toml allows for the given extras, as pip constraints.
 
-`make lowest` installs with these. So it fails if another package asks for more, and nobody could try what is
-promised.
+`make lowest` installs with these constraints. It fails if another package requires a newer version, because
+users could then not install the versions that we claim to support.
 """
 
 from __future__ import annotations

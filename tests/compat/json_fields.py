@@ -1,6 +1,6 @@
-"""The fields that commands print with ``--json``, from a cluster that has one of everything.
+"""Collects the fields that commands print with ``--json``, from a cluster that has one of everything.
 
-``surface.py`` also runs this with the code of an earlier release, so the cluster is set up by what 0.1.0 had.
+``surface.py`` also runs this with the code of an earlier release, so the setup uses only the API of 0.1.0.
 """
 
 from __future__ import annotations

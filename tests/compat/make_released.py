@@ -1,12 +1,13 @@
-"""Make the data directories in ``released/``, with the release that they are to come from.
+"""Creates the data directories in ``released/``. Run it with the release whose data they should contain.
 
 ::
 
     git worktree add ../released 176b72e && make -C ../released setup
     ../released/.venv/bin/python tests/compat/make_released.py
 
-Each becomes an archive with the folders of its brokers and ``manifest.json``: what that release itself reads
-there. ``released.py`` says what they hold. GNU tar is needed, for journals are mostly holes.
+Each directory becomes an archive with the brokers' folders and ``manifest.json``, which records what that
+release reads from them. ``released.py`` describes their contents. GNU tar is required, because journals are
+sparse files.
 """
 
 from __future__ import annotations

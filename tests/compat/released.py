@@ -1,11 +1,11 @@
 """Data directories that an earlier release has written, as archives in ``released/``.
 
-All are of commit 176b72e, made by ``make_released.py``. ``unpack`` gives the folder for
+``make_released.py`` created all of them with commit 176b72e. ``unpack`` returns the folder to pass to
 ``LocalCluster(manifest["brokers"], data_dir=folder)``, and the manifest that was written with it.
 
 stopped
-    Three brokers, stopped in order. A topic for each compression (none, lz4, zstd) with keys, headers,
-    tombstones and times; topics that were given partitions, made anew, written with ``flush="interval"``, and
+    Three brokers, stopped cleanly. A topic for each compression (none, lz4, zstd) with keys, headers,
+    tombstones and times; topics that were given partitions, recreated, written with ``flush="interval"``, and
     shortened by retention; groups; transactions that were committed, aborted and left open.
 
 running
@@ -19,7 +19,7 @@ malformed
     at 3 and 4, in which are "good 0 ", "good 1 " and "interrupted ", four times each; "after 0" to "after 2"
     at 5 to 7. A topic ``whole`` has ten records.
 
-The archives are never made anew once something has been released: what opens them today must open them later.
+Never regenerate the archives of a published release: later releases must open exactly the same data.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""What programs, scripts and dashboards are written against: names, arguments, settings, errors, commands,
-flags and metrics. docs/COMPATIBILITY.md promises that they stay.
+"""Records the public surface that programs, scripts and dashboards depend on: names, arguments, settings,
+errors, commands, flags and metrics. docs/COMPATIBILITY.md promises to keep them.
 
-``make surface`` runs this file, which writes down those of the version in pyproject.toml, with pickles of it
-and the fields of ``--json``. ``test_released_api.py`` compares today's with all that are written down.
+``make surface`` runs this file to record the surface of the version in pyproject.toml, together with sample
+pickles and the fields of ``--json``. ``test_released_api.py`` compares the current surface with every
+recorded one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What is deprecated warns, and all of it in one way."""
+"""Deprecated features warn, and all of them use the same mechanism."""
 
 from __future__ import annotations
 

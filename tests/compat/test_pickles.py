@@ -1,4 +1,4 @@
-"""Programs of the last release open what actors and tasks of this one return."""
+"""Programs that run the last release can unpickle the objects that this release sends them."""
 
 from __future__ import annotations
 

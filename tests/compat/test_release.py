@@ -1,4 +1,4 @@
-"""``make release`` in a scratch repository, without the steps that take hours."""
+"""Tests ``make release`` in a scratch repository, without the steps that take hours."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Programs and scripts for an earlier release run with today's: nothing that it offered is gone or different.
+"""Programs and scripts written for an earlier release still work, because nothing was removed or changed.
 
-What is new may come beside it: functions, arguments behind the others, settings, flags, metrics.
+Additions are allowed: new functions, trailing arguments, settings, flags and metrics.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A cluster of the release before is upgraded while one of its programs writes. Then it gets an archive."""
+"""Upgrades a cluster of the previous release while one of its programs writes, and then adds an archive."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A user's program passes the strict modes of mypy and pyright, which find its mistakes."""
+"""Strict mypy and pyright accept a user's program, except for its deliberate mistakes."""
 
 from __future__ import annotations
 

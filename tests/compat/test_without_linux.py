@@ -1,4 +1,4 @@
-"""raftlog works without what only Linux has. That is as near to macOS as these tests come."""
+"""raftlog works without Linux-only system calls. This is the closest that these tests come to macOS."""
 
 from __future__ import annotations
 

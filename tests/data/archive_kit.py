@@ -1,4 +1,4 @@
-"""Archives to read: what a simulated cluster has left, in a folder."""
+"""Builds archives for tests by saving a simulated cluster's archive to a folder."""
 
 from __future__ import annotations
 

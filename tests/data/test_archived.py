@@ -1,4 +1,4 @@
-"""Reading topics from an archive, without brokers and beside them."""
+"""Tests reading topics from an archive, both without brokers and alongside them."""
 
 from __future__ import annotations
 

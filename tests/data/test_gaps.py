@@ -1,4 +1,4 @@
-"""Datasets of partitions that go on behind a gap."""
+"""Tests datasets of partitions that have a gap in their offsets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Columns of the record and of the value never meet, in a Dataset, a topic or a table."""
+"""The names of record columns and value fields never collide in a Dataset, a topic or a table."""
 
 from __future__ import annotations
 

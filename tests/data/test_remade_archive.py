@@ -1,4 +1,4 @@
-"""A topic that has the name of a deleted one, in an archive that has records of both."""
+"""Tests an archive that holds records of both a deleted topic and its recreated successor."""
 
 from __future__ import annotations
 

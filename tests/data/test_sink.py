@@ -1,4 +1,4 @@
-"""Writing datasets to topics, on a real Ray: every row once, whatever fails."""
+"""Tests writing datasets to topics on a real Ray cluster. Every row is written once, whatever fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Typed columns of topics: what read tasks give, and what is written of them."""
+"""Tests typed columns of topics: what read tasks return, and how the columns are written back."""
 
 from __future__ import annotations
 

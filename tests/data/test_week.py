@@ -1,4 +1,4 @@
-"""A week of JSON without a schema is read as DuckDB reads it, however it is cut into batches."""
+"""A week of schemaless JSON gives the same values as in DuckDB, however it is split into batches."""
 
 from __future__ import annotations
 

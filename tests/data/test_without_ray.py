@@ -1,4 +1,4 @@
-"""The code of driver and tasks without Ray: reading, encoding, one transaction."""
+"""Runs the driver and task code without Ray: reading, encoding, and committing one transaction."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A week of orders as JSON, with all that happens to such a feed, and what DuckDB reads in it.
+"""A week of JSON orders with the irregularities of a real feed, and the values that DuckDB reads from it.
 
 =========  ==========================================================================================
 nights     ``paid`` and ``address`` are null, and ``items`` is empty; so the week begins

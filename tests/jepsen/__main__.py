@@ -1,7 +1,8 @@
-"""``python -m tests.jepsen``: Jepsen's clients use Kafka's port while brokers fail, and its checker judges
-what they saw.
+"""``python -m tests.jepsen``: Jepsen's clients use the Kafka port while brokers fail, and Jepsen's checker
+examines their history.
 
-The exit code is 0 if the history is valid and that means something, 1 if not, and 2 if something is missing.
+The exit code is 0 if the history is valid and the run was conclusive, 1 otherwise, and 2 if a prerequisite is
+missing.
 """
 
 from __future__ import annotations

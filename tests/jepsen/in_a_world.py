@@ -1,5 +1,7 @@
-"""Jepsen's clients beside those of a world (:mod:`tests.world`), through its epochs. The world demands
-progress after each; the histories of its own clients are judged by ``python -m tests.world``, not here."""
+"""Runs Jepsen's clients alongside those of a world (:mod:`tests.world`), through all its epochs. The world
+requires progress after each epoch. The histories of its own clients are checked only by
+``python -m tests.world``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What Jepsen needs on this machine: programs, and its published jars."""
+"""Finds the programs and published jars that Jepsen needs."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Jepsen alone with five brokers at the loopback interface, which are killed and paused while replicas move.
-No controller runs: it would move them back."""
+"""Runs Jepsen against five brokers on the loopback interface, which are killed and paused while replicas
+move. No controller runs, because it would move the replicas back.
+"""
 
 from __future__ import annotations
 

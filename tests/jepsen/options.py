@@ -1,4 +1,4 @@
-"""What a run is to be."""
+"""The options of a Jepsen run."""
 
 from __future__ import annotations
 

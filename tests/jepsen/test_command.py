@@ -1,5 +1,6 @@
-"""``python -m tests.jepsen`` around Jepsen: arguments, what is missing, the cache, and its end. Scripts stand
-in for Java and Maven."""
+"""Tests ``python -m tests.jepsen`` without Jepsen itself: arguments, missing prerequisites, the cache, and
+termination. Scripts stand in for Java and Maven.
+"""
 
 from __future__ import annotations
 

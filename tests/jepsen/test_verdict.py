@@ -1,4 +1,4 @@
-"""Which runs count as passed."""
+"""Tests which Jepsen runs count as passed."""
 
 from __future__ import annotations
 

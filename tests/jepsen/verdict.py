@@ -1,4 +1,4 @@
-"""What Jepsen says of a history, and whether that means something."""
+"""Reads Jepsen's verdict on a history, and decides whether it is conclusive."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""The Java process in which Jepsen runs (``judge/run.clj``). Files in its folder say how far both sides are:
-it makes ``begun`` and ``verdict``, and gets ``healed``."""
+"""The Java process that runs Jepsen (``judge/run.clj``). The two sides synchronize through files in its
+folder: Jepsen creates ``begun`` and ``verdict``, and waits for ``healed``.
+"""
 
 from __future__ import annotations
 

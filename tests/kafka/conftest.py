@@ -1,4 +1,4 @@
-"""For all tests of the listener."""
+"""Fixtures for all tests of the Kafka listener."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A Kafka client without Kafka: bytes as they are on the wire, in either direction."""
+"""A minimal Kafka client that sends and receives raw protocol messages."""
 
 from __future__ import annotations
 

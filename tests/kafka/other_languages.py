@@ -1,7 +1,8 @@
-"""Programs in other languages, with the clients that people use there, built in the user's cache.
+"""Test programs in other languages, which use the usual Kafka client of each and are built in the user's
+cache.
 
-``tests/kafka/clients`` has their sources. Each has the same two commands: write records, and read them as a
-member of a group.
+Their sources are in ``tests/kafka/clients``. Each has the same two commands: write records, and read them as
+a member of a group.
 """
 
 from __future__ import annotations

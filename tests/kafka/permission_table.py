@@ -1,4 +1,6 @@
-"""What each request of Kafka's protocol needs, as Apache Kafka 4.2 documents it, and how to ask for it."""
+"""The permissions that each Kafka request needs according to Apache Kafka 4.2, and a sample of each
+request.
+"""
 
 from __future__ import annotations
 

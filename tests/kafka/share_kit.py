@@ -1,4 +1,4 @@
-"""Members of share groups in a simulated cluster, request by request."""
+"""Share group members for a simulated cluster, which tests drive one request at a time."""
 
 from __future__ import annotations
 

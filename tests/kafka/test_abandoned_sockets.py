@@ -1,4 +1,4 @@
-"""The tests' remedy for the sockets that kafka-python leaves open."""
+"""Tests the workaround that closes the sockets which kafka-python leaves open."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What Apache Kafka's brokers answer where it would be easy to answer something else."""
+"""Edge cases in which raftlog must respond exactly as Apache Kafka's brokers do."""
 
 from __future__ import annotations
 

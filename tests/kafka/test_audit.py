@@ -1,4 +1,4 @@
-"""Who has changed the rules, in either protocol, is in the log of one broker."""
+"""One broker's audit log records who changed the security rules, in either protocol."""
 
 from __future__ import annotations
 

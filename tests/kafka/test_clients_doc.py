@@ -1,4 +1,4 @@
-"""The programs of docs/KAFKA_CLIENTS.md run."""
+"""Runs the programs in docs/KAFKA_CLIENTS.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The connection of a Kafka client: order of answers, frames in pieces, and what is refused."""
+"""Tests Kafka client connections: the order of responses, fragmented frames, and rejected input."""
 
 from __future__ import annotations
 

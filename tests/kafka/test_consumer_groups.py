@@ -1,4 +1,4 @@
-"""Groups in which the coordinator assigns (KIP-848), as they are on the wire, also with native members."""
+"""Wire-level tests of groups with server-side assignment (KIP-848), including groups with native members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Changes of the metadata for Kafka clients, when the answer of the metadata group's leader gets lost."""
+"""Tests metadata changes by Kafka clients when the response of the metadata leader is lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When a producer that a partition does not know may continue with a sequence other than 0."""
+"""Tests when a producer that a partition has forgotten may resume with a sequence other than 0."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A group id belongs to a share group or to a consumer group. Whoever comes second is refused."""
+"""A group id belongs to either a share group or a consumer group. Clients of the other kind are rejected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests of groups in every version, as they are on the wire."""
+"""Wire-level tests of the group requests, in every version."""
 
 from __future__ import annotations
 

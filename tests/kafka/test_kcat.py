@@ -1,4 +1,4 @@
-"""kcat, from the system's packages."""
+"""Tests with kcat, installed from the system's packages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lengths in requests are checked before kio believes them."""
+"""Length fields in requests are validated before kio decodes them."""
 
 from __future__ import annotations
 

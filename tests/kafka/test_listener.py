@@ -1,4 +1,6 @@
-"""What has to be loaded before the port opens: later it would stop the broker's event loop."""
+"""Everything is imported before the port opens, because a later import would block the broker's event
+loop.
+"""
 
 from __future__ import annotations
 

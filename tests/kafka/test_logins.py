@@ -1,4 +1,6 @@
-"""Kafka clients log in: what each of them reports, and what a client may do before."""
+"""Tests SASL logins of Kafka clients: the errors that each client reports, and what is allowed before a
+login.
+"""
 
 from __future__ import annotations
 

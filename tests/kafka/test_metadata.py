@@ -1,4 +1,4 @@
-"""Any broker names every leader, also to clients of others."""
+"""Every broker reports the leaders of all partitions, including those on other brokers."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""A cluster in use goes from open to closed: first its clients change, then the operator closes it. Nobody
-fails to write a single record, and each is read once."""
+"""Secures a running cluster: first its clients switch, then the operator disables open access. No write
+fails, and each record is read once.
+"""
 
 from __future__ import annotations
 

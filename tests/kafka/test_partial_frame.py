@@ -1,4 +1,4 @@
-"""The beginning of a request that arrives in pieces."""
+"""Tests the buffer for a request that arrives in pieces."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Apache Kafka refuses what the table of permissions says, in all versions of the requests."""
+"""Checks the permission table against a real Apache Kafka broker, in all versions of the requests."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Requests with random values and random bytes: each is answered or closes its connection, and no handler
-fails."""
+"""Sends requests with random values and random bytes. Each must get a response or close its connection, and
+no handler may crash.
+"""
 
 from __future__ import annotations
 

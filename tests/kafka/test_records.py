@@ -1,4 +1,4 @@
-"""Produce, Fetch, ListOffsets and the like, in every version, as they are on the wire."""
+"""Wire-level tests of Produce, Fetch, ListOffsets and related requests, in every version."""
 
 from __future__ import annotations
 

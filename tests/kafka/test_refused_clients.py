@@ -1,5 +1,4 @@
-"""Unmodified Kafka clients whose user may do some things and not others: they say what was refused, and go on
-with the rest."""
+"""Unmodified Kafka clients with partial permissions report what was denied, and continue with the rest."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients that ask for topics which they do not get, and ask again at once, do so slowly."""
+"""Clients that repeatedly request metadata for missing or forbidden topics are slowed down."""
 
 from __future__ import annotations
 

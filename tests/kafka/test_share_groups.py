@@ -1,4 +1,4 @@
-"""Share groups (KIP-932), request by request: what Apache Kafka 4.2 has answered to the same."""
+"""Tests share groups (KIP-932) one request at a time, against the responses that Apache Kafka 4.2 gives."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Share groups give no user a way to the queues and records of others."""
+"""Share groups give a user no access to the queues and records of other users."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connections on which nobody asks anything, in virtual time."""
+"""Tests connections that never send a request, in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Kafka clients connect with TLS, given the file of the cluster's authority."""
+"""Kafka clients connect with TLS, given the cluster's CA certificate."""
 
 from __future__ import annotations
 

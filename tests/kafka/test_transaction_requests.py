@@ -1,4 +1,4 @@
-"""The requests of transactions in every version, as they are on the wire."""
+"""Wire-level tests of the transaction requests, in every version."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Kafka clients refuse a broker whose certificate is not in order. They say why, and send it nothing."""
+"""Kafka clients reject a broker with an invalid certificate. They report the reason, and send it no
+requests.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``python -m tests.published``."""
+"""The entry point of ``python -m tests.published``."""
 
 import sys
 

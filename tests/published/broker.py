@@ -1,7 +1,7 @@
-"""One broker as a process.
+"""Runs one broker as a process.
 
-It ends when the product says that its broker has failed. :mod:`tests.published.cluster` then starts it again,
-as the metadata actor does.
+The process exits when raftlog reports that the broker has failed. :mod:`tests.published.cluster` then
+restarts it, as the metadata actor would.
 """
 
 from __future__ import annotations

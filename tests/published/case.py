@@ -1,4 +1,4 @@
-"""A published case, and the list of all of them."""
+"""Defines a test case that reproduces a published failure, and the registry of all cases."""
 
 from __future__ import annotations
 

@@ -1,28 +1,28 @@
-"""Finds out from clients' histories whether a log kept its promises. It shares no code with raftlog,
-nor with the simulator: it knows :mod:`tests.published.history` and nothing else.
+"""Checks the clients' histories for violations of a log's guarantees. This module shares no code with raftlog
+or the simulator, and depends only on :mod:`tests.published.history`.
 
-At the end of a run, a topic is read whole, once from each broker as its leader. These *last reads* are
-compared with each other and with what clients saw and were told:
+At the end of a run, each topic is read in full, once with each broker as its leader. These *last reads* are
+compared with each other and with what the clients observed:
 
 ====================  ========================================================================================
 anomaly               how it shows
 ====================  ========================================================================================
 lost                  an acknowledged record, or a record of a committed transaction, is not in a last read
 doubled               a value is at two offsets
-inconsistent offset   one offset holds two values, for whoever saw it
-reordered             a writer's records of one partition are in another order than it sent them
+inconsistent offset   clients saw two different values at one offset
+reordered             a writer's records of one partition are not in the order in which it sent them
 torn                  a part of a transaction is visible, and another part is not
 aborted read          a record of a transaction that did not commit is visible
-vanished              somebody read a committed record that is not in a last read
-skipped               a reader went on behind a record that it had not read
-went back             a reader's offsets, or a group's committed positions, went back
-forgotten             a group's committed position is gone, or is below what a member was told
-not processed         a group's position is behind a record that none of its members got
-unread                a last read did not come to the end
+vanished              a client read a committed record that is not in a last read
+skipped               a reader advanced past a record without reading it
+went back             a reader's offsets, or a group's committed offsets, went back
+forgotten             a group's committed offset is gone, or is below an acknowledged commit
+not processed         a group's committed offset is past a record that no member received
+unread                a last read did not reach the end
 ====================  ========================================================================================
 
-An event that is ``doubtful`` may have been undone since, by a loss that the log is not to survive. Its places
-must not hold anything else all the same.
+An event marked ``doubtful`` may have been undone by a loss that the log is not expected to survive. Even so,
+its offsets must not be reused for other records.
 """
 
 from __future__ import annotations

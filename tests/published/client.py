@@ -1,7 +1,7 @@
-"""A client as a process. It ends itself when it gets a SIGTERM.
+"""Runs a client as a process, which exits on SIGTERM.
 
-What clients do are functions of :mod:`plain_clients`, :mod:`transaction_clients`, :mod:`keyed_clients` and
-:mod:`kafka_clients`.
+The clients' behaviour is defined by functions in :mod:`plain_clients`, :mod:`transaction_clients`,
+:mod:`keyed_clients` and :mod:`kafka_clients`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Starts clients as processes, and looks at what they have noted."""
+"""Starts clients as processes, and reads their histories."""
 
 from __future__ import annotations
 

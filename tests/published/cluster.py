@@ -1,4 +1,4 @@
-"""Brokers on hosts of their own, their clients, and the faults of processes. A case gets one."""
+"""The cluster that each case receives: brokers on separate hosts, their clients, and process faults."""
 
 from __future__ import annotations
 

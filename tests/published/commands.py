@@ -1,4 +1,4 @@
-"""Commands of the system."""
+"""Runs system commands."""
 
 from __future__ import annotations
 

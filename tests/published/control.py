@@ -1,4 +1,4 @@
-"""Says which brokers hold a partition, in place of the cluster's controller."""
+"""Assigns partitions to brokers, in place of the cluster's controller."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""What a client did and was told, one JSON object a line. Each has a ``kind``, and the time ``t`` at which
-it was noted: seconds of the monotonic clock, which all processes of a machine share.
+"""A client's history of operations and results, as one JSON object per line. Each event has a ``kind`` and
+the time ``t`` at which it was recorded, in seconds of the monotonic clock, which all processes of a machine
+share.
 
 =================  ===========================================================================================
 kind               fields

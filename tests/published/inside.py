@@ -1,7 +1,8 @@
-"""Runs one case within namespaces of its own: ``python -m tests.published.inside NAME SEED ROUNDS FOLDER``.
+"""Runs one case in its own Linux namespaces: ``python -m tests.published.inside NAME SEED ROUNDS FOLDER``.
 
-:mod:`tests.published.runner` starts it as the first process of its namespaces. When it ends, however it ends,
-the kernel ends all that it has started, and removes its networks, mounts and disks. It ends with its stdin.
+:mod:`tests.published.runner` starts this module as the first process of the namespaces. When it exits for any
+reason, the kernel kills everything that it started, and removes its networks, mounts and disks. It exits when
+its stdin is closed.
 """
 
 from __future__ import annotations

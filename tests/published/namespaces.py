@@ -1,4 +1,6 @@
-"""Processes with networks, mounts and process ids of their own, which all end with the first of them."""
+"""Runs processes in their own network, mount and PID namespaces, so that all of them end with the first
+one.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What a machine must have for hosts of their own, and the Debian packages that bring it."""
+"""Lists the programs that are required to simulate separate hosts, and the Debian packages that provide
+them.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Python processes that run a function. They begin within milliseconds, because they are forked from one
-that has imported everything."""
+"""Python processes that each run a function. They start within milliseconds, because they are forked from a
+process that has already imported everything.
+"""
 
 from __future__ import annotations
 

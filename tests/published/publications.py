@@ -1,4 +1,4 @@
-"""Failures of other logs, where they were published."""
+"""References to the published failures of other log systems."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""The cluster's own controller, outside Ray. This module is its hands: it observes hosts, lets new brokers
-join where disks are empty, and starts brokers."""
+"""Runs the production controller outside Ray. This module acts on its behalf: it observes hosts, joins new
+brokers where disks are empty, and starts brokers.
+"""
 
 from __future__ import annotations
 

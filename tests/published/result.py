@@ -1,4 +1,4 @@
-"""How a case went, in words and as a row."""
+"""The result of a case, as text and as a table row."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The command ``python -m tests.published``: published failures of other logs, rebuilt on raftlog."""
+"""The command ``python -m tests.published``, which replays published failures of other log systems on
+raftlog.
+"""
 
 from __future__ import annotations
 

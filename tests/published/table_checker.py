@@ -1,7 +1,7 @@
-"""Finds out whether a compacted topic kept what it promises: of each key the newest record, or its deletion.
+"""Checks that a compacted topic keeps the newest record or tombstone of each key.
 
-Whoever reads the topic from its start, at any time, gets for each key a value that is not older than the
-newest one that was acknowledged before. The anomalies:
+A consumer that reads the topic from its start, at any time, must get a value for each key that is at least as
+new as the last one acknowledged before the read. The anomalies are:
 
 ====================  ========================================================================================
 lost                  the newest value of a key is not there, nor a newer one

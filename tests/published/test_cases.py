@@ -1,4 +1,4 @@
-"""The cases that `make test-all` runs, each in namespaces of its own; and the command itself."""
+"""Runs the cases that `make test-all` includes, each in its own namespaces, and tests the command itself."""
 
 from __future__ import annotations
 

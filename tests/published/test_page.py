@@ -1,4 +1,4 @@
-"""The table of results has all cases, as they are, and the manual names those that went wrong."""
+"""The table of results lists all current cases, and the manual mentions those that failed."""
 
 from __future__ import annotations
 

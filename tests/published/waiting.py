@@ -1,4 +1,4 @@
-"""Time in these cases: how long a fault lasts, and how long to wait for a condition."""
+"""Timing helpers for the cases: how long a fault lasts, and how long to wait for a condition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Avro by a registry."""
+"""Tests Avro values whose schemas come from a schema registry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Avro that was written with another schema than the latest, and keys and JSON Schema of a registry."""
+"""Tests Avro values written with an older schema, and keys and JSON Schema from a registry."""
 
 from __future__ import annotations
 

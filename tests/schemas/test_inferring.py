@@ -1,4 +1,4 @@
-"""schema="json": the fields that are there."""
+"""Tests ``schema="json"``, which infers the columns from the values."""
 
 from __future__ import annotations
 

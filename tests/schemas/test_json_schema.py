@@ -1,4 +1,6 @@
-"""JSON as columns: pyarrow decides faster, and never differently from one value after another."""
+"""Tests JSON as columns. Bulk decoding with pyarrow must give the same result as decoding each value
+separately.
+"""
 
 from __future__ import annotations
 

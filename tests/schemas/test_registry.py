@@ -1,4 +1,4 @@
-"""A registry that is away, slow or asks for a login."""
+"""Tests a schema registry that is unreachable, slow or requires a login."""
 
 from __future__ import annotations
 

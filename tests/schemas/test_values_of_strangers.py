@@ -1,4 +1,4 @@
-"""Whatever one writer puts into a topic, it costs its own rows, and those of others stay what they are."""
+"""Malformed or hostile values from one writer affect only their own rows, never those of other writers."""
 
 from __future__ import annotations
 

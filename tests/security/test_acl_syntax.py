@@ -1,4 +1,4 @@
-"""ACLs as people write them, and what errors say to those who mistype one."""
+"""Tests the textual syntax of ACLs, and the error messages for typing mistakes."""
 
 import contextlib
 import shlex

@@ -1,4 +1,4 @@
-"""Decisions by access control lists, as Apache Kafka's authorizer makes them."""
+"""Access control lists give the same decisions as Apache Kafka's authorizer."""
 
 import itertools
 import random

@@ -1,5 +1,6 @@
-"""Every request of the catalogues, from a user without permissions, with those that it needs, and with each
-of them denied. A request without a row here fails the test, and so does one that no permission guards."""
+"""Sends every request as a user with no permissions, with the required ones, and with each of them denied.
+The test fails if a request has no row here, or if no permission guards it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the audit log says, and how little of it a flood makes."""
+"""Tests the content of the audit log, and how it condenses a flood of events."""
 
 from __future__ import annotations
 

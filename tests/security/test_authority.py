@@ -1,4 +1,4 @@
-"""The authority that every process derives from the cluster's secret."""
+"""Tests the certificate authority that every process derives from the cluster's secret."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which quota applies to a client, and how fast the client may be then."""
+"""Tests which quota applies to a client, and how it throttles the client."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""The worked examples of docs/SECURITY.md, word for word: each of four users can do its work with the
-permissions that the page gives it, and cannot without any one of them."""
+"""Runs the examples in docs/SECURITY.md verbatim. Each of four users can do its work with the documented
+permissions, and fails if any one of them is missing.
+"""
 
 from __future__ import annotations
 

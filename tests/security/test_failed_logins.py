@@ -1,4 +1,4 @@
-"""Who guesses passwords waits longer and longer, and nobody else does."""
+"""Repeated failed logins cause growing delays, without affecting other users."""
 
 from __future__ import annotations
 

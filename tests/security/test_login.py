@@ -1,4 +1,4 @@
-"""Who may log in by which mechanism, and when a login no longer counts."""
+"""Tests which users may log in with which mechanism, and when a login expires."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Tokens: which are accepted, and when keys are read. The identity provider is a server of these tests."""
+"""Tests which OAuth tokens are accepted, and when signing keys are fetched. The tests run their own identity
+provider.
+"""
 
 from __future__ import annotations
 

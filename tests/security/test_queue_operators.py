@@ -1,4 +1,4 @@
-"""Those who look after a queue get by with the permissions that docs/SECURITY.md names."""
+"""Queue operators need only the permissions that docs/SECURITY.md lists."""
 
 from __future__ import annotations
 

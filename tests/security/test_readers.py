@@ -1,4 +1,6 @@
-"""Who may only read a topic and groups of its own does no harm to others, whatever it names."""
+"""A user who may only read a topic and use its own groups cannot harm other users, whatever its requests
+contain.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A user who is removed, and another one who gets the name."""
+"""Tests a user who is removed and then recreated under the same name."""
 
 from __future__ import annotations
 

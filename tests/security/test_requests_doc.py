@@ -1,6 +1,7 @@
-"""docs/contributing/REQUESTS.md has a row for every request of both protocols, and the rows are true.
+"""Checks that docs/contributing/REQUESTS.md has a correct row for every request of both protocols.
 
-Who adds a request, or a field that names somebody or an amount, answers the page's three questions there.
+If you add a request, or a field that holds an identity or an amount, answer that page's three questions for
+it.
 """
 
 from __future__ import annotations

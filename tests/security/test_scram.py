@@ -1,4 +1,4 @@
-"""SCRAM against the examples of its RFCs, against itself, and against what others send."""
+"""Tests SCRAM against the examples in its RFCs, against itself, and against other implementations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Subjects of client certificates as Kafka writes them, and the rules that make users of them."""
+"""Tests how the subjects of client certificates are formatted, as in Kafka, and the rules that map them to
+users.
+"""
 
 from __future__ import annotations
 

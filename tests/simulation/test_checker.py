@@ -1,4 +1,4 @@
-"""The checker finds every kind of anomaly in hand-made histories, and none in good ones."""
+"""The checker finds every kind of anomaly in constructed histories, and none in correct ones."""
 
 from __future__ import annotations
 

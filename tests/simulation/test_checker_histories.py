@@ -1,5 +1,6 @@
-"""Hand-made histories with transactions and groups: the checker finds the anomaly in each bad one, and
-none in the good ones beside them."""
+"""Constructed histories with transactions and groups. The checker finds the anomaly in each bad history, and
+none in its correct counterpart.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Simulated Kafka clients: they do what the real ones do, and what is wrong is found."""
+"""Simulated Kafka clients behave like real ones, and detect incorrect responses."""
 
 from __future__ import annotations
 

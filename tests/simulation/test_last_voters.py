@@ -1,4 +1,4 @@
-"""The simulator takes groups to their limit, and notices elections that take too long there."""
+"""The simulator reduces groups to a bare quorum, and detects elections that then take too long."""
 
 from __future__ import annotations
 

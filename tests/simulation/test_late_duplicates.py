@@ -1,4 +1,4 @@
-"""Which requests may arrive again as late duplicates."""
+"""Tests which requests may be resent as late duplicates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Lives of clusters: the ledger finds each anomaly and allows what the manual allows, and lives repeat."""
+"""Tests lifecycle runs: the ledger finds each anomaly and permits what the manual permits, and runs are
+deterministic.
+"""
 
 from __future__ import annotations
 

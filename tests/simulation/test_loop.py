@@ -1,4 +1,4 @@
-"""The simulated event loop: virtual time, order, kill, determinism, and what it refuses."""
+"""Tests the simulated event loop: virtual time, ordering, kills, determinism, and forbidden real I/O."""
 
 from __future__ import annotations
 

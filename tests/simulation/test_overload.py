@@ -1,4 +1,4 @@
-"""Brokers that have more to do than they can: everything takes longer, and no leader is replaced for it."""
+"""Overloaded brokers become slower, but overload alone does not cause leader changes."""
 
 from __future__ import annotations
 

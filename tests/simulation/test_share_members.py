@@ -1,4 +1,4 @@
-"""Members of a share group in the simulator, and what it notices about them."""
+"""Tests share group members in the simulator, and the checks on them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands that people copy do what they say, and nobody is shown a password."""
+"""Suggested commands work when copied into a shell, and no output reveals a password."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The dashboard shows every metric and no others, and so do the alert rules."""
+"""The dashboard shows every metric, and neither it nor the alert rules refer to unknown metrics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Text of strangers is only text, wherever people see it."""
+"""Untrusted text is escaped wherever it is displayed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""``python -m tests.world``: everything at once, from a seed."""
+"""The command ``python -m tests.world``, which runs a *world*: a real cluster with all kinds of clients,
+changes and faults at once, chosen from a seed.
+"""
 
 from __future__ import annotations
 

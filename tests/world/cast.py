@@ -1,7 +1,8 @@
-"""Who plays in a world: clients that run all the while, each a process with a history of its own.
+"""The clients that run throughout a world. Each is a process with its own history.
 
-A client that was killed comes back as another one, with the next number in its name, for it knows nothing of
-what it had sent."""
+A killed client restarts as a new client with the next number in its name, because it does not know what it
+had sent.
+"""
 
 from __future__ import annotations
 

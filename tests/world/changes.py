@@ -1,5 +1,6 @@
-"""What an owner does to a cluster on ordinary days, and what happens to it on bad ones. Each function returns
-when the change is done."""
+"""Routine administrative changes to a cluster, and major failures. Each function returns when its change is
+complete.
+"""
 
 from __future__ import annotations
 

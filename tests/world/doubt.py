@@ -1,7 +1,9 @@
-"""What a total loss may cost: what was acknowledged after the archive had been brought up to date. Events
-that say so are marked as doubtful, and the checkers of :mod:`tests.published` expect nothing of them.
+"""Marks the events that a total loss may undo: those acknowledged after the archive was last brought up to
+date. The checkers of :mod:`tests.published` do not require such doubtful events to survive.
 
-The world notes each loss itself, as ``lost``: saved, up to when everything was in the archive."""
+The world records each loss as a ``lost`` event, whose field ``saved`` is the time up to which everything was
+in the archive.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults that pass. Each function does one and undoes it."""
+"""Temporary faults. Each function injects one fault and then heals it."""
 
 from __future__ import annotations
 

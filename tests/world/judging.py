@@ -1,15 +1,15 @@
-"""Compares what clients were told with what can be read at the end. It knows histories, and nothing of
-raftlog.
+"""Compares what was acknowledged to clients with what can be read at the end. This module uses only the
+histories, and no code of raftlog.
 
 ====================  ========================================================================================
 anomaly               how it shows, beside those of :mod:`tests.published.checker`
 ====================  ========================================================================================
-lost                  of a topic that was made anew: an acknowledged record is not there before it is deleted
-returned              it has a record of the topic before
-undone                a task that was acknowledged has no result, or was given to nobody
-missed outside        a program that keeps records outside the log lacks one that is there
-wrong table           ``log.table`` shows another value than the topic has
-strayed               a record is in another topic than the one to which it was sent
+lost                  a recreated topic lacks an acknowledged record before it is deleted again
+returned              a recreated topic contains a record of its predecessor
+undone                a task that was acknowledged has no result, or was never delivered
+missed outside        a program that stores records outside the log lacks one that the topic has
+wrong table           ``log.table`` shows a different value from the one in the topic
+strayed               a record is in a different topic from the one to which it was sent
 ====================  ========================================================================================
 """
 

@@ -1,4 +1,4 @@
-"""What a command does around the process in which its cluster lives: the folder, and the signals."""
+"""Manages the process in which a command runs its cluster: its folder and its signals."""
 
 from __future__ import annotations
 

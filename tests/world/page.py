@@ -1,6 +1,7 @@
-"""The second table of tests/published/README.md: failures of others that are part of each world. ``python -m
-tests.world.page FOLDER…`` writes it anew, from the folders that ``python -m tests.world --keep FOLDER`` has
-left."""
+"""Generates the second table of tests/published/README.md, which lists the failures of other systems that
+every world covers. ``python -m tests.world.page FOLDER…`` regenerates it from the folders left by
+``python -m tests.world --keep FOLDER``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plays a timetable: epoch after epoch, then the end, when everything is read and compared."""
+"""Runs a timetable epoch by epoch, and then reads and compares everything."""
 
 from __future__ import annotations
 

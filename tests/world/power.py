@@ -1,5 +1,6 @@
-"""Stops a whole cluster and starts it again, as ``raftlog shutdown`` and ``raftlog start`` do it on Ray: by
-the same plan, from what is on the disks."""
+"""Stops and restarts a whole cluster with the same logic that ``raftlog shutdown`` and ``raftlog start`` use
+on Ray, based on the contents of the disks.
+"""
 
 from __future__ import annotations
 

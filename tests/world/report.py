@@ -1,4 +1,4 @@
-"""Says how a world went."""
+"""Reports the result of a world."""
 
 from __future__ import annotations
 

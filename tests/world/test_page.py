@@ -1,4 +1,4 @@
-"""tests/published/README.md has the failures that are part of a world, as they are."""
+"""tests/published/README.md lists the failures that a world currently covers."""
 
 from __future__ import annotations
 

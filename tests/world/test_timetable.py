@@ -1,4 +1,4 @@
-"""A timetable comes from its seed alone, and asks for nothing that a cluster need not survive."""
+"""A timetable depends only on its seed, and contains only events that a cluster must survive."""
 
 from __future__ import annotations
 

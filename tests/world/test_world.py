@@ -1,4 +1,4 @@
-"""A small world on the loopback interface, and its end when somebody ends it."""
+"""Runs a small world on the loopback interface, and checks that it stops cleanly when terminated."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""What happens in a world, and when: drawn from its seed alone, before it begins.
+"""The schedule of a world, which is derived from its seed alone before the world starts.
 
-A world is a sequence of *epochs*. In each, the cluster is changed as its owner may change it on an ordinary
-day, or meets one of the larger misfortunes, while two smaller faults come one after another. Then everything
-is healed, and there must be progress. Each kind of change comes once before any comes again."""
+A world is a sequence of *epochs*. In each epoch, the cluster undergoes one routine change or one major
+failure, while two smaller faults occur in sequence. Then everything is healed, and the clients must make
+progress. Every kind of change occurs once before any kind is repeated.
+"""
 
 from __future__ import annotations
 

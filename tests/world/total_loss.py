@@ -1,5 +1,6 @@
-"""All processes and disks are lost at once, and another cluster goes on from the archive, as ``raftlog start
---take-over`` does it on Ray."""
+"""Destroys all processes and disks at once, and restores a new cluster from the archive, as
+``raftlog start --take-over`` does on Ray.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""A cluster that lives: its machines, its controller, its clients and its archive. Faults and changes are
-done to it by :mod:`tests.world.faults` and :mod:`tests.world.changes`."""
+"""A running cluster with its machines, controller, clients and archive. :mod:`tests.world.faults` and
+:mod:`tests.world.changes` apply faults and changes to it.
+"""
 
 from __future__ import annotations
 

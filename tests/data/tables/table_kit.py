@@ -1,4 +1,4 @@
-"""What the tests of all formats have in common."""
+"""Helpers shared by the tests of all table formats."""
 
 from __future__ import annotations
 

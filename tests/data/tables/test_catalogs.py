@@ -1,4 +1,6 @@
-"""A pipeline into tables of other catalogs than SQLite: Iceberg's own REST server, and moto as Glue."""
+"""Runs a pipeline against catalogs other than SQLite: Iceberg's own REST server, and moto in place of
+Glue.
+"""
 
 from __future__ import annotations
 

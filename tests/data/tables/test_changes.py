@@ -1,4 +1,4 @@
-"""Rows that replace or delete those of their key."""
+"""Tests rows that replace or delete the existing row with the same key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commits to a Delta table: each row once, whoever else commits and whatever the store does."""
+"""Commits to a Delta table write each row once, despite concurrent writers and store failures."""
 
 from __future__ import annotations
 

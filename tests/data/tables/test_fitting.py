@@ -1,4 +1,4 @@
-"""Rows of micro-batches fit the columns of a table, or say why not."""
+"""The rows of a micro-batch are cast to the columns of a table, or rejected with a reason."""
 
 from __future__ import annotations
 

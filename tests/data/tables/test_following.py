@@ -1,4 +1,4 @@
-"""Each record is once in each table: several of one stream, tables that go back, retention."""
+"""Each record reaches each table once, also with several tables per stream, rollbacks and retention."""
 
 from __future__ import annotations
 

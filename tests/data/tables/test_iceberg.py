@@ -1,4 +1,4 @@
-"""Commits to an Iceberg table: each row once, whoever else commits and whatever the catalog does."""
+"""Commits to an Iceberg table write each row once, despite concurrent writers and catalog failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Positions of an Iceberg table after what others do to its history, and what they cost."""
+"""Tests the offsets stored in an Iceberg table after other tools change its history, and their storage
+cost.
+"""
 
 from __future__ import annotations
 

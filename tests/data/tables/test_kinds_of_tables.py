@@ -1,4 +1,4 @@
-"""Tables that are made by themselves, partitioned, written by key, and in an object store."""
+"""Tests tables that are created automatically, partitioned, written by key, or kept in an object store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who has not installed what a format needs is told how to."""
+"""If a table format needs a package that is missing, the error says how to install it."""
 
 from __future__ import annotations
 

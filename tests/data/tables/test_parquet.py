@@ -1,4 +1,4 @@
-"""Manifests of Parquet folders: each row once, whoever else writes and whatever the store does."""
+"""The manifests of a Parquet folder list each row once, despite concurrent writers and store failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From a topic into a table: no record is lost, doubled or changed."""
+"""No record is lost, duplicated or changed on its way from a topic into a table."""
 
 from __future__ import annotations
 

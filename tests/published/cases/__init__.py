@@ -1,4 +1,4 @@
-"""The published cases: a function each, named as its row in the table."""
+"""The published cases. Each is a function that is named after its row in the table of results."""
 
 from __future__ import annotations
 

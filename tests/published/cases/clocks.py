@@ -1,4 +1,4 @@
-"""Wall clocks that jump. What expires by time is minutes old, and must stay."""
+"""Cases in which wall clocks jump. The data that can expire is only minutes old, and must be kept."""
 
 from __future__ import annotations
 

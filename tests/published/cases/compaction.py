@@ -1,4 +1,4 @@
-"""Compacted topics, whose old records are removed while everything fails."""
+"""Cases in which compaction removes old records while faults are injected."""
 
 from __future__ import annotations
 

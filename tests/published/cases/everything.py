@@ -1,4 +1,4 @@
-"""An hour with everything at once."""
+"""A one-hour case that combines all workloads and faults."""
 
 from __future__ import annotations
 

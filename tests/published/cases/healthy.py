@@ -1,4 +1,4 @@
-"""Without any fault."""
+"""Cases without any fault."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Networks that split, and messages that come late."""
+"""Cases with network partitions and delayed messages."""
 
 from __future__ import annotations
 

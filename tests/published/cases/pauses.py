@@ -1,4 +1,4 @@
-"""Processes that stop for a while and go on, as a machine does whose memory is swapped, or that is moved."""
+"""Cases in which processes pause and resume, as on a machine that swaps or is live-migrated."""
 
 from __future__ import annotations
 

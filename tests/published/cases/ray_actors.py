@@ -1,4 +1,4 @@
-"""``log.process`` on Ray: brokers and workers are actors there, and Ray brings them back."""
+"""Cases for ``log.process`` on Ray, where brokers and workers are actors that Ray restarts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Disks that damage data below a running broker."""
+"""Cases in which a disk corrupts data while its broker is running."""
 
 from __future__ import annotations
 

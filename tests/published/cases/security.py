@@ -1,4 +1,4 @@
-"""A cluster is closed while it is used and fails: TLS, then users, then permissions."""
+"""A case that secures a cluster under load and faults: first TLS, then users, then permissions."""
 
 from __future__ import annotations
 

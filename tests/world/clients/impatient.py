@@ -1,5 +1,6 @@
-"""Clients that do not wait for answers: a producer that gives up on records soon, and a member of a group
-that leaves the commits to its consumer."""
+"""Clients that do not wait for responses: a producer with a short delivery timeout, and a group member that
+relies on automatic commits.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""A group that begins at the latest record, of a topic that gets more partitions. That comes with a
-deployment, for which all members are stopped for a moment. In between they also come and go."""
+"""A group that starts at the latest record of a topic that gains partitions. Partitions are added during a
+deployment, which briefly stops all members. Members also join and leave between deployments.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""A program that keeps what it has read outside the log, with the position behind it, as a table or a
-database does. Its history is that database: each line is a transaction of it. Whoever comes after goes on
-from there."""
+"""A program that stores the records it has read outside the log, together with its offset, as a table or
+database does. Its history file is that database, and each line is one transaction. Its successor resumes from
+there.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``log.process``: each record of a topic comes to another one, once."""
+"""Uses ``log.process`` to copy each record of a topic to another topic exactly once."""
 
 from __future__ import annotations
 

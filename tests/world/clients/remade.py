@@ -1,5 +1,5 @@
-"""Deletes a topic and makes it again under its name, all the while, as nightly jobs do. Its producer stays,
-and another program of the same client deletes.
+"""Repeatedly deletes a topic and recreates it under the same name, as nightly jobs do. The producer stays
+open, while another program of the same client deletes the topic.
 
 =======  =============================================================================================
 kind     fields

@@ -1,5 +1,6 @@
-"""Queues: who puts tasks there, and who does them. The result of a task is a record of another topic, which
-is written with the task's end in one transaction. So there has to be one for each task."""
+"""Producers and workers of task queues. A task's result is a record in another topic, which is written in the
+same transaction that finishes the task. Each task must therefore have exactly one result.
+"""
 
 from __future__ import annotations
 

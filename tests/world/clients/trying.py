@@ -1,4 +1,4 @@
-"""Repeats what a fault has interrupted."""
+"""Retries operations that a fault has interrupted."""
 
 from __future__ import annotations
 
