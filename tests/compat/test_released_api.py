@@ -26,6 +26,10 @@ RELEASES = {
     path.stem.removeprefix("surface-"): json.loads(path.read_text())
     for path in sorted(ARCHIVES.glob("surface-*.json"))
 }
+# The signature of this class could not be resolved in 1.0.0, so its record wrongly lists no arguments.
+RELEASES["1.0.0"]["api"]["raftlog.SecurityDescription"]["arguments"] = [
+    {"name": name, "kind": "POSITIONAL_OR_KEYWORD"} for name in ("settings", "users", "acls", "quotas", "me")
+]
 PICKLES = {
     f"{release} {name}": (name, base64.b64decode(data))
     for release, written in RELEASES.items()
