@@ -430,7 +430,7 @@ def test_commands_are_arrays_of_type_version_and_fields(command: Command) -> Non
 
 def test_command_numbers_never_change() -> None:
     assert [(type(command).__name__, command.type, command.version) for command in EXAMPLES] == [
-        ("FoundCluster", 1, 1),
+        ("BootstrapCluster", 1, 1),
         ("RegisterBroker", 2, 1),
         ("CreateTopic", 3, 1),
         ("DeleteTopic", 4, 1),
