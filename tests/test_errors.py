@@ -53,14 +53,14 @@ def test_pickling_and_copying(cls: type[RaftlogError]) -> None:
 
 
 @pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: cls.__name__)
-def test_the_wire(cls: type[RaftlogError]) -> None:
+def test_errors_round_trip_over_the_wire(cls: type[RaftlogError]) -> None:
     error = cls("what happened", **DETAILS)
     name, message, details = msgspec.msgpack.decode(msgspec.msgpack.encode(to_wire(error)))
     assert_same(from_wire(name, message, details), error)
 
 
 @pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: cls.__name__)
-def test_what_each_class_says(cls: type[RaftlogError]) -> None:
+def test_every_error_class_has_a_docstring_message_and_hint(cls: type[RaftlogError]) -> None:
     error = cls("what happened")
     assert cls.__doc__
     assert str(error).startswith("what happened")
@@ -78,7 +78,7 @@ def test_details_are_attributes() -> None:
         _ = error.partition
 
 
-def test_indeterminate_can_be_told_per_instance_and_survives() -> None:
+def test_indeterminate_can_be_set_per_instance_and_survives_transfer() -> None:
     assert errors.RequestTimeout("x").indeterminate
     for cls, given in (
         (errors.DeliveryTimeout, True),
@@ -92,7 +92,7 @@ def test_indeterminate_can_be_told_per_instance_and_survives() -> None:
     assert not errors.ConnectionLost("x").indeterminate
 
 
-def test_a_hint_can_fit_the_case_and_survives() -> None:
+def test_hint_can_be_set_per_instance_and_survives_transfer() -> None:
     error = errors.InvalidTransaction("none is open", hint="begin one")
     assert str(error) == "none is open (begin one)"
     assert str(pickle.loads(pickle.dumps(error))) == str(from_wire(*to_wire(error))) == str(error)
@@ -118,7 +118,7 @@ def test_an_error_of_a_newer_release_is_still_an_error() -> None:
         (errors.StorageFull, OSError),
     ],
 )
-def test_errors_are_caught_by_the_built_in_that_fits(
+def test_errors_are_caught_as_the_matching_builtin_exception(
     cls: type[RaftlogError], builtin: type[Exception]
 ) -> None:
     with pytest.raises(builtin, match="what happened"):

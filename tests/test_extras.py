@@ -31,6 +31,6 @@ def test_each_function_names_its_extras():
     assert done.stdout.split() == ["'raftlog[data]'"] * 5 + ["'raftlog[data,tables]'"] * 2, done.stderr
 
 
-def test_a_fault_of_raftlog_itself_is_not_blamed_on_an_extra():
+def test_import_error_in_raftlog_itself_is_not_blamed_on_an_extra():
     with pytest.raises(ModuleNotFoundError), importing("stream", "data"):
         __import__("raftlog.nothing")

@@ -8,7 +8,7 @@ import sys
 from raftlog.compat.former_paths import MOVED
 
 
-def test_modules_are_found_under_their_first_path_also_if_they_are_loaded_already() -> None:
+def test_already_loaded_modules_are_importable_under_their_original_paths() -> None:
     program = [f"import {now}" for now in MOVED.values()]
     program += [f"import {first}; assert {first} is {now}" for first, now in MOVED.items()]
     subprocess.run([sys.executable, "-c", "\n".join(program)], check=True)

@@ -22,7 +22,7 @@ def fd(tmp_path: Path) -> Iterator[int]:
 
 
 @pytest.mark.parametrize("number", [errno.ENOTSUP, errno.ENOTTY, errno.EINVAL, errno.EIO, errno.ENOSPC])
-def test_fsync_stands_in_for_a_missing_full_sync_and_hides_no_failed_one(
+def test_fsync_replaces_an_unsupported_full_sync_but_does_not_hide_a_failed_one(
     number: int, fd: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: int) -> None:

@@ -11,7 +11,7 @@ from tests.random_inputs import recombined
 words = st.text("ab", min_size=3, max_size=9)
 
 
-def test_they_are_new_and_as_long_as_the_others() -> None:
+def test_derived_inputs_are_new_and_as_long_as_the_drawn_ones() -> None:
     seen: list[tuple[str, int]] = []
 
     @settings(max_examples=30)
@@ -29,7 +29,7 @@ def test_they_are_new_and_as_long_as_the_others() -> None:
     assert {number for _, number in more} <= {number for _, number in drawn}
 
 
-def test_what_fails_is_shown() -> None:
+def test_failing_input_is_shown() -> None:
     drawn: set[str] = set()
 
     @settings(max_examples=30)

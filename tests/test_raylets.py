@@ -30,7 +30,7 @@ def files(tmp_path, monkeypatch):
     return socket, recorded
 
 
-def test_the_brokers_are_still_remembered(files):
+def test_broker_addresses_stay_cached(files):
     found = Bootstrap("default", "id", b"s" * 32, (("127.0.0.1", 1),), transport="streams")
     connection_cache.remember(found)
     files[1].unlink()
@@ -39,7 +39,7 @@ def test_the_brokers_are_still_remembered(files):
     assert connection_cache.recall("default") is None
 
 
-def test_a_deleted_socket_is_named(files, monkeypatch):
+def test_error_names_the_deleted_raylet_socket(files, monkeypatch):
     raylets.check_sockets()
     files[0].unlink()
     for address in ("", "auto", "head:6379"):

@@ -45,7 +45,7 @@ def test_json_takes_plain_values_and_structures_and_returns_plain_values() -> No
 
 
 @pytest.mark.parametrize("number", [float("nan"), float("inf"), -float("inf")])
-def test_numbers_that_json_lacks_are_refused(number: float) -> None:
+def test_nan_and_infinity_are_rejected_in_json(number: float) -> None:
     """Encoders write null instead, and the reader would get None."""
 
     class Model(pydantic.BaseModel):
@@ -104,7 +104,7 @@ def test_handles_take_a_callable_or_an_object_with_both_directions_or_nothing() 
 
 
 @pytest.mark.parametrize("wrong", [7, "json", b"json", [], {}, object()])
-def test_anything_else_is_a_config_error_that_shows_it(wrong: object) -> None:
+def test_invalid_serializer_is_a_config_error_that_shows_the_value(wrong: object) -> None:
     for take in (serde.serializer_of, serde.deserializer_of):
         with pytest.raises(ConfigError, match="is not callable"):
             take(wrong)

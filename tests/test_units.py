@@ -37,7 +37,7 @@ from raftlog.util import units
         ("bytes", "64KiB", 65_536),
     ],
 )
-def test_what_is_understood(unit, typed, number):
+def test_valid_durations_and_sizes_are_parsed(unit, typed, number):
     assert units.number_in(unit, typed, "x") == number
 
 
@@ -51,12 +51,12 @@ def test_what_is_understood(unit, typed, number):
     + [("s", "nan"), ("s", "9" * 5000), ("bytes", "_".join(["9" * 40] * 10))],
     ids=lambda each: str(each)[:10],
 )
-def test_what_could_mean_something_else_is_refused_by_name(unit, typed):
+def test_ambiguous_input_is_rejected_with_the_argument_name(unit, typed):
     with pytest.raises(ConfigError, match=r"^limit="):
         units.number_in(unit, typed, "limit")
 
 
-def test_what_is_shown():
+def test_durations_and_sizes_are_formatted():
     spans = [units.format_duration(each) for each in (0, 0.25, 90, 5000, 604_800)]
     assert spans == ["0s", "250ms", "90s", "1h23m20s", "7d"]
     assert [units.format_size(each) for each in (0, 1234, 10**9, 2**27)] == ["0B", "1234B", "1GB", "128MiB"]
@@ -78,7 +78,7 @@ NUMBERS = st.builds(
 
 @settings(max_examples=100, deadline=None)
 @given(NUMBERS)
-def test_what_is_shown_can_be_typed_again(number):
+def test_formatted_values_can_be_parsed_again(number):
     for unit in ("ms", "bytes"):
         assert units.number_in(unit, units.format_quantity(unit, number), "x") == number
     assert units.number_in("bytes", units.format_rounded_size(number), "x") == pytest.approx(number, rel=0.05)
@@ -89,7 +89,7 @@ def test_what_is_shown_can_be_typed_again(number):
 
 @settings(max_examples=100, deadline=None)
 @given(st.text("0123456789 .-_edhmsGiB\n٣", max_size=8), st.sampled_from(["ms", "s", "bytes"]))
-def test_any_text_is_a_number_or_refused(text, unit):
+def test_any_string_is_parsed_or_rejected(text, unit):
     try:
         number = units.number_in(unit, text, "x")
     except ConfigError:

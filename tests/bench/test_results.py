@@ -37,14 +37,14 @@ def latency(raftlog: list[float], floor: list[float]) -> store.Results:
     return {"latency-100": section(raftlog={"p50_ms": raftlog}, floor={"p50_ms": floor})}
 
 
-def test_a_ratio_is_made_within_rounds() -> None:
+def test_ratios_are_computed_within_each_round() -> None:
     results = latency([1.0, 8.0, 3.0], [1.0, 4.0, 1.0])
     assert store.ratio(results, "latency-100", "p50_ms", "raftlog", "floor") == 2.0
     assert store.ratio(results, "latency-100", "p50_ms", "raftlog", "kafka") is None
     assert store.ratio(results, "send-100", "p50_ms", "raftlog", "floor") is None
 
 
-def test_a_work_is_replaced_as_a_whole(tmp_path: Path) -> None:
+def test_results_of_a_workload_are_replaced_as_a_whole(tmp_path: Path) -> None:
     path = tmp_path / "results.json"
     store.replace(path, "a", section(raftlog={"p50_ms": [1.0]}, floor={"p50_ms": [1.0]}))
     store.replace(path, "b", section(raftlog={"p50_ms": [2.0]}))
@@ -55,25 +55,25 @@ def test_a_work_is_replaced_as_a_whole(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("raftlog", "word"), [(1.2, "reached"), (1.4, "missed")])
-def test_an_aim_is_reached_missed_or_not_measured(raftlog: float, word: str) -> None:
+def test_target_is_reached_missed_or_not_measured(raftlog: float, word: str) -> None:
     verdicts = {each.limit.text: each for each in judge(latency([raftlog], [1.0]))}
     assert verdicts["at most 1.3 x the floor"].word == word
     assert verdicts["at most 0.6 x NATS synced"].word == "not measured"
 
 
-def test_more_is_better_where_it_is() -> None:
+def test_higher_is_better_for_the_right_metrics() -> None:
     results = {"batch-100": section(raftlog={"records_per_s": [8e5]}, kafka={"records_per_s": [9e5]})}
     verdicts = {each.limit.text: each for each in judge(results) if each.aim.what == "`send_batch`, 100 B"}
     assert verdicts["at least 700,000 records/s"].word == "reached"
     assert verdicts["at least 1 x Kafka"].word == "missed"
 
 
-def test_aims_stand_by_names_of_their_own() -> None:
+def test_targets_have_unique_names() -> None:
     limits = [(aim.what, limit.text) for aim in AIMS for limit in aim.limits]
     assert len(set(limits)) == len(limits)
 
 
-def test_the_page_keeps_what_is_written_by_hand() -> None:
+def test_page_keeps_the_text_outside_generated_sections() -> None:
     text = "by hand\n<!-- bench:side-by-side -->\nold\n<!-- /bench -->\nmore by hand\n"
     filled = page.fill(text, latency([1.0], [0.5]))
     assert filled.startswith("by hand\n<!-- bench:side-by-side -->\n|")
@@ -83,7 +83,7 @@ def test_the_page_keeps_what_is_written_by_hand() -> None:
     assert page.fill(filled, latency([1.0], [0.5])) == filled
 
 
-def test_who_did_not_take_part_has_no_figure_and_no_error_on_the_page() -> None:
+def test_skipped_contender_has_no_figure_and_no_error_on_the_page() -> None:
     results = latency([1.0], [0.5])
     results["latency-100"]["contenders"]["kafka"] = {"skipped": "FileNotFoundError: java"}
     text = page.side_by_side(results)
@@ -91,7 +91,7 @@ def test_who_did_not_take_part_has_no_figure_and_no_error_on_the_page() -> None:
     assert "java" not in text
 
 
-def test_kafka_clients_are_compared_where_promises_are_equal() -> None:
+def test_kafka_clients_are_compared_at_equal_guarantees() -> None:
     """By the median ratio of the rounds. Each pair has an aim of its own."""
     results = {
         "consume": section(
@@ -107,7 +107,7 @@ def test_kafka_clients_are_compared_where_promises_are_equal() -> None:
     assert latency[1:] == ["3", "2", "**1.50**", "", "", ""]
 
 
-def test_ratios_to_kafka_have_a_row_for_each_promise() -> None:
+def test_ratios_to_kafka_have_a_row_for_each_guarantee() -> None:
     results = {
         "send-100": section(
             raftlog_kafka={"records_per_s": [3e5]},
@@ -122,7 +122,7 @@ def test_ratios_to_kafka_have_a_row_for_each_promise() -> None:
     assert len(kafka_tables.RATIO_COLUMNS) == len(synced)
 
 
-def test_every_part_stands_on_one_page() -> None:
+def test_every_generated_section_appears_on_one_page() -> None:
     text = "".join(each.read_text() for each in (page.FRONT, page.PAGE, page.DETAILS))
     assert sorted(re.findall("<!-- bench:(.*) -->", text)) == sorted(page.PARTS)
     assert text.count("<!-- /bench -->") == len(page.PARTS)
@@ -144,7 +144,9 @@ def test_plots_are_drawn(tmp_path: Path) -> None:
         ("send-100", "records_per_s", 0.5, 1.0, -0.5),
     ],
 )
-def test_lost_ground_has_a_direction(work: str, metric: str, kept: float, now: float, loss: float) -> None:
+def test_regression_depends_on_the_direction_of_the_metric(
+    work: str, metric: str, kept: float, now: float, loss: float
+) -> None:
     def results(value: float) -> store.Results:
         return {work: section(raftlog={metric: [value]}, floor={metric: [1.0]})}
 

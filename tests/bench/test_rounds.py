@@ -69,7 +69,7 @@ def run(work: Work, *contenders: Contender, missing: dict[str, str] | None = Non
     return rounds
 
 
-def test_each_round_begins_with_another() -> None:
+def test_each_round_starts_with_a_different_contender() -> None:
     order: list[str] = []
 
     class Noted(Memory):
@@ -98,7 +98,7 @@ def test_topics_are_removed_also_after_a_failure() -> None:
     assert loser.counts == {}
 
 
-def test_what_is_not_offered_is_shown_and_no_failure() -> None:
+def test_unsupported_workload_is_reported_but_is_not_a_failure() -> None:
     rounds = run(work_named("columns", "a", "gone"), Memory("a"), missing={"gone": "no Java", "other": "x"})
     section = rounds.section(TWO_ROUNDS, {})
     assert rounds.failed == []
@@ -135,7 +135,7 @@ def test_pace_keeps_its_rate_and_counts_from_when_a_record_was_due(monkeypatch: 
     assert max(times) == 0.05, "the stall of the sender is part of a latency"
 
 
-def test_warming_goes_on_while_it_gets_quicker(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warm_up_continues_while_speed_improves(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = iter(range(100))
     monkeypatch.setattr("run.time.perf_counter", lambda: next(clock))
     taken = iter([8.0, 4.0, 2.0, 1.0, 1.0, 0.99, 1.0, 0.1])
@@ -143,7 +143,7 @@ def test_warming_goes_on_while_it_gets_quicker(monkeypatch: pytest.MonkeyPatch) 
     assert list(taken) == [0.1]
 
 
-def test_warming_ends_also_where_it_always_gets_quicker(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warm_up_ends_even_if_speed_keeps_improving(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = iter(range(100))
     monkeypatch.setattr("run.time.perf_counter", lambda: next(clock))
     taken = iter([2.0**-each for each in range(50)])
@@ -152,7 +152,7 @@ def test_warming_ends_also_where_it_always_gets_quicker(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("work", WORKS, ids=lambda work: work.name)
-def test_works_name_contenders_that_there_are(work: Work) -> None:
+def test_workloads_name_only_existing_contenders(work: Work) -> None:
     assert set(work.contenders) <= {kind.name for kind in KINDS}
 
 
@@ -161,7 +161,7 @@ def test_contenders_have_a_name_a_title_and_their_settings() -> None:
     assert all(kind.settings for kind in KINDS)
 
 
-def test_what_is_not_overridden_is_not_offered() -> None:
+def test_methods_that_are_not_overridden_raise_not_offered() -> None:
     with pytest.raises(NotOffered):
         Memory("a").sequential("t", b"", 1)
 

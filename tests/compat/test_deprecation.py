@@ -13,7 +13,7 @@ import raftlog
 from raftlog.compat.deprecation import warn_deprecated
 
 
-def test_the_warning_names_the_line_of_the_user() -> None:
+def test_warning_points_at_the_callers_line() -> None:
     inside = {"__name__": "raftlog.client.log", "warn": warn_deprecated}
     exec("def old(): warn('`old`', since='1.2', instead='`new`')\ndef older(): old()", inside)
     with pytest.warns(FutureWarning) as caught:
@@ -25,7 +25,7 @@ def test_the_warning_names_the_line_of_the_user() -> None:
     assert caught[0].filename == __file__
 
 
-def test_also_for_a_setting() -> None:
+def test_deprecated_setting_warns_too() -> None:
     inside = {"__name__": "raftlog.config", "warn": warn_deprecated}
     exec("def old(value): warn('`old`', since='1.2', instead='`new`')", inside)
     with pytest.warns(FutureWarning) as caught:
@@ -33,7 +33,7 @@ def test_also_for_a_setting() -> None:
     assert caught[0].filename == __file__
 
 
-def test_there_is_no_other_way() -> None:
+def test_no_other_deprecation_mechanism_is_used() -> None:
     other = re.compile(r"warn\([^)]*(Deprecation|Future)Warning|@[\w.]*deprecated|deprecated=True")
     sources = Path(raftlog.__file__).parent.rglob("*.py")
     assert [path.name for path in sources if other.search(path.read_text())] == ["deprecation.py"]

@@ -18,7 +18,7 @@ OPEN = "import pickle, sys; print(*(type(each).__name__ for each in pickle.load(
 RESEND = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
 
 
-def test_answers_and_descriptions_with_fields_that_it_lacks(tmp_path):
+def test_last_release_unpickles_objects_with_newer_fields(tmp_path):
     with LocalCluster(brokers=1) as cluster:
         log = cluster.log
         log.create_topic("t", partitions=1)

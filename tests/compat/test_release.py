@@ -38,7 +38,7 @@ def test_a_package_index_gets_no_dead_link(repository: str | None) -> None:
     assert re.findall("(?s)```.*?```", text) == re.findall("(?s)```.*?```", readme)
 
 
-def test_only_the_page_of_a_repository_is_taken() -> None:
+def test_only_a_repository_page_is_accepted_as_the_url() -> None:
     assert repository_of(f"{URL}.git") == URL
     for wrong in ("git@example.org:owner/name", "https://me:secret@example.org/name", 'https://a.org/b"c'):
         with pytest.raises(ReleaseError):
@@ -52,7 +52,7 @@ def test_the_lowest_versions_of_all_extras_are_tried() -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="this is no clone")
-def test_it_ends_with_a_tag_or_with_nothing(tmp_path: Path) -> None:
+def test_release_creates_a_tag_or_changes_nothing(tmp_path: Path) -> None:
     clone, stub, key = tmp_path / "clone", tmp_path / "make", tmp_path / "key"
     environment = os.environ | {"GIT_CONFIG_GLOBAL": os.devnull, "PYTHONPATH": str(clone)}
 

@@ -50,7 +50,7 @@ def today() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_all_can_be_used_as_before(release: str, today: dict[str, Any]) -> None:
+def test_released_api_is_still_supported(release: str, today: dict[str, Any]) -> None:
     assert len(RELEASES[release]["api"]) > 200
     assert len(RELEASES[release]["commands"]) > 20
     assert broken(RELEASES[release], today) == []
@@ -77,7 +77,7 @@ def test_all_can_be_used_as_before(release: str, today: dict[str, Any]) -> None:
         (("metrics", "raftlog_produced_records_total", "tags", 0), "has lost the tag topic"),
     ],
 )
-def test_what_is_taken_away_is_seen_and_what_is_added_passes(
+def test_removals_are_detected_and_additions_pass(
     path: tuple[Any, ...], problem: str, today: dict[str, Any]
 ) -> None:
     less = holder = copy.deepcopy(today)
@@ -89,7 +89,7 @@ def test_what_is_taken_away_is_seen_and_what_is_added_passes(
         assert broken(less, today) == []
 
 
-def test_arguments_that_change_places_are_seen(today: dict[str, Any]) -> None:
+def test_reordered_arguments_are_detected(today: dict[str, Any]) -> None:
     swapped = copy.deepcopy(today["commands"])
     swapped["raftlog groups reset"]["argument"].reverse()
     assert "raftlog groups reset takes its arguments in another order" in broken_commands(
@@ -97,7 +97,7 @@ def test_arguments_that_change_places_are_seen(today: dict[str, Any]) -> None:
     )
 
 
-def test_json_has_the_fields_that_it_had(today: dict[str, Any]) -> None:
+def test_json_output_keeps_its_released_fields(today: dict[str, Any]) -> None:
     now = json_fields(today["commands"])
     gone = [
         f"{release}: `raftlog {line} --json` lacks {field}"
@@ -109,7 +109,7 @@ def test_json_has_the_fields_that_it_had(today: dict[str, Any]) -> None:
     assert gone == []
 
 
-def test_each_command_with_json_has_its_fields_written_down(today: dict[str, Any]) -> None:
+def test_every_command_with_json_output_has_recorded_fields(today: dict[str, Any]) -> None:
     commands = today["commands"]
     printing = {
         name for name, each in commands.items() if any("--json" in one["names"] for one in each["option"])
@@ -119,7 +119,7 @@ def test_each_command_with_json_has_its_fields_written_down(today: dict[str, Any
 
 
 @pytest.mark.parametrize(("name", "data"), PICKLES.values(), ids=PICKLES)
-def test_that_release_and_this_one_understand_each_others_pickles(name: str, data: bytes) -> None:
+def test_pickles_are_compatible_with_earlier_releases(name: str, data: bytes) -> None:
     """That one finds each class under the path that is named."""
     assert content(pickle.loads(data)) == content(travellers()[name])
     assert paths(pickle.dumps(travellers()[name])) == paths(data) != set()
@@ -269,7 +269,7 @@ def takes_the_same(was: dict[str, Any], now: dict[str, Any]) -> bool:
         ("def f(a, b=1): ...", ["(c): was"]),
     ],
 )
-def test_what_breaks_a_call_is_seen(now: str, problem: list[str]) -> None:
+def test_incompatible_signature_changes_are_detected(now: str, problem: list[str]) -> None:
     from surface import described
 
     functions: dict[str, Any] = {}

@@ -31,7 +31,7 @@ NOTHING_EXPIRES = BrokerConfig(
 
 
 @pytest.mark.parametrize("name", ["stopped", "running"])
-def test_released_data_open_whole(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_released_data_is_read_completely(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data_dir = tmp_path / "data"
     manifest = unpack(name, data_dir)
     if name == "running":  # its processes were killed, its machine was not: so say what this one says
@@ -119,7 +119,7 @@ def write_on(log: raftlog.Log, before: dict[str, Any]) -> dict[str, Any]:
     return after
 
 
-def test_around_a_malformed_batch_everything_is_there(tmp_path: Path) -> None:
+def test_records_around_a_malformed_batch_are_readable(tmp_path: Path) -> None:
     manifest = unpack("malformed", tmp_path)
     with LocalCluster(manifest["brokers"], data_dir=tmp_path) as cluster:
         log = cluster.log

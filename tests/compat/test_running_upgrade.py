@@ -116,7 +116,7 @@ def before(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 @pytest.mark.slow
-def test_it_loses_nothing_and_is_in_the_archive(before: Path, tmp_path: Path) -> None:
+def test_upgrade_loses_no_records_and_archives_them(before: Path, tmp_path: Path) -> None:
     cluster, archive = Upgraded(tmp_path / "data", before), (tmp_path / "archive").as_uri()
     addresses = [f"127.0.0.1:{port}" for port in cluster.ports]
     try:
@@ -148,7 +148,7 @@ def test_it_loses_nothing_and_is_in_the_archive(before: Path, tmp_path: Path) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("before", RELEASES.values(), ids=RELEASES, indirect=True)
-def test_the_data_and_the_archive_of_each_release_are_continued(before: Path, tmp_path: Path) -> None:
+def test_data_and_archive_of_each_release_can_be_reopened(before: Path, tmp_path: Path) -> None:
     cluster, archive = Upgraded(tmp_path / "data", before), (tmp_path / "archive").as_uri()
     sent: list[bytes] = []
 
@@ -182,7 +182,7 @@ def test_the_data_and_the_archive_of_each_release_are_continued(before: Path, tm
 
 @pytest.mark.slow
 @pytest.mark.parametrize("before", [RELEASES["0.1.0"]], indirect=True)
-def test_a_program_for_that_release_runs_with_both(before: Path) -> None:
+def test_program_for_an_earlier_release_runs_on_both_releases(before: Path) -> None:
     for code in (before, ROOT):
         with program(code, str(ROOT / "tests/compat/programs/for_0_1_0.py"), "--without-ray") as running:
             assert running.communicate()[0] == "all as in 0.1.0\n"

@@ -55,7 +55,7 @@ class Upgrade:
         until("all is healthy", lambda: self.of(self.new).run("raftlog", "health").returncode == 0)
 
 
-def test_programs_of_both_releases_go_on(tmp_path, monkeypatch):
+def test_programs_of_both_releases_work_during_the_upgrade(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)  # Ray's processes would import the package in the current folder
     with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as sessions:
         upgrade = Upgrade(tmp_path, sessions)

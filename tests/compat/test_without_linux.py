@@ -61,7 +61,7 @@ def run(folder: Path, *command: str, **environment: str) -> str:
     return done.stdout
 
 
-def test_a_local_cluster_works_and_goes_on_after_a_kill(tmp_path: Path) -> None:
+def test_local_cluster_works_and_recovers_after_a_kill(tmp_path: Path) -> None:
     for life in ("first", "second"):
         run(tmp_path, "-c", LIFE, str(tmp_path / "data"), life)
 

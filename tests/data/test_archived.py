@@ -109,7 +109,7 @@ def test_all_committed_records_of_a_lost_cluster(tmp_path: Path) -> None:
     assert numbers(read_archive([late])) == [95, 96, 97, 98]
 
 
-def test_records_that_are_not_committed(tmp_path: Path) -> None:
+def test_uncommitted_records_are_visible_only_until_they_move_to_a_volume(tmp_path: Path) -> None:
     """With "read_uncommitted" they are there while no volume has their offsets. A time finds none of them
     otherwise, also where tails still have what is in volumes."""
 
@@ -138,7 +138,7 @@ def test_records_that_are_not_committed(tmp_path: Path) -> None:
     assert late.start == late.end
 
 
-def test_what_was_removed_since_a_dataset_was_created_is_no_end_of_it(tmp_path: Path) -> None:
+def test_records_removed_after_dataset_creation_raise_an_error(tmp_path: Path) -> None:
     async def write(log: aio.Log) -> None:
         await log.create_topic("orders", config=SMALL | {"retention_bytes": 64 << 10})
         async with log.producer(batch_bytes=8 << 10, linger_ms=0, compression="none") as producer:
@@ -178,7 +178,7 @@ class Counting:
 
 
 @pytest.mark.parametrize(("first_bytes", "margin_bytes"), [(8 << 20, 1 << 20), (30_000, 9000), (3000, 0)])
-def test_the_first_records_come_with_the_index(
+def test_first_records_are_fetched_together_with_the_index(
     archive: str, first_bytes: int, margin_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Where they should be, which is only probable."""
@@ -234,7 +234,7 @@ def test_a_dataset_without_a_cluster(archive: str) -> None:
     assert raftlog.offsets_of(ds) == {("orders", 0): 200, ("orders", 1): 200}
 
 
-def test_errors_say_what_there_is(archive: str, tmp_path: Path) -> None:
+def test_errors_list_the_available_topics_and_clusters(archive: str, tmp_path: Path) -> None:
     with pytest.raises(UnknownTopic, match=r"no topic 'order' .*it has empty, orders, prices"):
         spans_in(archive, "order")
     with pytest.raises(
@@ -322,7 +322,9 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return found
 
 
-def test_brokers_are_asked_only_for_what_they_alone_have(running: LocalCluster, asked: list[int]) -> None:
+def test_brokers_are_asked_only_for_records_that_are_not_archived(
+    running: LocalCluster, asked: list[int]
+) -> None:
     log = running.log
     span = spared(log)
     assert span.archived_end > COUNT // 2
@@ -331,7 +333,7 @@ def test_brokers_are_asked_only_for_what_they_alone_have(running: LocalCluster, 
     assert min(asked) == span.archived_end
 
 
-def test_a_stream_spares_brokers_too(running: LocalCluster, asked: list[int]) -> None:
+def test_stream_also_prefers_the_archive_to_brokers(running: LocalCluster, asked: list[int]) -> None:
     log = running.log
     stream = raftlog.stream("orders", group="streams", until="end", log=log)
     (span,) = limit_spans(stream._wait_for_batch() or (), 200, 1 << 30)
@@ -340,7 +342,7 @@ def test_a_stream_spares_brokers_too(running: LocalCluster, asked: list[int]) ->
     assert asked == []
 
 
-def test_who_may_not_read_the_archive_asks_brokers_and_says_so_once(
+def test_reader_without_archive_access_falls_back_to_brokers_and_logs_once(
     running: LocalCluster, asked: list[int], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Refusing:

@@ -32,12 +32,12 @@ def encoded(table: pa.Table, **settings: Any) -> dict[int, list[tuple[bytes | No
     return found
 
 
-def test_without_keys_any_partition_will_do() -> None:
+def test_rows_without_keys_may_go_to_any_partition() -> None:
     table = pa.table({"v": pa.array([b"a", None, b"c"], pa.binary())})
     assert encoded(table) == {ANY_PARTITION: [(None, b"a"), (None, None), (None, b"c")]}
 
 
-def test_keys_decide_and_keep_their_order() -> None:
+def test_keys_choose_the_partition_and_keep_their_order() -> None:
     keys = [b"%d" % (number % 7) for number in range(100)]
     values = [b"%d" % number for number in range(100)]
     expected: dict[int, list[tuple[bytes, bytes]]] = {}
@@ -62,7 +62,7 @@ def test_a_column_may_choose_the_partition() -> None:
     assert encoded(table, partition="p") == {2: [(None, b"a"), (None, b"c")], 0: [(None, b"b")]}
 
 
-def test_null_is_the_present_time_or_none() -> None:
+def test_null_timestamp_becomes_the_current_time_or_no_timestamp() -> None:
     table = pa.table({"v": [b"a", b"b"], "t": pa.array([None, -86_400_000], pa.timestamp("ms", "UTC"))})
 
     def times(**settings: Any) -> list[int]:
@@ -74,7 +74,7 @@ def test_null_is_the_present_time_or_none() -> None:
     assert (now > 1_700_000_000_000, before_1970) == (True, -86_400_000)
 
 
-def test_a_layout_from_a_driver_of_an_earlier_release_is_known() -> None:
+def test_layout_from_a_driver_of_an_earlier_release_is_accepted() -> None:
     old = layout(timestamp="t")
     object.__delattr__(old, "null_is_no_time")
     ((_, _, batch),) = encode(pa.table({"v": [b"a"], "t": pa.array([5], pa.timestamp("ms", "UTC"))}), old)
@@ -107,7 +107,7 @@ def test_headers_and_timestamps_follow_their_rows() -> None:
         assert set(found) == expected
 
 
-def test_text_is_utf8_and_large_types_do() -> None:
+def test_strings_are_encoded_as_utf8_and_large_arrow_types_are_accepted() -> None:
     for kind in (pa.string(), pa.large_string()):
         assert encoded(pa.table({"v": pa.array(["ü", None], kind)})) == {
             ANY_PARTITION: [(None, "ü".encode()), (None, None)]
@@ -147,7 +147,7 @@ def test_large_values_make_several_batches() -> None:
         ({"v": [b"x" * 5000]}, {"bytes_max": 4096}, RecordTooLarge, "4096"),
     ],
 )
-def test_what_is_refused(
+def test_invalid_columns_are_rejected(
     table: dict[str, Any], settings: dict[str, Any], error: type[Exception], text: str
 ) -> None:
     with pytest.raises((error,), match=text):
@@ -155,7 +155,7 @@ def test_what_is_refused(
 
 
 @pytest.mark.parametrize(("key", "number"), [(2.0**53, 1.0), (1.0, 2.0**53)])
-def test_json_gets_no_integers_that_numpy_has_rounded(key: float, number: float) -> None:
+def test_json_encoding_rejects_integers_that_numpy_has_rounded(key: float, number: float) -> None:
     read = pa.schema({"_key": pa.struct({"id": pa.int64()}), "n": pa.int64()})
     origin = Origin(read, Naming.of(["n"], None, ["key"]), through_numpy=True)
     rows = pa.table({"_key": [{"id": key}, {"id": float("nan")}], "n": [number, float("nan")]})

@@ -70,14 +70,14 @@ def test_parts_have_all_records_and_no_gap(runs: tuple[int, ...]) -> None:
         assert (offsets.starts[name], offsets[name]) == (start, end)
 
 
-def test_who_is_ahead_of_a_topic_is_told_by_how_much() -> None:
+def test_reader_ahead_of_a_topic_learns_which_offsets_were_lost() -> None:
     partition = Partition(10, 2)
     assert [part.lost for part in partition.parts(30, partition.end)] == [range(10, 30)]
     assert not any(part.lost for part in partition.parts(10, partition.end))
     assert not any(part.lost for part in partition.parts(3, partition.end))
 
 
-def test_an_archive_is_read_around_them(tmp_path: Path) -> None:
+def test_archive_reads_skip_gaps(tmp_path: Path) -> None:
     """Of a cluster that has gone on from another one's, and was shut down; and of one that is lost, too."""
     first = Archived(1, 1)
 

@@ -41,7 +41,7 @@ def arrow_values_of(log: raftlog.Log, name: str, count: int) -> list[bytes]:
     return found
 
 
-def test_one_by_one(log: raftlog.Log) -> None:
+def test_large_values_are_sent_one_by_one(log: raftlog.Log) -> None:
     name = topic(log, "large-sent")
     with log.producer() as producer:
         deliveries = [producer.send(name, value, key=b"k") for value in LARGE]
@@ -54,7 +54,7 @@ def test_one_by_one(log: raftlog.Log) -> None:
 
 
 @pytest.mark.parametrize("kind", ["list", "arrow", "numpy"])
-def test_as_a_batch(log: raftlog.Log, kind: str) -> None:
+def test_large_values_are_sent_as_a_batch(log: raftlog.Log, kind: str) -> None:
     name = topic(log, f"large-batch-{kind}")
     given: dict[str, Any] = {
         "list": LARGE,
@@ -68,7 +68,7 @@ def test_as_a_batch(log: raftlog.Log, kind: str) -> None:
     assert values_of(log, name) == LARGE
 
 
-def test_a_topic_says_how_large_values_may_be(log: raftlog.Log) -> None:
+def test_topic_setting_limits_the_value_size(log: raftlog.Log) -> None:
     log.create_topic("not-large")
     with log.producer() as producer:
         with pytest.raises(RecordTooLarge, match="not-large"):
@@ -83,7 +83,7 @@ def test_a_topic_says_how_large_values_may_be(log: raftlog.Log) -> None:
 class TestRayData:
     """On a real Ray."""
 
-    def test_from_topic_to_topic(self, log: raftlog.Log) -> None:
+    def test_large_values_are_copied_between_topics(self, log: raftlog.Log) -> None:
         name, copied = topic(log, "large-read"), topic(log, "large-written")
         with log.producer() as producer:
             for value in LARGE:

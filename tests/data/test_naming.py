@@ -62,7 +62,7 @@ def test_fields_have_their_own_names(log, topic, caplog) -> None:
     assert said.startswith("readings[0] offset 3 does not match the schema: not JSON")
 
 
-def test_plain_names_stay_with_a_warning(log, topic, caplog) -> None:
+def test_unprefixed_record_columns_are_kept_with_a_warning(log, topic, caplog) -> None:
     assert read(log, topic)[0].column_names == [*USUAL, "value_timestamp", "value_value", "_error", "_value"]
     assert caplog.text.count("pass record_columns=[…]") == 2
 
@@ -90,7 +90,7 @@ def test_typed_keys_and_tombstones_are_written_as_they_were(log, topic, key_sche
         ("json", None, {"record_columns": [], "key_schema": "json"}),
     ],
 )
-def test_arguments_that_do_not_go_together(schema, columns, options) -> None:
+def test_conflicting_arguments_are_rejected(schema, columns, options) -> None:
     with pytest.raises(ConfigError, match=r"record_columns(=| must be)|key_schema="):
         make_schema_resolver(schema, ["t"], columns, "column", **options)
 
@@ -119,7 +119,7 @@ def test_names_in_tables(plain, marked, fields, table, names) -> None:
     assert naming.in_table(columns, [*table, *names]) == names, "also when the table has got them"
 
 
-def test_what_numpy_loses_comes_back() -> None:
+def test_types_lost_in_numpy_are_restored() -> None:
     pairs = [[{"key": "a", "value": b"1"}], []]
     at = pa.array([datetime(2026, 1, 1, tzinfo=UTC), None], pa.timestamp("us", "UTC"))
     rows = pa.table(
@@ -147,7 +147,7 @@ def test_a_stream_asks_the_registry_for_each_batch(log, topic) -> None:
     assert typing.of(log, [], "read_committed").arrow_schema.names == ["id", "city"]
 
 
-def test_a_stream_goes_on_after_a_batch_without_json(log, topic) -> None:
+def test_stream_continues_after_a_batch_without_json(log, topic) -> None:
     spans = [each.between(3, 4) for each in spans_of(log, topic)]
     typed = make_schema_resolver("json", [topic], None, "column", [], is_stream=True).of(
         log, spans, "read_committed"
@@ -187,7 +187,7 @@ def test_reading_for_a_table_on_ray(log, topic, monkeypatch, caplog) -> None:
         assert {(each.key, each.value) for each in consumer.records(until="end")} == {*RECORDS}
 
 
-def test_before_a_transformation_a_table_only_settles_doubts() -> None:
+def test_table_only_resolves_ambiguous_types_before_a_transformation() -> None:
     seen = {"value": Objects()}
     seen["value"].learn([b'{"count":1,"euros":1.5,"day":"1 May"}', b'{"count":"n/a"}'])
     typed = TypedValues(schema_for(seen["value"]), None, "raise", seen=seen)

@@ -50,7 +50,7 @@ def test_every_column_is_as_it_was_written(log: raftlog.Log, compression: str) -
     assert pairs == [headers, [], [("c", b"")]]
 
 
-def test_only_the_columns_that_are_wanted(log: raftlog.Log) -> None:
+def test_only_the_requested_columns_are_read(log: raftlog.Log) -> None:
     fill(log, "some", range(10))
     table = read(log, spans_of(log, "some")[0], ["offset", "value"])
     assert table.column_names == ["offset", "value"]
@@ -80,7 +80,7 @@ def test_a_range_of_many_fetches(log: raftlog.Log, monkeypatch: pytest.MonkeyPat
     assert values(pa.concat_tables(tables)) == [*range(200)]
 
 
-def test_tables_end_where_they_did_however_they_are_fetched(
+def test_table_boundaries_do_not_depend_on_fetch_sizes(
     log: raftlog.Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ray runs a task again when a block is lost, and takes of its blocks those that it had not taken."""
@@ -132,14 +132,14 @@ def test_aborted_records_and_markers_are_left_out(log: raftlog.Log) -> None:
     assert everything == [*range(10), *range(100, 110), *range(10, 20), *range(200, 210)]
 
 
-def test_a_topic_that_was_made_anew_is_another(log: raftlog.Log) -> None:
+def test_recreated_topic_is_treated_as_a_different_topic(log: raftlog.Log) -> None:
     fill(log, "anew", range(10))
     span = spans_of(log, "anew")[0]
     with pytest.raises(UnknownTopic, match="created again"):
         read(log, replace(span, topic_id=b"\0" * 16))
 
 
-def test_a_process_that_knew_an_earlier_topic_of_that_name(log: raftlog.Log) -> None:
+def test_process_that_cached_the_old_topic_reads_the_recreated_one(log: raftlog.Log) -> None:
     fill(log, "again", range(10))
     with raftlog.Log(log.bootstrap) as task:
         assert values(read(task, spans_of(log, "again")[0])) == [*range(10)]
@@ -148,7 +148,7 @@ def test_a_process_that_knew_an_earlier_topic_of_that_name(log: raftlog.Log) -> 
         assert values(read(task, spans_of(log, "again")[0])) == [20, 21, 22]
 
 
-def test_a_dataset_of_a_topic_that_another_program_made_anew(log: raftlog.Log) -> None:
+def test_dataset_reads_a_topic_that_another_program_recreated(log: raftlog.Log) -> None:
     fill(log, "by-another", range(10))
     with raftlog.Log(log.bootstrap) as other:
         assert values(read(other, spans_of(other, "by-another")[0])) == [*range(10)]
@@ -157,7 +157,7 @@ def test_a_dataset_of_a_topic_that_another_program_made_anew(log: raftlog.Log) -
         assert values(read(other, spans_of(other, "by-another")[0])) == [20, 21, 22]
 
 
-def test_what_is_gone_is_an_error(log: raftlog.Log, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reading_removed_records_is_an_error(log: raftlog.Log, monkeypatch: pytest.MonkeyPatch) -> None:
     fill(log, "gone", range(10))
     span = spans_of(log, "gone")[0]
     with pytest.raises(OffsetOutOfRange):

@@ -30,7 +30,7 @@ async def write_twice(log: aio.Log) -> None:
 
 
 @pytest.mark.parametrize("end", ["shut down", "lost"])
-def test_readers_and_a_restore_find_the_newer_one_alone(tmp_path: Path, end: str) -> None:
+def test_readers_and_restores_see_only_the_recreated_topic(tmp_path: Path, end: str) -> None:
     first = Archived(1, 1)
     first.run(write_twice(first.log()))
     if end == "shut down":

@@ -139,7 +139,9 @@ def test_an_error_leaves_nothing_behind(log: raftlog.Log) -> None:
     assert numbers(log, "failing-out") == [*range(100)]
 
 
-def test_what_fails_while_it_is_sent_is_aborted(log: raftlog.Log, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_while_sending_aborts_the_transaction(
+    log: raftlog.Log, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fill(log, "broken", range(100))
     log.create_topic("broken-out")
     ds = raftlog.read_topic("broken", group="breakers", log=log)
@@ -178,7 +180,7 @@ def test_the_same_records_are_committed_once(log: raftlog.Log) -> None:
     assert positions(log, "twins", [("twice", 0)]) == {("twice", 0): 100}
 
 
-def test_offsets_of_a_deleted_topic_are_not_committed_in_the_next(log: raftlog.Log) -> None:
+def test_offsets_of_a_deleted_topic_are_not_committed_for_the_recreated_one(log: raftlog.Log) -> None:
     fill(log, "remade", range(10))
     log.create_topic("remade-out")
     offsets = raftlog.offsets_of(raftlog.read_topic("remade", log=log))
@@ -276,7 +278,7 @@ def test_the_driver_dies_around_the_commit(log: raftlog.Log, when: str) -> None:
     assert rows(raftlog.read_topic(source, group=source, log=log)) == []
 
 
-def test_a_group_with_members_commits_by_itself(log: raftlog.Log) -> None:
+def test_commit_for_a_group_with_active_members_is_rejected(log: raftlog.Log) -> None:
     fill(log, "manned", range(10))
     log.create_topic("manned-out")
     with log.consumer("manned", group="crew") as member:
@@ -319,13 +321,13 @@ def test_writes_of_a_process_share_a_transactional_id(log: raftlog.Log) -> None:
     assert transactional_id("g") != transactional_id("h")
 
 
-def test_a_transaction_is_open_for_as_long_as_it_may_take() -> None:
+def test_transaction_timeout_grows_with_the_size_of_the_write() -> None:
     assert sink.timeout_for(0) == 60_000
     assert sink.timeout_for(240_000_000) == 120_000
     assert sink.timeout_for(10**12) == 900_000
 
 
-def test_what_is_refused_before_anything_is_run(log: raftlog.Log) -> None:
+def test_invalid_arguments_are_rejected_before_anything_runs(log: raftlog.Log) -> None:
     log.create_topic("refused-out")
     ds = ray.data.from_items([{"value": b"1"}])
     with pytest.raises(UnknownTopic):
@@ -340,7 +342,7 @@ def test_what_is_refused_before_anything_is_run(log: raftlog.Log) -> None:
         raftlog.write_topic(ds, "refused-out", value="nothing", log=log)
 
 
-def test_errors_of_tasks_are_those_of_raftlog() -> None:
+def test_task_errors_are_raised_as_raftlog_errors() -> None:
     error = ray.exceptions.RayTaskError(
         "encode", "Traceback …", InvalidRecord("no value")
     ).as_instanceof_cause()

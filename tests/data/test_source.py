@@ -27,7 +27,7 @@ def test_a_topic_is_a_dataset(log: raftlog.Log) -> None:
     assert len(rows(raftlog.read_topic("numbers", isolation="read_uncommitted", log=log))) == 1010
 
 
-def test_what_is_read_is_fixed_when_the_dataset_is_made(log: raftlog.Log) -> None:
+def test_offset_range_is_fixed_when_the_dataset_is_created(log: raftlog.Log) -> None:
     fill(log, "fixed", range(100))
     ds = raftlog.read_topic("fixed", log=log)
     fill(log, "fixed", range(100, 200))
@@ -48,7 +48,7 @@ def test_several_tasks_share_a_partition(log: raftlog.Log) -> None:
     assert rows(ds) == [*range(4000)]
 
 
-def test_there_are_as_many_tasks_as_are_worth_while(log: raftlog.Log) -> None:
+def test_number_of_tasks_depends_on_the_amount_of_data(log: raftlog.Log) -> None:
     """Ray's own choice would be 200, and then it would neither fuse reading with what follows nor leave the
     blocks as they are."""
     log.create_topic("worth", partitions=2)
@@ -82,7 +82,7 @@ def test_nothing_to_read_is_an_empty_dataset(log: raftlog.Log) -> None:
     assert raftlog.offsets_of(ds) == {("empty", 0): 0, ("empty", 1): 0}
 
 
-def test_several_topics_and_what_is_made_of_them(log: raftlog.Log) -> None:
+def test_offsets_of_covers_several_topics_and_derived_datasets(log: raftlog.Log) -> None:
     fill(log, "one", range(10))
     fill(log, "two", range(10, 20), partitions=2)
     both = raftlog.read_topic(["one", "two"], log=log)
@@ -99,7 +99,7 @@ def test_several_topics_and_what_is_made_of_them(log: raftlog.Log) -> None:
     assert raftlog.offsets_of(joined) == offsets
 
 
-def test_offsets_that_cannot_be_told(log: raftlog.Log) -> None:
+def test_offsets_of_rejects_ambiguous_or_unrelated_datasets(log: raftlog.Log) -> None:
     import ray.data
 
     fill(log, "told", range(10))
@@ -114,7 +114,7 @@ def test_offsets_that_cannot_be_told(log: raftlog.Log) -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"columns": ["values"]}, {"columns": []}, {"isolation": "dirty"}])
-def test_what_is_refused_at_once(log: raftlog.Log, wrong: dict[str, Any]) -> None:
+def test_invalid_arguments_are_rejected_immediately(log: raftlog.Log, wrong: dict[str, Any]) -> None:
     fill(log, "wrong", range(1))
     with pytest.raises(ConfigError):
         raftlog.read_topic("wrong", log=log, **wrong)

@@ -59,7 +59,7 @@ def test_many_small_partitions_share_a_task() -> None:
     assert TASK_BYTES_MIN >= MB
 
 
-def test_the_large_one_is_cut_and_the_small_ones_are_not() -> None:
+def test_large_partition_is_split_and_small_ones_are_not() -> None:
     tasks = split_spans([span(10, 1.0), span(1000, MB / 10, 1), span(10, 1.0, 2)], 4)
     assert [len(task) for task in tasks] == [1, 1, 1, 1, 1, 1] or len(tasks) in (4, 5)
     assert sum(piece.partition == 1 for task in tasks for piece in task) == 4
@@ -79,7 +79,7 @@ def test_where_partitions_begin_and_end(log: raftlog.Log) -> None:
     assert (found.start, found.end) == (100, 100)
 
 
-def test_times_are_offsets_too(log: raftlog.Log) -> None:
+def test_timestamps_are_resolved_to_offsets(log: raftlog.Log) -> None:
     log.create_topic("times")
     with log.producer() as producer:
         for second in range(10):
@@ -93,7 +93,7 @@ def test_times_are_offsets_too(log: raftlog.Log) -> None:
     assert (found.start, found.end) == (5, 5), "nothing lies between, and the position does not go back"
 
 
-def test_a_group_begins_where_it_is(log: raftlog.Log) -> None:
+def test_group_starts_at_its_committed_offsets(log: raftlog.Log) -> None:
     fill(log, "ours", range(100), partitions=2)
     log.commit_offsets("readers", {("ours", 1): 7})
     first, second = spans_of(log, "ours", group="readers", start="latest")
@@ -105,7 +105,7 @@ def test_a_group_begins_where_it_is(log: raftlog.Log) -> None:
         spans_of(log, "ours", group="readers")
 
 
-def test_committed_ends_where_a_transaction_is_open(log: raftlog.Log) -> None:
+def test_read_committed_ends_at_the_first_open_transaction(log: raftlog.Log) -> None:
     fill(log, "open", range(10))
     with log.producer(transactional_id="open") as producer:
         txn = producer.transaction().begin()
@@ -131,14 +131,16 @@ def test_committed_ends_where_a_transaction_is_open(log: raftlog.Log) -> None:
         ({"start": datetime(2020, 1, 1)}, ConfigError),
     ],
 )
-def test_what_is_refused(log: raftlog.Log, arguments: dict[str, Any], error: type[Exception]) -> None:
+def test_invalid_bounds_are_rejected(
+    log: raftlog.Log, arguments: dict[str, Any], error: type[Exception]
+) -> None:
     if "refused" not in log.topics():
         fill(log, "refused", range(10))
     with pytest.raises((error,)):
         spans_of(log, "refused", **arguments)
 
 
-def test_no_topic(log: raftlog.Log) -> None:
+def test_empty_topic_list_is_rejected(log: raftlog.Log) -> None:
     with pytest.raises(UnknownTopic):
         spans_of(log, "nowhere")
     with pytest.raises(ConfigError, match="at least one topic"):

@@ -27,7 +27,7 @@ def span(partition: int, records: int, size: float) -> Span:
     st.integers(1, 2000),
     st.integers(1, 10**6),
 )
-def test_a_batch_keeps_to_its_limits_and_always_gets_on(
+def test_batch_respects_its_limits_and_always_makes_progress(
     sizes: list[tuple[int, float]], rows_max: int, bytes_max: int
 ) -> None:
     spans = [span(number, *size) for number, size in enumerate(sizes)]
@@ -74,7 +74,9 @@ class TestStream:
         assert numbers(log, "endless-out") == [*range(1100)]
         assert list(raftlog.stream("endless", group="e", until="end", log=log)) == []
 
-    def test_other_sinks_are_committed_when_the_next_is_asked_for(self, log: raftlog.Log) -> None:
+    def test_offsets_for_other_sinks_are_committed_when_the_next_batch_is_requested(
+        self, log: raftlog.Log
+    ) -> None:
         fill(log, "other", range(100))
         seen = []
         stream = raftlog.stream("other", group="o", max_rows=40, until="end", columns=["value"], log=log)
@@ -98,7 +100,7 @@ class TestStream:
         threading.Timer(0.1, stream.stop).start()
         assert next(stream, None) is None
 
-    def test_idle_asks_nobody_and_hears_of_a_record_at_once(
+    def test_idle_stream_does_not_poll_and_wakes_on_a_new_record(
         self, log: raftlog.Log, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         log.create_topic("idle", partitions=3)
@@ -144,7 +146,7 @@ class TestStream:
     @pytest.mark.parametrize(
         "wrong", [{"max_rows": 0}, {"max_bytes": 0}, {"max_seconds": 0}, {"until": "now"}, {"columns": ["x"]}]
     )
-    def test_what_is_refused(self, log: raftlog.Log, wrong: dict[str, Any]) -> None:
+    def test_invalid_arguments_are_rejected(self, log: raftlog.Log, wrong: dict[str, Any]) -> None:
         fill(log, "refused", range(1))
         with pytest.raises(ConfigError):
             raftlog.stream("refused", group="r", log=log, **wrong)

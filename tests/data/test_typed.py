@@ -87,7 +87,7 @@ def test_other_columns_may_be_chosen_and_the_value_kept(log: raftlog.Log, topic:
     assert table["value"].to_pylist() == VALUES
 
 
-def test_a_record_that_does_not_fit_may_be_an_error(log: raftlog.Log, topic: str) -> None:
+def test_record_that_does_not_match_the_schema_can_raise_an_error(log: raftlog.Log, topic: str) -> None:
     with pytest.raises(
         DeserializationError, match=r"typed\[0\] offset 2 does not match the schema: id:"
     ) as raised:
@@ -117,7 +117,7 @@ def test_dead_letters_say_where_a_record_was_and_why(log: raftlog.Log, topic: st
     assert rest["offset"].to_pylist() == [0, 1, 3]
 
 
-def test_what_was_read_is_written_as_it_was(log: raftlog.Log, topic: str) -> None:
+def test_typed_rows_round_trip(log: raftlog.Log, topic: str) -> None:
     written = write(read(log, topic, Order), Order, key="key")
     assert [key for key, _ in written] == [b"0", b"1", b"2", b"3"]
     first, tombstone, unfit, last = (value for _, value in written)
@@ -126,7 +126,7 @@ def test_what_was_read_is_written_as_it_was(log: raftlog.Log, topic: str) -> Non
     assert json.loads(last or b"") == {"id": 2, "amount": 0.0, "timestamp": None}
 
 
-def test_what_is_there(log: raftlog.Log, topic: str) -> None:
+def test_json_columns_are_inferred_from_the_records(log: raftlog.Log, topic: str) -> None:
     log.create_topic("there")
     typing = Typing("json", ["there"], ["offset"], "column")
     assert typing.of(log, spans_of(log, "there"), "read_committed").schema.kind.num_fields == 0
@@ -145,7 +145,7 @@ def test_what_is_there(log: raftlog.Log, topic: str) -> None:
     assert table["id"].to_pylist() == [*range(1200)]
 
 
-def test_what_is_there_in_an_archive(tmp_path: Path) -> None:
+def test_json_columns_are_inferred_from_an_archive(tmp_path: Path) -> None:
     async def write(log: aio.Log) -> None:
         await log.create_topic("old")
         async with log.producer() as producer:
@@ -171,7 +171,7 @@ def test_rows_without_any_field_are_tombstones() -> None:
     assert write(pa.table({"id": pa.nulls(2)}), pa.schema({"id": pa.int64()})) == [(None, b'{"id":null}')] * 2
 
 
-def test_columns_are_made_to_fit_or_refused() -> None:
+def test_columns_are_cast_to_the_schema_or_rejected() -> None:
     assert write(pa.table({"id": pa.array([1], pa.int8())}), Order) == [
         (None, b'{"id":1,"amount":0,"timestamp":null}')
     ]
@@ -183,7 +183,7 @@ def test_columns_are_made_to_fit_or_refused() -> None:
         write(pa.table({"id": [1], "_error": ["x"]}), Order)
 
 
-def test_lists_of_numbers_that_were_numpys() -> None:
+def test_lists_of_numbers_from_numpy_are_written() -> None:
     class Lists(BaseModel):
         same: list[int]
         any: list[float]
@@ -201,7 +201,7 @@ def test_lists_of_numbers_that_were_numpys() -> None:
         ]
 
 
-def test_null_among_integers_that_were_numpys() -> None:
+def test_nulls_among_integers_from_numpy_are_written() -> None:
     batch = BlockAccessor.for_block(pa.table({"id": [1, None]})).to_batch_format("numpy")
     assert write(BlockAccessor.batch_to_arrow_block(batch), Order) == [
         (None, b'{"id":1,"amount":0,"timestamp":null}'),
@@ -221,7 +221,7 @@ def test_columns_without_any_value_and_with_objects() -> None:
 
 
 @pytest.mark.parametrize("wrong", [7, "avro", Order(id=1), dict])
-def test_what_is_no_schema(wrong: Any) -> None:
+def test_invalid_schema_arguments_are_rejected(wrong: Any) -> None:
     with pytest.raises(ConfigError, match="must be a pydantic model"):
         schema_of(wrong, "t")
     way: Literal["column"] = "skip"  # type: ignore[assignment]
@@ -236,7 +236,7 @@ class Clashing(BaseModel):
     value_key: str
 
 
-def test_two_fields_in_one_column() -> None:
+def test_two_fields_with_the_same_column_name_are_rejected() -> None:
     with pytest.raises(
         ConfigError, match="two fields of the schema would both get the column name 'value_key'"
     ):

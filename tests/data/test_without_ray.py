@@ -59,7 +59,7 @@ def test_a_topic_without_records_gives_one_empty_table(log: raftlog.Log) -> None
     assert table.num_rows == 0
 
 
-def test_blocks_without_rows_or_columns_are_passed_over(log: raftlog.Log) -> None:
+def test_blocks_without_rows_or_columns_are_skipped(log: raftlog.Log) -> None:
     log.create_topic("gaps")
     layout = Layout("gaps", *sink._limits_of(log, "gaps"), "value", None, None, "none")
     made = encode_table(pa.table({"value": [b"1"]}), layout)
@@ -67,7 +67,7 @@ def test_blocks_without_rows_or_columns_are_passed_over(log: raftlog.Log) -> Non
     assert numbers(log, "gaps") == [1]
 
 
-def test_who_died_with_its_offsets_staged_is_followed(
+def test_next_reader_ends_the_open_transaction_of_a_dead_writer(
     log: raftlog.Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its group's position cannot be told until somebody ends its transaction: reading on does."""

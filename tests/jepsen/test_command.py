@@ -101,7 +101,7 @@ def test_maven_fetches_once_and_a_failure_leaves_nothing(install, whole, capsys)
     assert jars.find(None) == jars.cache()
 
 
-def test_each_fault_comes_before_any_comes_again():
+def test_every_fault_occurs_before_any_is_repeated():
     drawn = list(islice(draw(Random(3)), 2 * len(FAULTS)))
     assert set(drawn[: len(FAULTS)]) == set(drawn[len(FAULTS) :]) == FAULTS.keys()
 
@@ -120,7 +120,7 @@ def test_a_jepsen_that_ends_without_a_verdict_fails_the_run(install, whole, tmp_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
-def test_nothing_runs_on_when_it_is_ended(how, install, whole, tmp_path):
+def test_no_process_survives_termination(how, install, whole, tmp_path):
     install(java="touch begun; exec sleep 900", git="")
     folder = tmp_path / "run"
     with subprocess.Popen(command(whole, folder), cwd=ROOT, stdout=subprocess.DEVNULL) as run:

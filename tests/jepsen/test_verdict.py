@@ -52,19 +52,19 @@ def test_a_valid_history_passes(capsys):
         (Outcome(None, FAULTS, []), "there is no verdict"),
     ],
 )
-def test_what_does_not_pass(outcome, says, capsys):
+def test_invalid_or_inconclusive_runs_do_not_pass(outcome, says, capsys):
     assert write(outcome) == 1
     [line] = capsys.readouterr().out.partition("WRONG:\n")[2].splitlines()
     assert says in line
 
 
 @pytest.mark.parametrize("text", ["", "{}", json.dumps(GOOD)[:-9], json.dumps(GOOD | {"valid": None})])
-def test_a_broken_verdict_is_none(text):
+def test_malformed_verdict_is_an_error(text):
     with pytest.raises(msgspec.DecodeError):
         read(text)
 
 
-def test_all_that_is_planted_is_demanded():
+def test_every_planted_anomaly_must_be_detected():
     source = (Path(__file__).parent / "judge" / "planted.clj").read_text()
     planted = source[source.index("(defn- falsified") : source.index("(defn found")]
     assert set(re.findall(r"^    [{ ]:([\w-]+) ", planted, re.MULTILINE)) == PLANTED

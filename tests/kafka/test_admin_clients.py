@@ -159,7 +159,7 @@ def test_kafka_python_manages_topics(cluster: LocalCluster, python: KafkaAdminCl
         python.delete_topics(["p"])
 
 
-def test_kafka_python_asks_about_the_cluster(cluster: LocalCluster, python: KafkaAdminClient) -> None:
+def test_kafka_python_describes_the_cluster(cluster: LocalCluster, python: KafkaAdminClient) -> None:
     cluster.log.create_topic("about", partitions=3, replication_factor=1)
     brokers = python.describe_configs([PythonResource(ConfigResourceType.BROKER, "1")], config_filter="all")
     assert brokers["broker"]["1"]["num.partitions"]["value"] == "2"
@@ -218,7 +218,7 @@ def test_settings_are_described_in_every_version(cluster: LocalCluster, version:
     assert (brokers.error_code, brokers.configs) == (0, ())
 
 
-def test_consoles_learn_what_each_setting_does(cluster: LocalCluster) -> None:
+def test_described_settings_include_documentation(cluster: LocalCluster) -> None:
     cluster.log.create_topic("described", exist_ok=True)
     with Client(cluster.kafka_servers) as client:
         port = int(cluster.kafka_servers.split(",")[0].rpartition(":")[2])
@@ -262,7 +262,7 @@ def test_any_broker_carries_out_changes(cluster: LocalCluster) -> None:
             assert unknown.error_code.name == "unknown_topic_or_partition"
 
 
-def test_new_partitions_begin_on_the_brokers_that_are_named(cluster: LocalCluster) -> None:
+def test_new_partitions_start_on_the_requested_brokers(cluster: LocalCluster) -> None:
     def replicas() -> list[list[int]]:
         return [list(each.replicas) for each in cluster.log.describe_topic("placed").partitions]
 
@@ -307,7 +307,7 @@ def test_new_partitions_begin_on_the_brokers_that_are_named(cluster: LocalCluste
         ]
 
 
-def test_topics_are_created_when_clients_ask_for_them(cluster: LocalCluster) -> None:
+def test_topics_are_auto_created_on_request(cluster: LocalCluster) -> None:
     producer = kafka.KafkaProducer(bootstrap_servers=cluster.kafka_servers)
     producer.send("asked", b"x").get(PATIENCE_S)
     producer.close()
@@ -324,7 +324,7 @@ def test_topics_are_created_when_clients_ask_for_them(cluster: LocalCluster) -> 
     assert not {"unasked", "__consumer_offsets"} & set(cluster.log.topics())
 
 
-def test_a_cluster_can_be_told_not_to_create_topics() -> None:
+def test_topic_auto_creation_can_be_disabled() -> None:
     config = BrokerConfig(kafka_port=0, kafka_auto_create=False)
     with LocalCluster(1, kafka=True, config=config) as cluster, Client(cluster.kafka_servers) as client:
         (topic,) = client.ask("metadata", 9, topics=[{"name": "t"}], allow_auto_topic_creation=True).topics

@@ -39,7 +39,7 @@ def topic(cluster: LocalCluster) -> str:
 
 
 @pytest.mark.parametrize("limits", [{"max_bytes": 2_500}, {"each": {"partition_max_bytes": 2_500}}])
-def test_an_answer_has_no_more_bytes_than_were_asked_for(
+def test_fetch_response_does_not_exceed_the_requested_bytes(
     client: Client, topic: str, limits: dict[str, Any]
 ) -> None:
     rows = fetched(client, 12, topic, 0, 0, 0, **limits)
@@ -48,7 +48,7 @@ def test_an_answer_has_no_more_bytes_than_were_asked_for(
     assert sum(sizes) <= limits.get("max_bytes", 7_500)
 
 
-def test_only_the_first_batch_of_an_answer_may_be_too_large(client: Client, topic: str) -> None:
+def test_only_the_first_batch_of_a_response_may_exceed_the_limit(client: Client, topic: str) -> None:
     """Otherwise no client with such limits could ever read it, in whichever partition it is."""
     for limits in ({"max_bytes": 10}, {"each": {"partition_max_bytes": 10}}):
         for end in range(3):
@@ -67,9 +67,7 @@ def test_batches_that_fit_come_at_once(client: Client, topic: str) -> None:
             assert len(values_in(row)) == count
 
 
-def test_aborted_transactions_are_named_in_the_order_of_their_records(
-    cluster: LocalCluster, client: Client
-) -> None:
+def test_aborted_transactions_are_listed_in_record_order(cluster: LocalCluster, client: Client) -> None:
     """KafkaJS takes at most one of them with each record, so it would give out those that come late."""
     name = f"t-{uuid.uuid4().hex}"
     cluster.log.create_topic(name, partitions=1)
@@ -92,7 +90,7 @@ def test_aborted_transactions_are_named_in_the_order_of_their_records(
     assert [named(offset) for offset in range(9)] == expected
 
 
-def test_any_answer_keeps_to_any_limits(cluster: LocalCluster, client: Client) -> None:
+def test_fetch_responses_respect_arbitrary_limits(cluster: LocalCluster, client: Client) -> None:
     """But for its first batch. So whoever reads on from where an answer ends gets everything."""
     draw, name = random.Random(3), f"t-{uuid.uuid4().hex}"
     cluster.log.create_topic(name, partitions=5)
@@ -128,9 +126,7 @@ def _is_one_batch(rows: Any) -> bool:
     return BatchHeader.parse(records).size == len(records)
 
 
-def test_a_fetch_waits_for_other_topics_than_those_that_are_missing(
-    cluster: LocalCluster, client: Client
-) -> None:
+def test_fetch_with_missing_topics_still_waits_for_the_others(cluster: LocalCluster, client: Client) -> None:
     wanted = [
         {"topic": name, "partitions": [{"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1 << 20}]}
         for name in ("missing", TOPIC)
@@ -146,7 +142,7 @@ def test_a_fetch_waits_for_other_topics_than_those_that_are_missing(
     assert values_in(found.partitions[0]) == [b"news"]
 
 
-def test_clients_that_know_no_epoch_and_no_session_are_served(client: Client, topic: str) -> None:
+def test_clients_without_a_leader_epoch_or_fetch_session_are_served(client: Client, topic: str) -> None:
     """Some say -1 for that, and others 0."""
     for epoch in (-1, 0):
         (row, *_) = fetched(client, 12, topic, 0, each={"current_leader_epoch": epoch})
@@ -169,7 +165,7 @@ def test_clients_that_know_no_epoch_and_no_session_are_served(client: Client, to
         ("offset_for_leader_epoch", "topic", {"partition": 0, "leader_epoch": 1}),
     ],
 )
-def test_no_request_tells_the_two_ways_apart_to_know_no_epoch(
+def test_both_values_for_an_unknown_epoch_get_the_same_response(
     cluster: LocalCluster, client: Client, topic: str, name: str, key: str, partition: dict[str, int]
 ) -> None:
     """In all its versions that have epochs, and for each epoch that it may name."""
@@ -187,7 +183,7 @@ def test_no_request_tells_the_two_ways_apart_to_know_no_epoch(
         assert not re.search(r"ErrorCode\.(?!none)", repr(answers)), version
 
 
-def test_internal_topics_are_described_to_those_who_name_them(cluster: LocalCluster, client: Client) -> None:
+def test_internal_topics_are_described_when_requested_by_name(cluster: LocalCluster, client: Client) -> None:
     """Whoever subscribes to all topics could not read them."""
     client.ask("find_coordinator", 1, key="t", key_type=1)
     everything = client.ask("metadata", 12, topics=None)
@@ -202,7 +198,9 @@ def test_internal_topics_are_described_to_those_who_name_them(cluster: LocalClus
     assert (row.partitions[0].error_code, row.partitions[0].active_producers) == (ErrorCode.none, ())
 
 
-def test_records_of_a_table_cannot_be_deleted_by_offset(cluster: LocalCluster, client: Client) -> None:
+def test_records_of_a_compacted_topic_cannot_be_deleted_by_offset(
+    cluster: LocalCluster, client: Client
+) -> None:
     """Its oldest records are the current values of their keys."""
     log = cluster.log
     for policy, expected in (("compact", ErrorCode.policy_violation), ("compact,delete", ErrorCode.none)):
@@ -223,7 +221,7 @@ def test_records_of_a_table_cannot_be_deleted_by_offset(cluster: LocalCluster, c
                 assert [each.value for each in consumer.records(until="end")] == [b"value"]
 
 
-def test_a_change_that_leaves_a_brokers_settings_as_they_are_succeeds(client: Client) -> None:
+def test_no_op_change_of_broker_settings_succeeds(client: Client) -> None:
     """Tools remove throttles that were never set."""
     described = client.ask(
         "describe_configs", 4, resources=[{"resource_type": BROKER_TYPE, "resource_name": "0"}]
@@ -241,9 +239,7 @@ def test_a_change_that_leaves_a_brokers_settings_as_they_are_succeeds(client: Cl
         assert row.error_code == expected, name
 
 
-def test_an_operator_removes_members_to_whom_the_coordinator_assigns(
-    cluster: LocalCluster, client: Client
-) -> None:
+def test_operator_can_remove_members_of_a_kip_848_group(cluster: LocalCluster, client: Client) -> None:
     group = f"g-{uuid.uuid4().hex}"
     one, two, static = Member(cluster, group), Member(cluster, group), Member(cluster, group, instance_id="i")
     leaving = [
@@ -288,7 +284,9 @@ def test_a_member_may_process_for_hours(cluster: LocalCluster) -> None:
         member.leave()
 
 
-def test_a_limit_that_was_lowered_counts_at_once(cluster: LocalCluster, client: Client, topic: str) -> None:
+def test_lowered_message_size_limit_applies_immediately(
+    cluster: LocalCluster, client: Client, topic: str
+) -> None:
     """raftlog's own producers are given time to learn it."""
     batch = encode_batch([bytes(200_000)], None, 5)
     assert produced(client, 9, topic, (0, batch))[0].error_code == ErrorCode.none
@@ -300,7 +298,7 @@ def test_a_limit_that_was_lowered_counts_at_once(cluster: LocalCluster, client: 
     until_passes(is_refused)
 
 
-def test_pages_of_topics_after_one_was_deleted(cluster: LocalCluster, client: Client) -> None:
+def test_topic_pagination_continues_after_a_deleted_topic(cluster: LocalCluster, client: Client) -> None:
     """The page begins with the next topic, and with its first partition."""
     cursor = {"topic_name": "orderr", "partition_index": 2}
     for topics in ([{"name": TOPIC}, {"name": "orderr"}], [{"name": TOPIC}]):
@@ -343,7 +341,7 @@ def test_kafkas_settings_choose_when_records_are_synced(
     assert (shown["flush"], shown["flush.messages"]) == (flush, messages)
 
 
-def test_names_of_topics_that_metrics_would_mix(cluster: LocalCluster, client: Client) -> None:
+def test_topic_names_that_collide_in_metrics_are_rejected(cluster: LocalCluster, client: Client) -> None:
     unique = uuid.uuid4().hex
     names = [f"cpu.{unique}_x", f"cpu_{unique}.x", f"cpu.{unique}.y"]
     codes = []
@@ -361,7 +359,7 @@ def test_names_of_topics_that_metrics_would_mix(cluster: LocalCluster, client: C
     assert names[1] not in {each.name for each in client.ask("metadata", 12, topics=None).topics}
 
 
-def test_the_greatest_time_is_that_of_a_record(cluster: LocalCluster, client: Client) -> None:
+def test_max_timestamp_lookup_ignores_transaction_markers(cluster: LocalCluster, client: Client) -> None:
     """A transaction's marker behind it is younger."""
     log, name = cluster.log, f"t-{uuid.uuid4().hex}"
     log.create_topic(name, partitions=1)
@@ -376,7 +374,7 @@ def test_the_greatest_time_is_that_of_a_record(cluster: LocalCluster, client: Cl
     assert (row.offset, row.timestamp) == (1, 9_000)
 
 
-def test_a_first_heartbeat_says_what_the_member_needs(cluster: LocalCluster, client: Client) -> None:
+def test_incomplete_first_heartbeat_is_rejected(cluster: LocalCluster, client: Client) -> None:
     first = {
         "group_id": f"g-{uuid.uuid4().hex}",
         "member_id": "me",
@@ -411,7 +409,9 @@ def test_offsets_are_given_to_members_of_the_current_epoch(cluster: LocalCluster
     member.leave()
 
 
-def test_what_a_request_cannot_mean(cluster: LocalCluster, client: Client, topic: str) -> None:
+def test_invalid_names_and_arguments_get_kafkas_error_codes(
+    cluster: LocalCluster, client: Client, topic: str
+) -> None:
     both = {"name": topic, "topic_id": topic_id(cluster.log, topic)}
     for wrong in (both, {"name": None, "topic_id": None}):
         (row,) = client.ask("delete_topics", 6, topics=[wrong], timeout=timedelta(seconds=30)).responses
@@ -435,7 +435,7 @@ def test_what_a_request_cannot_mean(cluster: LocalCluster, client: Client, topic
 
 
 @pytest.mark.parametrize(("time", "since"), [(-3, 7), (-4, 8), (-5, 9), (-6, 11), (-7, 12)])
-def test_names_of_positions_that_a_version_does_not_know(
+def test_special_offset_timestamps_are_rejected_in_versions_that_lack_them(
     client: Client, topic: str, time: int, since: int
 ) -> None:
     wanted = [{"name": topic, "partitions": [{"partition_index": 0, "timestamp": time}]}]
@@ -445,7 +445,7 @@ def test_names_of_positions_that_a_version_does_not_know(
         assert found.error_code == expected, version
 
 
-def test_a_first_acl_does_not_shut_out_its_maker(client: Client) -> None:
+def test_first_acl_does_not_lock_out_its_creator(client: Client) -> None:
     """Nor everybody else: without ACLs, everybody may do everything."""
     creation = {
         "resource_type": TOPIC_TYPE,

@@ -21,7 +21,7 @@ from tests.broker.users_kit import acl
 from tests.kafka.kafka_kit import SimClient
 
 
-def test_changes_are_noted_once_with_who_made_them(caplog: pytest.LogCaptureFixture) -> None:
+def test_changes_are_logged_once_with_their_author(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raftlog.audit")
     rule = acl(Operation.READ, Resource.TOPIC, "t")
     verifier = Verifier(4096, b"s" * 16, b"k" * 32, b"v" * 32)

@@ -29,7 +29,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
-def test_answers_have_the_order_of_requests_however_the_bytes_arrive(client: Client) -> None:
+def test_responses_keep_request_order_however_the_bytes_arrive(client: Client) -> None:
     data = b"".join(encode("metadata", version, version) for version in range(9))
     for size in (1, 3, 50, len(data)):
         for begin in range(0, len(data), size):
@@ -40,7 +40,7 @@ def test_answers_have_the_order_of_requests_however_the_bytes_arrive(client: Cli
 
 
 @pytest.mark.parametrize("version", range(5))
-def test_every_version_of_api_versions_names_what_is_served(client: Client, version: int) -> None:
+def test_every_version_of_api_versions_lists_the_supported_apis(client: Client, version: int) -> None:
     response = client.ask("api_versions", version)
     ranges = {each.api_key: (each.min_version, each.max_version) for each in response.api_keys}
     assert ranges[18] == (0, 4)
@@ -163,7 +163,9 @@ def fetch(topic: str) -> bytes:
     )
 
 
-def test_incomplete_requests_of_all_clients_have_a_limit(clients: Callable[[LocalCluster], Client]) -> None:
+def test_memory_for_incomplete_requests_is_limited_across_clients(
+    clients: Callable[[LocalCluster], Client],
+) -> None:
     with LocalCluster(kafka=True, config=BrokerConfig(broker_bytes_max=4 << 20)) as cluster:
         begun = struct.pack(">ihhihhhi", 60 << 20, 0, 7, 0, -1, -1, 1, 1000) + bytes(1 << 20)
         for _ in range(8):
@@ -174,7 +176,7 @@ def test_incomplete_requests_of_all_clients_have_a_limit(clients: Callable[[Loca
 
 
 @pytest.mark.slow
-def test_of_too_many_connections_the_one_that_is_idle_for_longest_closes(
+def test_longest_idle_connection_is_closed_at_the_connection_limit(
     monkeypatch: pytest.MonkeyPatch, clients: Callable[[LocalCluster], Client]
 ) -> None:
     monkeypatch.setattr("raftlog.kafka.listener.CONNECTIONS_MAX", 100)

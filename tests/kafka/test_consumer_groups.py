@@ -140,7 +140,7 @@ def test_topics_are_subscribed_by_a_regular_expression(cluster: LocalCluster, gr
     one.leave()
 
 
-def test_a_regular_expression_stands_for_the_topics_that_the_member_may_see(
+def test_regex_subscription_matches_only_topics_that_the_member_may_see(
     cluster: LocalCluster, group: str
 ) -> None:
     log = cluster.log
@@ -170,7 +170,7 @@ def test_a_regular_expression_stands_for_the_topics_that_the_member_may_see(
         log.remove_acls(log.describe_security().acls)
 
 
-def test_who_is_refused(cluster: LocalCluster, group: str) -> None:
+def test_invalid_heartbeats_are_rejected(cluster: LocalCluster, group: str) -> None:
     one = Member(cluster, group)
     assert one.ask(server_assignor="best").error_code.name == "unsupported_assignor"
     assert one.ask(member_epoch=9).error_code.name == "fenced_member_epoch"
@@ -212,7 +212,7 @@ def test_a_static_member_leaves_and_comes_back(cluster: LocalCluster, group: str
     other.leave()
 
 
-def test_a_classic_group_is_none_of_these(cluster: LocalCluster, group: str) -> None:
+def test_classic_group_is_not_found_by_consumer_group_requests(cluster: LocalCluster, group: str) -> None:
     client = Client(cluster.kafka_servers)
     join(client, group)
     (found,) = client.ask("consumer_group_describe", 1, group_ids=[group]).groups

@@ -45,7 +45,7 @@ def ask(world, is_at_leader, name, version, **values):
 
 
 @pytest.mark.parametrize("is_at_leader", [True, False])
-def test_a_topic_is_created_and_not_said_to_exist(world, monkeypatch, is_at_leader):
+def test_retried_topic_creation_does_not_report_already_exists(world, monkeypatch, is_at_leader):
     sent = lose_first_answer(monkeypatch, CreateTopicRequest)
     topics = [{"name": "new", "num_partitions": 1, "replication_factor": 3}]
     codes = [
@@ -56,7 +56,7 @@ def test_a_topic_is_created_and_not_said_to_exist(world, monkeypatch, is_at_lead
 
 
 @pytest.mark.parametrize("is_at_leader", [True, False])
-def test_a_topic_is_deleted_and_not_said_to_be_unknown(world, monkeypatch, is_at_leader):
+def test_retried_topic_deletion_does_not_report_unknown_topic(world, monkeypatch, is_at_leader):
     sent = lose_first_answer(monkeypatch, DeleteTopicRequest)
     answer = ask(world, is_at_leader, "delete_topics", 4, topic_names=[TOPIC])
     assert answer.responses[0].error_code.name == "none"

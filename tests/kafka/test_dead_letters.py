@@ -46,7 +46,7 @@ def about(offset: int, count: int, why: str) -> dict[str, bytes]:
     return {f"__dlq.errors.{name}": str(value).encode() for name, value in {**said, "message": why}.items()}
 
 
-def test_rejected_records_have_letters_when_that_is_answered(world: World) -> None:
+def test_rejected_records_are_dead_lettered_before_the_response(world: World) -> None:
     put(world, world.leader(), 4, size=4)
     ann = Member(world)
     assert ann.fetch().acquired == [(0, 3, 1)]
@@ -60,7 +60,7 @@ def test_rejected_records_have_letters_when_that_is_answered(world: World) -> No
     assert len(letters(world)) == 2
 
 
-def test_an_acknowledgement_that_does_not_count_has_no_letters(world: World) -> None:
+def test_invalid_acknowledgement_writes_no_dead_letters(world: World) -> None:
     put(world, world.leader(), 2)
     ann, bob = Member(world), Member(world)
     assert ann.fetch(records=1).acquired == [(0, 0, 1)]
@@ -70,7 +70,7 @@ def test_an_acknowledgement_that_does_not_count_has_no_letters(world: World) -> 
     assert not letters(world)
 
 
-def test_letters_go_to_the_leader_of_their_partition(world: World) -> None:
+def test_dead_letters_go_to_the_leader_of_their_partition(world: World) -> None:
     put(world, world.leader(), 4)
     ann, leaders = Member(world), set[bool]()
     for number in range(4):
@@ -87,7 +87,7 @@ def test_letters_go_to_the_leader_of_their_partition(world: World) -> None:
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_record_that_was_given_out_for_the_last_time_has_a_letter(world: World, is_killed: bool) -> None:
+def test_record_is_dead_lettered_after_its_last_delivery_attempt(world: World, is_killed: bool) -> None:
     set_group(world, errors_deadletterqueue_copy_record_enable="true")
     builder = BatchBuilder(1_000)
     builder.append(1_000, b"key", b"value", [("mine", b"1")])
@@ -107,7 +107,7 @@ def test_a_record_that_was_given_out_for_the_last_time_has_a_letter(world: World
     assert describe(world, world.leader())[0].start == 1
 
 
-def test_a_new_leader_writes_the_letters_that_are_missing(world: World) -> None:
+def test_new_leader_writes_the_missing_dead_letters(world: World) -> None:
     put(world, world.leader(), 2)
     ann, old = Member(world), world.leader()
     for delivery in range(1, 6):
@@ -121,7 +121,7 @@ def test_a_new_leader_writes_the_letters_that_are_missing(world: World) -> None:
     assert describe(world, world.leader(but=old))[0].start == 2
 
 
-def test_letters_wait_for_their_topic(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dead_letters_wait_until_their_topic_exists(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     put(world, world.leader(), 1)
     ann = Member(world)
     for delivery in range(1, 6):
@@ -143,7 +143,7 @@ def test_letters_wait_for_their_topic(world: World, monkeypatch: pytest.MonkeyPa
     assert describe(world, world.leader())[0].start == 1
 
 
-def test_a_record_that_is_too_large_for_the_topic_is_left_out(world: World) -> None:
+def test_dead_letter_omits_a_value_that_is_too_large_for_the_topic(world: World) -> None:
     world.create("dlq.small", config={ACCEPTS_DEAD_LETTERS: "true", "max_message_bytes": 4_000})
     set_group(
         world,
@@ -157,7 +157,7 @@ def test_a_record_that_is_too_large_for_the_topic_is_left_out(world: World) -> N
     assert [each.value and len(each.value) for each in letters(world, "dlq.small")] == [1_900, None, 1_900]
 
 
-def test_many_letters_need_the_memory_of_a_few(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writing_many_dead_letters_uses_bounded_memory(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dead_letters, "_READ_BYTES", 1_000)
     set_group(world, errors_deadletterqueue_copy_record_enable="true")
     connection = world.dial(world.leader())
@@ -180,7 +180,7 @@ def test_many_letters_need_the_memory_of_a_few(world: World, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("topic", ["dlq.missing", "dlq.closed"])
-def test_a_topic_without_consent_gets_no_letters(
+def test_topic_that_has_not_opted_in_gets_no_dead_letters(
     world: World, topic: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     world.create("dlq.closed")

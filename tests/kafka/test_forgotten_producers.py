@@ -34,7 +34,7 @@ class Replica:
         return should_retry_rejected_batch(self, BatchHeader.parse(batch), error)  # type: ignore[arg-type]
 
 
-def test_it_continues_with_the_lowest_sequence_that_comes_again() -> None:
+def test_forgotten_producer_resumes_at_the_lowest_retried_sequence() -> None:
     replica = Replica()
     assert all(replica.refuses(sequence) for sequence in (12, 10, 11, 12))
     assert replica.resumed == []
@@ -42,7 +42,7 @@ def test_it_continues_with_the_lowest_sequence_that_comes_again() -> None:
     assert replica.resumed == [(7, 2, 10)]
 
 
-def test_a_new_producer_whose_first_batch_is_still_to_come_does_not_lose_it() -> None:
+def test_new_producer_does_not_lose_its_delayed_first_batch() -> None:
     replica = Replica()
     assert replica.refuses(0, Busy("too much is in flight"))
     for _ in range(3):
@@ -55,7 +55,7 @@ def test_a_new_producer_whose_first_batch_is_still_to_come_does_not_lose_it() ->
 
 
 @pytest.mark.parametrize(("error", "repeats"), [(NeedsUpgrade("level 1"), False), (Busy("wait"), True)])
-def test_it_cannot_continue_now(error: RaftlogError, repeats: bool) -> None:
+def test_forgotten_producer_is_rejected_while_it_cannot_resume(error: RaftlogError, repeats: bool) -> None:
     replica = Replica(error)
     assert replica.refuses(5)
     assert replica.refuses(5) is repeats

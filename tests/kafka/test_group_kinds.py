@@ -51,7 +51,7 @@ def joined(world: QueueWorld) -> tuple[Member, int]:
 
 
 @pytest.mark.parametrize("use", [consume, reset, stage])
-def test_native_clients_are_refused_and_the_share_group_goes_on(world, use):
+def test_share_group_rejects_native_consumers_and_keeps_working(world, use):
     member, epoch = joined(world)
     with pytest.raises(RaftlogError, match="is a share group"):
         world.use(use)
@@ -90,14 +90,14 @@ def stage_offsets(member: Member) -> str:
         (stage_offsets, "group_id_not_found"),
     ],
 )
-def test_kafka_clients_are_refused_and_the_share_group_goes_on(world, ask, code):
+def test_share_group_rejects_kafka_consumers_and_keeps_working(world, ask, code):
     member, epoch = joined(world)
     assert ask(Member(world)) == code
     assert member.heartbeat(epoch).error_code.name == "none"
 
 
 @pytest.mark.parametrize("join", [join_classic, join_consumer, None])
-def test_a_consumer_group_takes_no_share_consumer(world, join):
+def test_consumer_group_rejects_share_consumers(world, join):
     if join is None:
         world.use(consume)
     else:
@@ -105,7 +105,7 @@ def test_a_consumer_group_takes_no_share_consumer(world, join):
     assert Member(world).heartbeat(0, [TOPIC]).error_code.name == "group_id_not_found"
 
 
-def test_the_share_group_goes_on_if_offsets_that_were_let_in_before_it_arrive(world):
+def test_share_group_survives_an_offset_commit_admitted_before_it_existed(world):
     """TxnOffsetCommit waits for the transaction's coordinator after it was let in."""
     member, epoch = joined(world)
     replicas = [each for each in world.cluster.brokers[0].replicas if isinstance(each, GroupReplica)]

@@ -365,7 +365,7 @@ while True:
 
 
 @pytest.mark.slow
-def test_a_group_goes_on_without_a_member_that_dies(cluster: LocalCluster) -> None:
+def test_group_continues_without_a_member_that_dies(cluster: LocalCluster) -> None:
     group = Group(cluster, [ConfluentMember(cluster.kafka_servers, "range")])
     group.until_shared()
     with subprocess.Popen([sys.executable, "-c", VICTIM, cluster.kafka_servers]) as victim:

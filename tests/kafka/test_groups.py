@@ -164,7 +164,7 @@ def test_offset_fetch(cluster: LocalCluster, client: Client, group: str, version
         assert [(each.partition_index, each.committed_offset) for each in row.partitions] == expected
 
 
-def test_a_negative_offset_says_that_there_is_none(cluster: LocalCluster, client: Client, group: str) -> None:
+def test_negative_offset_means_no_committed_offset(cluster: LocalCluster, client: Client, group: str) -> None:
     """So KafkaJS resets a group, and lets its consumers go on when their offset is out of range."""
     cluster.log.commit_offsets(group, {(TOPIC, 0): 5, (TOPIC, 1): 6})
     rows = [{"partition_index": 0, "committed_offset": -2}, {"partition_index": 1, "committed_offset": 7}]
@@ -235,7 +235,7 @@ def test_offset_delete(cluster: LocalCluster, client: Client, group: str) -> Non
     assert answer.error_code.name == "group_id_not_found"
 
 
-def test_a_commit_without_valid_offsets_makes_no_group(
+def test_commit_without_valid_offsets_creates_no_group(
     cluster: LocalCluster, client: Client, group: str
 ) -> None:
     topics = [{"name": "nothing", "partitions": [{"partition_index": 0, "committed_offset": 1}]}]
@@ -244,7 +244,7 @@ def test_a_commit_without_valid_offsets_makes_no_group(
     assert group not in cluster.log.groups()
 
 
-def test_clients_ask_again_while_the_disk_of_a_coordinator_is_full() -> None:
+def test_clients_get_a_retriable_error_while_the_coordinators_disk_is_full() -> None:
     assert group_error(StorageFull("full")).name == "coordinator_not_available"
 
 
@@ -252,7 +252,9 @@ def count_members(client: Client, group: str) -> int:
     return len(client.ask("describe_groups", 5, groups=[group]).groups[0].members)
 
 
-def test_nobody_waits_for_a_client_that_has_gone(cluster: LocalCluster, client: Client, group: str) -> None:
+def test_group_does_not_wait_for_a_disconnected_client(
+    cluster: LocalCluster, client: Client, group: str
+) -> None:
     """Its JoinGroup waits for the present member, and ends with its connection."""
     me = member(client, group)
     other = Client(cluster.kafka_servers)

@@ -37,7 +37,7 @@ def start(cluster: LocalCluster, output: Path, *arguments: str) -> subprocess.Po
         return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=file, text=True)
 
 
-def test_it_lists_all_leaders(cluster: LocalCluster) -> None:
+def test_kcat_lists_all_leaders(cluster: LocalCluster) -> None:
     cluster.log.create_topic("listed", partitions=6)
     (found,) = json.loads(kcat(cluster, "-L", "-J", "-t", "listed"))["topics"]
     leaders = {each["partition"]: each["leader"] for each in found["partitions"]}
@@ -45,7 +45,7 @@ def test_it_lists_all_leaders(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.parametrize("compression", ["none", "gzip", "snappy", "lz4", "zstd"])
-def test_it_reads_what_it_has_written(cluster: LocalCluster, compression: str) -> None:
+def test_kcat_reads_what_it_has_written(cluster: LocalCluster, compression: str) -> None:
     topic = f"with-{compression}"
     cluster.log.create_topic(topic)
     lines = [f"key {number}:{'value' * 20} {number}\n" for number in range(1000)]
@@ -89,7 +89,7 @@ def _holders(cluster: LocalCluster) -> list[str]:
     return [each.member_id for each in members for _ in each.partitions]
 
 
-def test_a_leader_dies_while_it_writes(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_leader_dies_while_kcat_writes(cluster: LocalCluster, tmp_path: Path) -> None:
     cluster.log.create_topic("killed")
     writing = start(cluster, tmp_path / "said", "-P", "-t", "killed", "-X", "enable.idempotence=true")
     assert writing.stdin is not None

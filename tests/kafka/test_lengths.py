@@ -30,7 +30,7 @@ def body_of(name: str, version: int, seed: int) -> memoryview:
 
 
 @pytest.mark.parametrize("api", APIS.values(), ids=lambda api: api.name)
-def test_a_valid_request_is_stepped_over_exactly(api: Api) -> None:
+def test_validation_consumes_exactly_the_bytes_of_a_valid_request(api: Api) -> None:
     name = api.name
     for version in range(api.lowest, api.highest + 1):
         for seed in range(10):
@@ -51,7 +51,7 @@ def test_a_valid_request_is_stepped_over_exactly(api: Api) -> None:
     cut=st.integers(0, 20),
     more=st.binary(max_size=20),
 )
-def test_any_request_is_decoded_or_refused(
+def test_any_request_is_decoded_or_rejected(
     api: Api, seed: int, version: int, changes: list[tuple[int, int]], cut: int, more: bytes
 ) -> None:
     """Whatever passes the check has no more elements than bytes."""
@@ -76,7 +76,7 @@ def test_any_request_is_decoded_or_refused(
 @given(
     tags=st.binary(max_size=30) | st.lists(st.sampled_from([0, 1, 2, 3, 127, 128]), max_size=12).map(bytes)
 )
-def test_any_tagged_fields_of_a_header_are_stepped_over_or_refused(tags: bytes) -> None:
+def test_any_tagged_header_fields_are_skipped_or_rejected(tags: bytes) -> None:
     try:
         position = skip_header_tags(memoryview(b"name" + tags), 4)
     except ProtocolError:
@@ -104,7 +104,7 @@ def test_lengths_beyond_the_end_are_refused(name: str, version: int, body: bytes
         check_lengths(load_schema(API_KEYS[name], version).step, memoryview(body))
 
 
-def test_tagged_fields_of_newer_clients_are_left_out() -> None:
+def test_unknown_tagged_fields_of_newer_clients_are_dropped() -> None:
     schema = load_schema(API_KEYS["metadata"], 9)
     name, flags = b"\2a", b"\1\0\1"
     plain = b"\3" + name + b"\0" + name + b"\0" + flags + b"\0"

@@ -223,7 +223,7 @@ def test_clients_report_that_they_have_to_log_in(
     assert "set security.protocol=SASL_SSL" in caplog.text
 
 
-def test_what_may_be_asked_before_the_login(cluster: LocalCluster) -> None:
+def test_only_handshake_requests_are_allowed_before_login(cluster: LocalCluster) -> None:
     with Client(cluster.kafka_servers) as client:
         assert client.ask("api_versions", 4).error_code is ErrorCode.none
         assert client.ask("init_producer_id", 4).error_code is ErrorCode.sasl_authentication_failed
@@ -238,7 +238,7 @@ def test_what_may_be_asked_before_the_login(cluster: LocalCluster) -> None:
         assert response.error_code is ErrorCode.illegal_sasl_state
 
 
-def test_when_to_log_in_again(cluster: LocalCluster, ca_file: str) -> None:
+def test_login_response_reports_the_session_lifetime(cluster: LocalCluster, ca_file: str) -> None:
     """KIP-368: a client learns for how long its token counts."""
     with Client(cluster.kafka_servers) as client:
         context = ssl.create_default_context(cafile=ca_file)
@@ -250,13 +250,13 @@ def test_when_to_log_in_again(cluster: LocalCluster, ca_file: str) -> None:
         assert client.ask("init_producer_id", 4).error_code is ErrorCode.none
 
 
-def test_no_records_before_the_login(cluster: LocalCluster) -> None:
+def test_records_are_not_accepted_before_login(cluster: LocalCluster) -> None:
     with Client(cluster.kafka_servers) as client:
         client.send(struct.pack(">ihhih", 8 << 20, 0, 9, 1, 0))
         assert client.receive() == b"", "closed before the rest was sent"
 
 
-def test_messages_without_requests_around_them(cluster: LocalCluster) -> None:
+def test_raw_sasl_messages_of_pre_1_0_clients_are_accepted(cluster: LocalCluster) -> None:
     """As clients send them that were written before Kafka 1.0."""
     for password in ("sécret", "secret"):
         with Client(cluster.kafka_servers) as client:

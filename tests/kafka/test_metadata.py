@@ -78,7 +78,7 @@ def test_a_client_learns_all_leaders_from_any_broker(cluster: LocalCluster, ask:
         )
 
 
-def test_a_broker_that_is_restarted_has_its_port_again(cluster: LocalCluster) -> None:
+def test_restarted_broker_keeps_its_port(cluster: LocalCluster) -> None:
     before = sorted(cluster.kafka_servers.split(","))
     cluster.kill_broker(1)
     cluster.restart_broker(1)

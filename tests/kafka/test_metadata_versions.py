@@ -91,7 +91,7 @@ def test_the_cluster_in_every_version(world: World, version: int) -> None:
         )
 
 
-def test_clients_made_of_librdkafka_are_told_of_brokers_that_are_down() -> None:
+def test_librdkafka_clients_also_see_brokers_that_are_down() -> None:
     """It waits for ever for a group's coordinator that is not listed any more."""
     with World(3, config=CONFIG) as world:
         world.loop.run_for(1.0)
@@ -111,7 +111,7 @@ def listed(world: World, broker_id: int, software: str, topics: Any = None) -> l
     return [each.node_id for each in response.brokers]
 
 
-def test_so_they_are_by_a_broker_that_has_just_started() -> None:
+def test_newly_started_broker_also_lists_down_brokers_to_librdkafka() -> None:
     """Also before it has heard from all others, and by one that came when another was down."""
     with World(3, config=CONFIG) as world:
         cluster = world.cluster

@@ -101,7 +101,7 @@ def read_once(cluster: LocalCluster, counts: dict[str, int]) -> None:
 
 
 @pytest.mark.slow
-def test_no_write_fails_while_a_cluster_is_closed() -> None:
+def test_no_write_fails_while_a_cluster_is_being_secured() -> None:
     with LocalCluster(brokers=3, kafka=True) as cluster:
         for topic in ("native", "open", "closed"):
             cluster.log.create_topic(topic, partitions=3)
@@ -133,7 +133,7 @@ def roll(cluster: LocalCluster, *writers: Writer) -> None:
 
 
 @pytest.mark.slow
-def test_data_of_the_first_release_from_open_to_tls_to_users_to_acls(tmp_path: Path) -> None:
+def test_first_release_data_migrates_from_open_access_to_tls_users_and_acls(tmp_path: Path) -> None:
     """As docs/SECURITY.md describes it, and each time all brokers are restarted. The topics were made by the
     first release. Each program for Kafka is started anew with other settings before the last one ends."""
     unpack("stopped", tmp_path)

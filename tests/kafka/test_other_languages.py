@@ -65,7 +65,9 @@ def read_native(cluster: LocalCluster, topic: str) -> list[dict]:
         ]
 
 
-def test_they_and_ours_read_the_same_records(cluster: LocalCluster, client: Client, name: str) -> None:
+def test_other_clients_and_native_clients_read_the_same_records(
+    cluster: LocalCluster, client: Client, name: str
+) -> None:
     """Every compression that the client has, and a group that goes on where it was."""
     topic, written = f"{name}-records", COMPRESSIONS[name]
     cluster.log.create_topic(topic, partitions=PARTITIONS)
@@ -84,7 +86,7 @@ def test_they_and_ours_read_the_same_records(cluster: LocalCluster, client: Clie
     assert sorted(theirs, key=place) == sorted(ours, key=place)
 
 
-def test_a_leader_dies_while_they_write(cluster: LocalCluster, client: Client, name: str) -> None:
+def test_leader_dies_while_other_clients_write(cluster: LocalCluster, client: Client, name: str) -> None:
     topic, count = f"{name}-killed", 5_000
     cluster.log.create_topic(topic, partitions=1)
     with client.start("write", topic, "none", count) as writer, cluster.log.consumer(topic) as consumer:
@@ -124,7 +126,7 @@ def test_a_group_of_two_loses_a_member(cluster: LocalCluster, client: Client, na
             missing.discard(int(json.loads(other.stdout.readline())["headers"]["n"]))
 
 
-def test_java_members_whose_partitions_the_coordinator_assigns(cluster: LocalCluster) -> None:
+def test_java_members_use_server_side_assignment(cluster: LocalCluster) -> None:
     """KIP-848, with ``group.protocol=consumer``."""
     cluster.log.create_topic("assigned", partitions=PARTITIONS)
     client = Client("java", cluster.kafka_servers)

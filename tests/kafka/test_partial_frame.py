@@ -34,7 +34,7 @@ def test_a_frame_is_put_together_from_pieces_of_any_size(size: int, piece_max: i
     assert partial.view() == wanted
 
 
-def test_a_length_alone_takes_no_memory() -> None:
+def test_length_prefix_alone_allocates_no_memory() -> None:
     partial = PartialFrame()
     partial.size = 60 << 20
     partial.fill(partial.size, bytes(1_000), 0)

@@ -109,7 +109,7 @@ def renamed(value: Any) -> Any:
 
 @pytest.mark.slow_cases("metadata")
 @pytest.mark.parametrize("name", [name for name, needs in NEEDS.items() if needs])
-def test_a_client_cannot_tell_what_it_may_not_see_from_what_does_not_exist(
+def test_forbidden_and_nonexistent_resources_are_indistinguishable(
     cluster: LocalCluster, client: Client, name: str
 ) -> None:
     set_acls(cluster)
@@ -121,7 +121,7 @@ def test_a_client_cannot_tell_what_it_may_not_see_from_what_does_not_exist(
             assert missing.replace("no-", "") == repr(client.ask(name, version, **values))
 
 
-def test_no_answer_names_a_topic_that_the_client_may_not_see(cluster: LocalCluster) -> None:
+def test_no_response_names_a_topic_that_the_client_may_not_see(cluster: LocalCluster) -> None:
     """Nor its error messages: also where others use the topic in a group or a transaction that the client may
     see, or where its name stands in the way."""
     secret, collides = "secret.merger", "secret_merger"
@@ -163,7 +163,7 @@ def _of_others(value: Any, topic: str) -> Any:
     return value
 
 
-def test_a_client_learns_what_it_may_do(cluster: LocalCluster, client: Client) -> None:
+def test_responses_list_the_clients_authorized_operations(cluster: LocalCluster, client: Client) -> None:
     def topic_operations() -> int:
         wanted = {"include_topic_authorized_operations": True, "topics": [{"name": TOPIC}]}
         (topic,) = client.ask("metadata", 12, **wanted).topics
@@ -201,7 +201,7 @@ def test_a_client_learns_what_it_may_do(cluster: LocalCluster, client: Client) -
 
 
 @pytest.mark.parametrize("resource", [Resource.TOPIC, Resource.CLUSTER])
-def test_topics_are_created_for_who_may_create_them(
+def test_topics_are_auto_created_only_with_create_permission(
     cluster: LocalCluster, client: Client, resource: Resource
 ) -> None:
     def ask(name: str) -> str:
@@ -235,7 +235,7 @@ def test_idempotent_producers_need_a_topic_to_write_to(cluster: LocalCluster, cl
     assert ask() == ("none", True)
 
 
-def test_a_waiting_fetch_ends_with_the_permission(cluster: LocalCluster, client: Client) -> None:
+def test_waiting_fetch_ends_when_its_permission_is_revoked(cluster: LocalCluster, client: Client) -> None:
     set_acls(cluster, acl(READ_TOPIC))
     (replica,) = (each for each in cluster._brokers[0].replicas if each.log.spec.topic == TOPIC)
     fetch = {"partition": 0, "fetch_offset": replica.machine.next_offset, "partition_max_bytes": 1000}
@@ -252,9 +252,7 @@ def test_a_waiting_fetch_ends_with_the_permission(cluster: LocalCluster, client:
     assert (row.error_code, row.records or b"") == (ErrorCode.topic_authorization_failed, b"")
 
 
-def test_members_with_an_expression_get_the_topics_that_they_may_see(
-    cluster: LocalCluster, client: Client
-) -> None:
+def test_regex_subscribers_get_only_topics_that_they_may_see(cluster: LocalCluster, client: Client) -> None:
     names = ("seen", "also-seen", "unseen")
     ids = {}
     for name in names:
@@ -306,7 +304,9 @@ def test_lists_leave_out_topics_that_the_client_may_not_see(cluster: LocalCluste
     assert TOPIC in names()
 
 
-def test_an_id_does_not_tell_the_name_of_a_secret_topic(cluster: LocalCluster, client: Client) -> None:
+def test_topic_id_does_not_reveal_the_name_of_a_forbidden_topic(
+    cluster: LocalCluster, client: Client
+) -> None:
     topic = {"name": None, "topic_id": uuid.UUID(hex=cluster.log.describe_topic(TOPIC).topic_id)}
     set_acls(cluster)
     for name, version, values in (
@@ -318,7 +318,7 @@ def test_an_id_does_not_tell_the_name_of_a_secret_topic(cluster: LocalCluster, c
         assert TOPIC not in answer
 
 
-def test_who_may_see_topics_but_not_delete_them(cluster: LocalCluster, client: Client) -> None:
+def test_describe_permission_does_not_allow_deleting_topics(cluster: LocalCluster, client: Client) -> None:
     set_acls(cluster, acl(DESCRIBE_TOPIC))
     names = [TOPIC, f"{TOPIC}-that-does-not-exist"]
     answer = client.ask("delete_topics", 5, topic_names=names, timeout=timedelta(seconds=9))
@@ -328,7 +328,7 @@ def test_who_may_see_topics_but_not_delete_them(cluster: LocalCluster, client: C
     ]
 
 
-def test_the_rest_of_a_request_is_served(cluster: LocalCluster, client: Client) -> None:
+def test_permitted_part_of_a_request_is_served(cluster: LocalCluster, client: Client) -> None:
     cluster.log.create_topic("open")
     own = Acl(Resource.TOPIC, "open", Pattern.LITERAL, ANONYMOUS, "*", Operation.ALL, Permission.ALLOW)
     set_acls(cluster, own, acl(READ_GROUP), acl(WRITE_TRANSACTION))

@@ -132,7 +132,7 @@ class Administrator:
         until("the ACLs hold", lambda: count() == len(acls))
 
 
-def test_apache_kafka_refuses_the_same(kafka: Administrator) -> None:
+def test_apache_kafka_rejects_the_same_requests(kafka: Administrator) -> None:
     served = {each.api_key: each for each in kafka.client.ask("api_versions", 2).api_keys}
     wrong = []
     for key, api in APIS.items():

@@ -163,7 +163,7 @@ def test_others_are_not_slowed_down(
     assert not modest.throttled_s
 
 
-def test_programs_of_the_cluster_are_limited_by_client_id_and_brokers_never(world: World) -> None:
+def test_cluster_programs_are_limited_by_client_id_and_brokers_are_not_limited(world: World) -> None:
     batches = ProduceRequest([ProducePartition(world.topic_id, 0)])
     client, broker = world.dial(0), world.dial(0, "broker", as_broker=7, incarnation=1)
     limit(world, (None, ""), ("", None), **{PRODUCED: 1000.0, LOOP_TIME: 0.001})
@@ -175,7 +175,7 @@ def test_programs_of_the_cluster_are_limited_by_client_id_and_brokers_never(worl
 
 
 @pytest.mark.parametrize(("is_member", "longest"), [(True, PAUSE_MAX_S), (False, DATA_PAUSE_MAX_S)])
-def test_what_a_client_does_not_wait_for_is_not_forgotten(
+def test_throttle_debt_persists_but_does_not_delay_other_requests_for_too_long(
     world: World, is_member: bool, longest: float
 ) -> None:
     """However much a client owes, its other requests are answered in time, and heartbeats sooner."""
@@ -204,7 +204,7 @@ def test_what_a_client_does_not_wait_for_is_not_forgotten(
 
 
 @pytest.mark.parametrize("make", [NativeClient, KafkaClient])
-def test_the_time_that_requests_take_is_limited(
+def test_request_processing_time_is_limited(
     world: World, make: Callable[[World], NativeClient | KafkaClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, quotas, ticks = make(world), world.broker(0).server.quotas, itertools.count()

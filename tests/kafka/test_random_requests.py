@@ -52,7 +52,7 @@ def random_request(api: Api, rng: random.Random) -> tuple[int, bytes, bool]:
     return version, bytes(data), False
 
 
-def test_random_requests_harm_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_random_requests_do_not_harm_the_broker(caplog: pytest.LogCaptureFixture) -> None:
     rng = random.Random(1)
     with LocalCluster(kafka=True) as cluster, Client(cluster.kafka_servers) as witness:
         witness.ask("api_versions", 3)  # who says nothing for a minute is disconnected

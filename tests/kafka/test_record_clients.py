@@ -62,7 +62,7 @@ def test_all_clients_read_what_any_has_written(cluster: LocalCluster, compressio
 
 @pytest.mark.slow_cases("aiokafka", "kafka-python")
 @pytest.mark.parametrize("client", STREAMS)
-def test_nothing_is_lost_or_doubled_when_a_leader_dies(cluster: LocalCluster, client: str) -> None:
+def test_nothing_is_lost_or_duplicated_when_a_leader_dies(cluster: LocalCluster, client: str) -> None:
     """An idempotent producer and a consumer go on while each leader is killed in turn."""
     log, topic = cluster.log, f"killed-{client}"
     log.create_topic(topic, partitions=1)
@@ -129,7 +129,7 @@ def test_readers_of_committed_records_skip_aborted_ones(cluster: LocalCluster) -
         assert b"".join(each.value or b"" for each in found) == b"0123451245", name
 
 
-def test_a_topic_may_give_records_the_time_of_their_append(cluster: LocalCluster) -> None:
+def test_topic_can_use_log_append_time(cluster: LocalCluster) -> None:
     """All clients see it, and none its producer's time."""
     log, topic, servers = cluster.log, "appended", cluster.kafka_servers
     admin = AdminClient({"bootstrap.servers": servers})
@@ -152,7 +152,7 @@ def test_a_topic_may_give_records_the_time_of_their_append(cluster: LocalCluster
     assert record.timestamp_ms > 1_000
 
 
-def test_log_process_goes_on_with_what_kafka_clients_write(cluster: LocalCluster) -> None:
+def test_log_process_handles_records_from_kafka_clients(cluster: LocalCluster) -> None:
     log, servers = cluster.log, cluster.kafka_servers
     for topic in ("raw", "done"):
         log.create_topic(topic, partitions=PARTITIONS)
@@ -164,7 +164,7 @@ def test_log_process_goes_on_with_what_kafka_clients_write(cluster: LocalCluster
     assert sorted((each.key, each.value) for each in found) == sorted((row.key, row.value) for row in rows)
 
 
-def test_all_clients_pass_over_a_gap(cluster: LocalCluster) -> None:
+def test_all_clients_skip_an_offset_gap(cluster: LocalCluster) -> None:
     """Partitions have one where acknowledged records may be lost."""
     log, servers, topic = cluster.log, cluster.kafka_servers, "gap"
     log.create_topic(topic, partitions=PARTITIONS)

@@ -142,7 +142,7 @@ def test_a_fetch_waits_until_it_has_the_bytes_that_it_wants(
     assert [len(values_in(row)) for row in found.partitions] == [1, 2]
 
 
-def test_a_waiting_fetch_ends_with_its_time_or_the_next_request(client: Client, topic: str) -> None:
+def test_waiting_fetch_ends_on_timeout_or_on_the_next_request(client: Client, topic: str) -> None:
     assert [
         values_in(row) for row in fetched(client, 12, topic, 1, 1, max_wait=timedelta(milliseconds=1))
     ] == [[], []]
@@ -168,9 +168,7 @@ def test_limits_of_a_fetch(client: Client, topic: str) -> None:
     assert time.monotonic() - began < SECONDS_30.total_seconds()
 
 
-def test_what_a_fetch_cannot_have_is_answered_at_once(
-    cluster: LocalCluster, client: Client, topic: str
-) -> None:
+def test_fetch_errors_are_returned_immediately(cluster: LocalCluster, client: Client, topic: str) -> None:
     assert [row.error_code.name for row in fetched(client, 12, topic, 1, 2, 0)] == [
         "none",
         "offset_out_of_range",
@@ -198,7 +196,7 @@ def test_what_a_fetch_cannot_have_is_answered_at_once(
         (-1, ErrorCode.none),
     ],
 )
-def test_a_client_with_old_metadata_is_fenced_unless_it_knows_no_epoch(epoch: int, code: ErrorCode) -> None:
+def test_stale_leader_epoch_is_fenced_unless_the_client_sends_none(epoch: int, code: ErrorCode) -> None:
     leader: Any = SimpleNamespace(node=SimpleNamespace(term=5))
     assert check_epoch(leader, epoch) == code
 
@@ -212,11 +210,11 @@ def test_a_client_with_old_metadata_is_fenced_unless_it_knows_no_epoch(epoch: in
         (StorageFailed("broken"), ErrorCode.kafka_storage_error),
     ],
 )
-def test_consumers_get_no_code_that_would_end_them(error: RaftlogError, code: ErrorCode) -> None:
+def test_consumers_get_no_error_code_that_is_fatal_to_them(error: RaftlogError, code: ErrorCode) -> None:
     assert consumer_error_code(error, None) == code
 
 
-def test_what_is_no_batch_is_refused(cluster: LocalCluster, client: Client, topic: str) -> None:
+def test_malformed_batches_are_rejected(cluster: LocalCluster, client: Client, topic: str) -> None:
     good = encode_batch([b"a", b"b"], None, 5)
     damaged = good[:-3] + b"!" + good[-2:]
 
@@ -271,7 +269,7 @@ def test_a_batch_for_a_compacted_topic_is_refused_if_a_record_has_no_key(
     assert read(cluster.log, name) == [b"v"] * 2
 
 
-def test_an_answer_names_a_limited_number_of_records(cluster: LocalCluster, client: Client) -> None:
+def test_response_lists_a_limited_number_of_record_errors(cluster: LocalCluster, client: Client) -> None:
     name = f"t-{uuid.uuid4().hex}"
     cluster.log.create_topic(name, config={"cleanup_policy": "compact"})
     small, large = (encode_batch([b""] * count, None, 5) for count in (6_000, 10_001))
@@ -280,9 +278,7 @@ def test_an_answer_names_a_limited_number_of_records(cluster: LocalCluster, clie
     assert [len(row.record_errors) for row in rows] == [0, 6_000, 0]
 
 
-def test_without_acknowledgements_there_is_no_answer(
-    cluster: LocalCluster, client: Client, topic: str
-) -> None:
+def test_acks_0_gets_no_response(cluster: LocalCluster, client: Client, topic: str) -> None:
     batch = encode_batch([b"a"], None, 5)
     data = [{"name": topic, "partition_data": [{"index": 0, "records": batch}]}]
     client.send(encode("produce", 9, 1, acks=0, timeout=SECONDS_30, topic_data=data))
@@ -294,7 +290,7 @@ def test_without_acknowledgements_there_is_no_answer(
     assert client.receive() == b"", "so the client learns that it must ask for the leaders"
 
 
-def test_retries_are_not_doubled_and_gaps_are_refused(client: Client, topic: str) -> None:
+def test_retries_are_deduplicated_and_sequence_gaps_are_rejected(client: Client, topic: str) -> None:
     producer_id = client.ask("init_producer_id", 4, transaction_timeout=SECONDS_30).producer_id
 
     def send(sequence: int) -> tuple[str, int]:
@@ -434,7 +430,7 @@ def test_log_append_time(cluster: LocalCluster, client: Client, topic: str, vers
     assert record.timestamp_ms == appended[-1].timestamp() * 1000
 
 
-def test_a_missing_greatest_timestamp_is_filled_in(cluster: LocalCluster, client: Client, topic: str) -> None:
+def test_missing_max_timestamp_is_filled_in(cluster: LocalCluster, client: Client, topic: str) -> None:
     """Sarama left it empty until 2025."""
     builder = BatchBuilder(1 << 20)
     for at in (1_000, 3_000, 2_000):

@@ -110,7 +110,9 @@ def write_aiokafka(servers: str) -> list[str]:
 
 @pytest.mark.parametrize("secret", [[], [SEE_SECRET], DENIED], ids=["unseen", "seen", "denied"])
 @pytest.mark.parametrize("write", [write_confluent, write_kafka_python, write_aiokafka])
-def test_producers(cluster: LocalCluster, write: Callable[[str], list[str]], secret: list[Acl]) -> None:
+def test_producers_report_denied_operations(
+    cluster: LocalCluster, write: Callable[[str], list[str]], secret: list[Acl]
+) -> None:
     set_acls(cluster, WRITE_OPEN, *secret)
     refused, written = write(cluster.kafka_servers)
     assert written == "written"
@@ -177,7 +179,7 @@ def read_aiokafka(servers: str, group: str) -> tuple[str, str]:
         (read_aiokafka, DENIED),
     ],
 )
-def test_consumers(
+def test_consumers_report_denied_operations(
     cluster: LocalCluster, read: Callable[[str, str], tuple[str, str]], secret: list[Acl]
 ) -> None:
     set_acls(cluster, READ_OPEN, READ_GROUP, *secret)
@@ -213,7 +215,7 @@ def copy(servers: str, name: str) -> None:
         consumer.close()
 
 
-def test_transactions(cluster: LocalCluster) -> None:
+def test_transactional_producers_report_denied_operations(cluster: LocalCluster) -> None:
     name = allow(Operation.WRITE, Resource.TRANSACTIONAL_ID, "copy")
     write = allow(Operation.WRITE, Resource.TOPIC, SECRET)
     needed = {name, write, READ_GROUP, READ_OPEN}
@@ -274,7 +276,9 @@ def join_aiokafka(servers: str, group: str) -> None:
 
 
 @pytest.mark.parametrize("join", [join_confluent, join_with_next_protocol, join_kafka_python, join_aiokafka])
-def test_groups(cluster: LocalCluster, join: Callable[[str, str], None]) -> None:
+def test_group_members_report_denied_operations(
+    cluster: LocalCluster, join: Callable[[str, str], None]
+) -> None:
     group = f"g-{uuid.uuid4().hex}"
     permission = allow(Operation.READ, Resource.GROUP, group)
     set_acls(cluster, READ_OPEN, READ_GROUP)
@@ -290,7 +294,7 @@ def test_groups(cluster: LocalCluster, join: Callable[[str, str], None]) -> None
 # -- users ---------------------------------------------------------------------------------------------------
 
 
-def test_users_who_have_logged_in() -> None:
+def test_permissions_apply_to_logged_in_users() -> None:
     """One cluster, and what each of two users and a super user may do."""
     passwords = {name: f"password of {name}" for name in ("ann", "bob", "root")}
     with LocalCluster(kafka=True, users=passwords, super_users=["root"]) as cluster:

@@ -37,7 +37,7 @@ def seconds_for(world: World, *topics: str, code: ErrorCode) -> float:
 
 
 @pytest.mark.parametrize("names", [["secret"], [TOPIC, "secret"]])
-def test_refused_topics(names: list[str]) -> None:
+def test_repeated_requests_for_unavailable_topics_are_throttled(names: list[str]) -> None:
     with World(1, config=BrokerConfig(kafka_port=9092)) as world:
         unhurried = (TIMES - 1) * ERROR_RESPONSE_INTERVAL_S
         missing = seconds_for(world, *names, code=ErrorCode.unknown_topic_or_partition)

@@ -69,7 +69,7 @@ def committed(world: World) -> int:
     return answer.topics[0].partitions[0].committed_offset
 
 
-def test_a_member_of_a_deleted_group_is_none_of_the_next(world: World) -> None:
+def test_member_of_a_deleted_group_does_not_belong_to_the_recreated_group(world: World) -> None:
     paused = join(world)
     assert commit(world, paused, 3) == "none"
     world.loop.run_for(2 * SESSION.seconds)
@@ -81,13 +81,13 @@ def test_a_member_of_a_deleted_group_is_none_of_the_next(world: World) -> None:
     assert commit(world, successor, 1) == "none"
 
 
-def test_offsets_go_with_their_topic(world: World) -> None:
+def test_offsets_are_deleted_with_their_topic(world: World) -> None:
     assert commit(world, join(world), 3) == "none"
     replace_topic(world)
     assert committed(world) == -1
 
 
-def test_an_acknowledgement_for_a_deleted_topic_finishes_nothing_in_the_next(
+def test_acknowledgement_for_a_deleted_topic_does_not_affect_the_recreated_topic(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_group(world, share_auto_offset_reset="earliest")
@@ -102,7 +102,7 @@ def test_an_acknowledgement_for_a_deleted_topic_finishes_nothing_in_the_next(
     assert Member(world).fetch().acquired == [(0, 1, 1)]
 
 
-def test_a_deleted_share_group_begins_anew(world: World) -> None:
+def test_recreated_share_group_starts_from_scratch(world: World) -> None:
     set_group(world, share_auto_offset_reset="earliest")
     put(world, 0, 2)
     ask(world, "find_coordinator", 3, key=GROUP)

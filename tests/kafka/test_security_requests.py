@@ -127,9 +127,7 @@ def test_acls_in_every_version(cluster: LocalCluster, client: Client, version: i
     assert listed(cluster) == lines[:2]
 
 
-def test_an_acl_that_could_never_apply_is_refused_and_the_others_are_made(
-    cluster: LocalCluster, client: Client
-) -> None:
+def test_invalid_acl_is_rejected_and_the_others_are_created(cluster: LocalCluster, client: Client) -> None:
     wrong = [
         (rule("orders", principal="ann"), "did you mean 'User:ann'"),
         (rule("orders", host="laptop"), "not an IP address"),
@@ -326,7 +324,7 @@ def test_kafka_python(cluster: LocalCluster) -> None:
         client.close()
 
 
-def test_who_may_ask(cluster: LocalCluster, client: Client) -> None:
+def test_security_requests_need_a_cluster_permission(cluster: LocalCluster, client: Client) -> None:
     """Everything here takes a permission for the cluster, also one's own password."""
     cluster.log.add_user("ANN", "secret")
     cluster.log.allow("ann", "read", "topics")

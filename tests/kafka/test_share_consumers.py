@@ -149,7 +149,7 @@ def test_records_of_a_killed_consumer_go_to_another_one(cluster: LocalCluster) -
     consumer.close()
 
 
-def test_a_leader_dies_while_they_work(cluster: LocalCluster) -> None:
+def test_leader_dies_while_share_consumers_work(cluster: LocalCluster) -> None:
     fill(cluster, "moved")
     consumer, done = consumer_of(cluster, "moved"), set[bytes]()
 

@@ -56,7 +56,7 @@ def test_a_request_waits_for_records_of_its_partitions(world: World) -> None:
     assert ann.answer(asked, 1.0).responses[0].partitions[0].acquired_records[0].last_offset == 2
 
 
-def test_an_answer_does_not_exceed_the_bytes_that_are_wanted(world: World) -> None:
+def test_response_does_not_exceed_the_requested_bytes(world: World) -> None:
     connection = world.dial(world.leader())
     for _ in range(3):
         world.written(connection, batch(b"x" * 1_000))
@@ -65,7 +65,7 @@ def test_an_answer_does_not_exceed_the_bytes_that_are_wanted(world: World) -> No
     assert ann.fetch(max_bytes=2_000).acquired == [(1, 1, 1)]
 
 
-def test_acknowledgements_count_as_a_whole_or_not_at_all(world: World) -> None:
+def test_acknowledgements_are_applied_atomically(world: World) -> None:
     put(world, world.leader(), 12, size=4)
     ann = Member(world)
     assert ann.fetch().acquired == [(0, 11, 1)]
@@ -94,7 +94,7 @@ def test_acknowledgements_count_as_a_whole_or_not_at_all(world: World) -> None:
     assert describe(world, world.leader())[0].start == 12
 
 
-def test_renewals_bring_no_records(world: World) -> None:
+def test_lock_renewals_return_no_records(world: World) -> None:
     put(world, world.leader(), 2)
     ann = Member(world)
     assert ann.fetch(records=1).acquired == [(0, 0, 1)]
@@ -103,7 +103,7 @@ def test_renewals_bring_no_records(world: World) -> None:
     assert ann.fetch({(0, 0): [RENEW]}, is_renew_ack=True, epoch=1, **none) == ([], "none", "none")
 
 
-def test_epochs_of_sessions(world: World) -> None:
+def test_share_session_epochs_are_validated(world: World) -> None:
     put(world, world.leader(), 1)
     ann = Member(world)
     assert ann.fetch(epoch=1).code == ann.fetch(epoch=-1).code == "share_session_not_found"
@@ -153,7 +153,7 @@ def test_idle_members_cost_little(world: World, monkeypatch: pytest.MonkeyPatch)
     world.until(lambda: all(each.done() for each in asked), 1.0)
 
 
-def test_a_record_that_cannot_be_read_keeps_nobody_busy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_record_causes_no_busy_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     with World(1, partitions=2, config=BrokerConfig(kafka_port=9092)) as world:
         set_group(world, share_auto_offset_reset="earliest")
         put(world, world.leader(), 1)
@@ -169,7 +169,7 @@ def test_a_record_that_cannot_be_read_keeps_nobody_busy(monkeypatch: pytest.Monk
         assert Member(world).fetch(topics=topics, wait_ms=1_000).code == "replica_not_available"
 
 
-def test_a_record_is_given_out_five_times(world: World) -> None:
+def test_record_is_delivered_at_most_five_times(world: World) -> None:
     put(world, world.leader(), 2, size=2)
     ann = Member(world)
     for delivery in range(1, 5):
@@ -193,7 +193,7 @@ def test_records_of_a_killed_member_go_to_others_at_once(world: World) -> None:
     assert cid.fetch(wait_ms=10_000).acquired == [], "bob has them"
 
 
-def test_a_lock_lasts_as_long_as_the_group_says(world: World) -> None:
+def test_lock_duration_follows_the_group_setting(world: World) -> None:
     set_group(world, share_record_lock_duration_ms="15000")
     put(world, world.leader(), 2)
     ann, bob = Member(world), Member(world)
@@ -208,7 +208,7 @@ def test_a_lock_lasts_as_long_as_the_group_says(world: World) -> None:
     assert bob.fetch(wait_ms=0).acquired == [(0, 0, 2)]
 
 
-def test_a_group_begins_where_its_settings_say(world: World) -> None:
+def test_start_offset_follows_the_group_setting(world: World) -> None:
     put(world, world.leader(), 2)
     set_group(world, share_auto_offset_reset="latest")
     ann = Member(world)
@@ -244,7 +244,7 @@ def join(world: World, count: int) -> list[Member]:
     return members
 
 
-def test_a_member_holds_no_more_than_its_part_however_often_it_asks(world: World) -> None:
+def test_member_holds_at_most_its_fair_share_however_often_it_fetches(world: World) -> None:
     ann, bob = join(world, 2)
     native = Worker(world, world.leader(), "native")
     assert native.take(wait_ms=0).taken == []
@@ -256,14 +256,14 @@ def test_a_member_holds_no_more_than_its_part_however_often_it_asks(world: World
     assert ann.fetch({(0, 9): [ACCEPT]}).acquired == [(22, 28, 1)], "of the 20 that are left"
 
 
-def test_batches_stay_whole_while_there_is_plenty_for_all(world: World) -> None:
+def test_batches_are_not_split_while_there_are_enough_for_all_members(world: World) -> None:
     ann, bob = join(world, 2)
     put(world, world.leader(), 400, size=40)
     assert ann.fetch(records=50).acquired == [(0, 79, 1)]
     assert bob.fetch(records=1).acquired == [(80, 119, 1)]
 
 
-def test_delayed_tasks_come_when_they_are_due_and_count_for_no_part_before() -> None:
+def test_delayed_tasks_count_towards_a_fair_share_only_when_due() -> None:
     with QueueWorld(1, config=BrokerConfig(kafka_port=9092)) as world:
         ann, bob = join(world, 2)
         put(world, 0, 4, size=4)
@@ -274,7 +274,7 @@ def test_delayed_tasks_come_when_they_are_due_and_count_for_no_part_before() -> 
         assert ann.fetch(wait_ms=10_000).acquired[0][0] == 4
 
 
-def test_the_part_of_a_member_is_one_of_all_partitions() -> None:
+def test_fair_share_is_computed_across_all_partitions() -> None:
     with World(1, partitions=4, config=BrokerConfig(kafka_port=9092)) as world:
         partitions = [{"partition_index": each, "acknowledgement_batches": []} for each in range(4)]
         topics = [{"topic_id": UUID(bytes=world.topic_id), "partitions": partitions}]
@@ -290,7 +290,7 @@ def test_the_part_of_a_member_is_one_of_all_partitions() -> None:
         assert [count(each) for each in members] == [2, 2]
 
 
-def test_members_divide_as_many_locks_as_the_group_says(world: World) -> None:
+def test_members_share_the_groups_lock_limit(world: World) -> None:
     set_group(world, share_partition_max_record_locks="100")
     ann, bob = join(world, 2)
     put(world, world.leader(), 1_000, size=1_000)
@@ -302,7 +302,7 @@ def test_members_divide_as_many_locks_as_the_group_says(world: World) -> None:
     assert cid.fetch().acquired == [(100, 133, 1)]
 
 
-def test_a_record_is_given_out_as_often_as_the_group_says(world: World) -> None:
+def test_delivery_limit_follows_the_group_setting(world: World) -> None:
     put(world, world.leader(), 1)
     ann = Member(world)
     for delivery in range(1, 8):
@@ -350,7 +350,7 @@ def test_settings_that_older_brokers_would_ignore_wait_for_the_upgrade(
             set_group(world, share_delivery_count_limit="3")
 
 
-def test_a_new_leader_gives_the_records_out_again(world: World) -> None:
+def test_new_leader_redelivers_the_records(world: World) -> None:
     put(world, world.leader(), 2)
     old = world.leader()
     ann = Member(world)

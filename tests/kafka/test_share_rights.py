@@ -59,7 +59,7 @@ def open_queue(world, topic=TOPIC, group=GROUP):
     return world.broker(0).replicas.partition(topic_id, 0).machine.queues.by_group
 
 
-def test_a_group_is_not_deleted_with_the_queues_of_others(world):
+def test_deleting_a_group_needs_permission_for_all_its_queues(world):
     world.create("payments")
     own, others = open_queue(world), open_queue(world, "payments")
     rights = *reader(ANONYMOUS), allow(Operation.DELETE, Resource.GROUP, GROUP)
@@ -75,9 +75,7 @@ def test_a_group_is_not_deleted_with_the_queues_of_others(world):
 
 @pytest.mark.parametrize(("operation", "values"), [(None, []), (DESCRIBE, [None]), (READ, [b"0"])])
 @pytest.mark.parametrize("setting", ["topic_name", "copy_record_enable"])
-def test_dead_letters_tell_nothing_that_whoever_asked_for_them_may_not_know(
-    world, setting, operation, values
-):
+def test_dead_letters_reveal_nothing_that_their_requester_may_not_read(world, setting, operation, values):
     world.create(LETTERS, config={ACCEPTS_DEAD_LETTERS: "true"})
     wanted = {
         "errors_deadletterqueue_topic_name": LETTERS,
@@ -94,7 +92,7 @@ def test_dead_letters_tell_nothing_that_whoever_asked_for_them_may_not_know(
     assert [each.value for each in letters(world)] == values
 
 
-def test_a_session_is_its_user_s(world):
+def test_share_session_belongs_to_its_user(world):
     set_group(world, share_auto_offset_reset="earliest")
     set_acls(world.cluster, *reader("User:ann"), allow(READ, Resource.GROUP, GROUP))
     put(world, 0, 1)
@@ -108,7 +106,7 @@ def test_a_session_is_its_user_s(world):
     assert ann.acknowledge({(0, 0): [REJECT]}) == "none"
 
 
-def test_one_user_does_not_get_the_last_sessions(world, monkeypatch):
+def test_one_user_cannot_exhaust_the_share_sessions(world, monkeypatch):
     monkeypatch.setattr(share_sessions, "_SESSIONS_MAX", 20)
     set_acls(world.cluster, *reader("User:ann"), *reader(ANONYMOUS))
     many = Member(world, 0)
@@ -123,7 +121,7 @@ def test_one_user_does_not_get_the_last_sessions(world, monkeypatch):
     assert open_session(19) == "none"
 
 
-def test_one_user_does_not_get_the_last_queues(world, monkeypatch):
+def test_one_user_cannot_exhaust_the_queues(world, monkeypatch):
     for module in (queue_permissions, queue_requests):
         monkeypatch.setattr(module, "QUEUES_MAX", 20)
     for number in range(18):
@@ -137,7 +135,7 @@ def test_one_user_does_not_get_the_last_queues(world, monkeypatch):
     assert len(queues) == 18
 
 
-def test_one_user_does_not_get_the_last_settings_of_groups(world, monkeypatch):
+def test_one_user_cannot_exhaust_the_group_settings(world, monkeypatch):
     monkeypatch.setattr(settings, "GROUPS_WITH_SETTINGS_MAX", 20)
     operation = Operation.ALTER_CONFIGS
     set_acls(
@@ -157,7 +155,7 @@ def test_one_user_does_not_get_the_last_settings_of_groups(world, monkeypatch):
     assert is_set(member_as(world, "User:ann"), "a")
 
 
-def test_what_is_named_again_is_answered_once(world):
+def test_repeated_items_in_a_request_are_answered_once(world):
     tool, names = Member(world, 0), [GROUP] * 9
     for name, version, values, field in (
         ("describe_groups", 5, {"groups": names}, "groups"),

@@ -44,7 +44,7 @@ def unpack(folder: Path) -> Path:
     return tests
 
 
-def test_everything_that_is_served_passes(tmp_path: Path) -> None:
+def test_all_tests_of_supported_features_pass(tmp_path: Path) -> None:
     tests = unpack(tmp_path)
     with LocalCluster(kafka=True, config=BrokerConfig(num_partitions=4)) as cluster:
         cluster.log.alter_security({"super_users": ["User:ANONYMOUS"]})  # one of the tests makes an ACL

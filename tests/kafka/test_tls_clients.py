@@ -48,7 +48,7 @@ def test_confluent_kafka(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.slow
-def test_a_client_that_has_gone_leaves_nothing_for_the_search_for_cycles(cluster: LocalCluster) -> None:
+def test_closed_connection_leaves_no_reference_cycles(cluster: LocalCluster) -> None:
     def left() -> int:
         return sum(isinstance(each, KafkaConnection) for each in gc.get_objects())
 
@@ -105,7 +105,7 @@ def test_apaches_java_client(cluster: LocalCluster, tmp_path: Path) -> None:
     assert "orders" in client.run_class("TopicCommand", *to, "--command-config", str(settings), "--list")
 
 
-def test_the_user_whom_a_certificate_names(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_client_certificate_determines_the_user(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Mutual TLS: no password, and nobody without a certificate."""
     with LocalCluster(kafka=True, tls=True) as cluster:
         cluster.log.create_topic("orders")

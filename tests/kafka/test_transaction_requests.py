@@ -139,7 +139,7 @@ def committed(cluster: LocalCluster, topic: str) -> tuple[list[bytes], int]:
     return sorted(values), sum(each.committed or 0 for each in offsets)
 
 
-def test_clients_are_told_of_kip_890(producer: Producer) -> None:
+def test_kip_890_support_is_advertised(producer: Producer) -> None:
     for version in versions("api_versions"):
         answer = producer.client.ask(
             "api_versions", version, client_software_name="t", client_software_version="1"
@@ -170,7 +170,7 @@ def test_a_later_producer_fences_the_earlier_one(cluster: LocalCluster, topic: s
     second.client.close()
 
 
-def test_what_is_wrong_with_a_transactional_id(producer: Producer) -> None:
+def test_invalid_transactional_ids_are_rejected(producer: Producer) -> None:
     assert producer.init(transactional_id="") == ErrorCode.invalid_request
     assert producer.init(producer_id=5) == ErrorCode.invalid_request
     assert producer.init(transaction_timeout=timedelta(days=1)) == ErrorCode.invalid_transaction_timeout
@@ -178,7 +178,9 @@ def test_what_is_wrong_with_a_transactional_id(producer: Producer) -> None:
     assert producer.init(producer_id=7, producer_epoch=3) == ErrorCode.none, "its id has expired"
 
 
-def test_an_epoch_for_each_transaction(cluster: LocalCluster, producer: Producer, topic: str) -> None:
+def test_kip_890_producer_gets_a_new_epoch_for_each_transaction(
+    cluster: LocalCluster, producer: Producer, topic: str
+) -> None:
     """KIP-890: the broker enlists partitions and groups."""
     assert producer.init() == ErrorCode.none
     epochs = []
@@ -192,7 +194,9 @@ def test_an_epoch_for_each_transaction(cluster: LocalCluster, producer: Producer
     assert committed(cluster, topic) == ([b"0", b"0", b"1", b"1", b"2", b"2"], 3)
 
 
-def test_one_epoch_for_many_transactions(cluster: LocalCluster, producer: Producer, topic: str) -> None:
+def test_classic_producer_keeps_its_epoch_across_transactions(
+    cluster: LocalCluster, producer: Producer, topic: str
+) -> None:
     """Clients of any age, with all versions that they have."""
     assert producer.init() == ErrorCode.none
     numbers = range(12)
@@ -226,7 +230,7 @@ def test_records_without_a_key_in_a_compacted_topic(
 
 
 @pytest.mark.parametrize("protocol", [CLASSIC, KIP_890], ids=["classic", "KIP-890"])
-def test_a_producer_goes_on_after_an_operator_has_aborted(
+def test_producer_continues_after_an_operator_aborts_its_transaction(
     cluster: LocalCluster, producer: Producer, topic: str, protocol: dict[str, int]
 ) -> None:
     """With the codes from which clients conclude that they may."""
@@ -250,7 +254,7 @@ def test_a_producer_goes_on_after_an_operator_has_aborted(
 
 
 @pytest.mark.parametrize("software", ["", "kafka-python"])
-def test_a_producer_that_could_not_go_on_is_fenced(
+def test_producer_that_cannot_recover_is_fenced(
     cluster: LocalCluster, producer: Producer, topic: str, software: str
 ) -> None:
     """It would repeat the next transaction without end."""

@@ -87,7 +87,7 @@ def test_a_topic_is_copied_exactly_once_while_brokers_die(cluster: LocalCluster,
     check_copied(cluster, target)
 
 
-def test_confluent_goes_on_after_an_operator_has_aborted(cluster: LocalCluster) -> None:
+def test_confluent_kafka_continues_after_an_operator_aborts_its_transaction(cluster: LocalCluster) -> None:
     """It learns from the code of the next transaction that it needs another epoch."""
     log, topic = cluster.log, "aborted"
     log.create_topic(topic)
@@ -115,7 +115,7 @@ def test_confluent_goes_on_after_an_operator_has_aborted(cluster: LocalCluster) 
     assert [each.value for each in read_raftlog(log, topic)] == [b"value"]
 
 
-def test_kafka_python_learns_that_it_cannot_go_on(cluster: LocalCluster) -> None:
+def test_kafka_python_is_fenced_when_it_cannot_recover(cluster: LocalCluster) -> None:
     log, topic = cluster.log, "fenced"
     log.create_topic(topic)
     for end in (KafkaProducer.commit_transaction, KafkaProducer.abort_transaction):
@@ -153,7 +153,7 @@ def test_kafkas_own_tool_lists_and_aborts_transactions(cluster: LocalCluster) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["java", "franz_go", "kafkajs"])
-def test_so_do_clients_of_other_languages(cluster: LocalCluster, name: str) -> None:
+def test_clients_of_other_languages_copy_a_topic_exactly_once(cluster: LocalCluster, name: str) -> None:
     source, target = f"from-{name}", f"to-{name}"
     for topic in (source, target):
         cluster.log.create_topic(topic, partitions=PARTITIONS)

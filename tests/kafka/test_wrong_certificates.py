@@ -174,7 +174,7 @@ def test_apaches_java_client(cluster: Doubtful, tmp_path: Path, monkeypatch: pyt
     assert not cluster.heard
 
 
-def test_who_checks_nothing_is_heard(cluster: Doubtful) -> None:
+def test_client_without_certificate_verification_reaches_the_broker(cluster: Doubtful) -> None:
     """So the others would have been."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE

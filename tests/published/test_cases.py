@@ -44,7 +44,7 @@ sys.exit(0 if until(lambda: not Path("/proc", orphan.stdout.decode().strip()).ex
 
 @pytest.mark.netns
 @pytest.mark.skipif(bool(LACK), reason=LACK)
-def test_processes_without_parents_do_not_seem_to_run_when_they_have_ended() -> None:
+def test_exited_orphan_processes_do_not_appear_to_be_running() -> None:
     assert subprocess.run(["unshare", *NAMESPACES, sys.executable, "-c", ORPHAN], cwd=ROOT).returncode == 0
 
 
@@ -55,7 +55,7 @@ def test_every_case_says_what_it_does_and_what_must_hold() -> None:
         assert each.holds, name
 
 
-def test_the_list(capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_lists_the_cases(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--list"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines[1:]] == list(CASES)
@@ -76,7 +76,7 @@ def test_wrong_arguments(given: list[str], says: str, capsys: pytest.CaptureFixt
     assert says in capsys.readouterr().err
 
 
-def test_what_is_missing_is_named_with_its_package(
+def test_missing_programs_are_named_with_their_packages(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("os.geteuid", lambda: 1000)
@@ -93,7 +93,7 @@ def test_every_module_of_cases_is_loaded() -> None:
     assert modules == set(cases.MODULES)
 
 
-def test_growth_of_memory() -> None:
+def test_memory_growth_is_measured() -> None:
     level = [50, 90, 100, 110, 100, 105, 100, 95, 110, 100, 105, 100]
     assert growth(level) < GROWTH_MB / 4
     assert growth([100 + 5 * minute for minute in range(30)]) > GROWTH_MB

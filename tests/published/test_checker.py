@@ -113,7 +113,7 @@ def test_the_outcome_of_a_transaction_is_unknown() -> None:
     assert not story.anomalies([*RECORDS, (0, 7, "y:1:0:1")])
 
 
-def test_what_a_reader_saw_is_gone() -> None:
+def test_record_that_a_reader_saw_is_gone() -> None:
     story = Story().tell("opened", "r").read("r", *RECORDS, (0, 7, "v:0"))
     assert story.anomalies() == {"vanished": 1}
 
@@ -134,7 +134,7 @@ def test_a_reader_goes_back() -> None:
     assert story.anomalies() == {"went back": 1}
 
 
-def test_a_reader_that_begins_anew_reads_all_again() -> None:
+def test_reader_that_restarts_may_read_everything_again() -> None:
     story = Story().tell("opened", "r").read("r", *RECORDS[:2]).tell("opened", "r").read("r", *RECORDS)
     assert not story.anomalies()
 
@@ -154,7 +154,7 @@ def test_a_groups_position_is_forgotten() -> None:
     assert story.anomalies() == {"forgotten": 1}
 
 
-def test_a_position_is_below_what_a_member_was_told_before() -> None:
+def test_committed_offset_is_below_an_acknowledged_commit() -> None:
     story = Story().read("m", *RECORDS[:3], group="g")
     story.tell("position committed", "m", group="g", at={"t/0": 3})
     told = story.events[-1]["t"]
@@ -182,7 +182,7 @@ def test_other_topics_are_left_out() -> None:
     )
 
 
-def test_what_retention_has_removed_is_not_missed() -> None:
+def test_records_removed_by_retention_are_not_reported_as_lost() -> None:
     story = (
         Story()
         .tell("opened", "early")
@@ -196,7 +196,7 @@ def test_what_retention_has_removed_is_not_missed() -> None:
     assert check(story.events, last, starts={0: 1}).anomalies
 
 
-def test_copies() -> None:
+def test_copied_topic_must_have_each_record_once() -> None:
     def topic(*values: str) -> list[Event]:
         return [{"kind": "read", "records": [(0, offset, value) for offset, value in enumerate(values)]}]
 

@@ -47,7 +47,7 @@ def test_a_deleted_value_returns() -> None:
     assert anomalies(*WRITTEN, written(4, deletion), table(5, 6, B, C)) == {"returned": 1}
 
 
-def test_what_is_written_during_a_read_may_remove_what_was_before() -> None:
+def test_write_during_a_read_may_compact_away_earlier_records() -> None:
     assert not anomalies(*WRITTEN, written(5, (0, 3, "b", "w:3")), table(4, 6, C))
     assert not anomalies(*WRITTEN, table(1.5, 6, A))
 

@@ -106,7 +106,7 @@ def refuse_single(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(AvroSchema, "_one_by_one", lambda *_: pytest.fail("that is slow"))
 
 
-def test_all_at_once(subject: Fixture, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_values_are_decoded_in_bulk(subject: Fixture, monkeypatch: pytest.MonkeyPatch) -> None:
     number = subject.register(ORDER)
     schema = subject.of_topic()
     refuse_single(monkeypatch)
@@ -161,7 +161,7 @@ def test_columns_are_written_as_fastavro_writes_each_row(rows: list[dict[str, An
     assert avro_of(columns, schema).to_pylist() == [written(0, schema, row)[5:] for row in rows]
 
 
-def test_a_bad_value_costs_itself_and_moves_no_row(subject: Fixture) -> None:
+def test_bad_value_affects_only_its_own_row(subject: Fixture) -> None:
     schema = record(id="long", name="string")
     number = subject.register(schema)
     values = [written(number, schema, {"id": each, "name": "x" * (each % 5)}) for each in range(1000)]
@@ -237,7 +237,7 @@ def test_a_schema_may_refer_to_others_and_be_named_in_a_header(subject: Fixture)
     assert (columns.to_pylist(), reasons) == ([value, value], {})
 
 
-def test_what_cannot_be_columns_or_is_not_there(subject: Fixture) -> None:
+def test_unsupported_or_missing_schemas_are_rejected(subject: Fixture) -> None:
     with pytest.raises(ConfigError, match="has no subject 't-value'"):
         subject.of_topic()
     subject.register(record(next=["null", "Order"]))

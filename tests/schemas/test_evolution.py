@@ -53,7 +53,7 @@ def read(registry, written, value, latest):
     return reasons.get(0) or columns[0].as_py()
 
 
-def test_a_record_of_another_name_does_not_fit(registry) -> None:
+def test_record_with_a_different_name_is_rejected(registry) -> None:
     assert "describes records named Cancelled, not Created" in read(
         registry, record("Cancelled"), {"id": 1}, record("Created")
     )
@@ -62,11 +62,11 @@ def test_a_record_of_another_name_does_not_fit(registry) -> None:
 @pytest.mark.parametrize(
     "latest", [record("b.Order"), record("Purchase", aliases=["Order"])], ids=["namespace", "alias"]
 )
-def test_namespaces_do_not_count_and_aliases_do(registry, latest) -> None:
+def test_name_matching_ignores_namespaces_and_honours_aliases(registry, latest) -> None:
     assert read(registry, record("a.Order"), {"id": 1}, latest) == {"id": 1}
 
 
-def test_names_of_inner_records_count(registry) -> None:
+def test_names_of_nested_records_must_match(registry) -> None:
     written, latest = (
         record("Order", {"name": "by", "type": ["null", record(name)]}) for name in ("Cat", "Dog")
     )
@@ -74,7 +74,7 @@ def test_names_of_inner_records_count(registry) -> None:
 
 
 @pytest.mark.parametrize("slow", [False, True])
-def test_defaults(registry, slow) -> None:
+def test_missing_fields_get_their_defaults(registry, slow) -> None:
     money = {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}
     old = [{"name": "m", "type": MAP}] if slow else []
     new = [
@@ -89,7 +89,7 @@ def test_defaults(registry, slow) -> None:
     assert schema_of(registry, "t").defaults["fee"].as_py() == Decimal("-1.23"), "for rows that are written"
 
 
-def test_a_symbol_that_is_gone_becomes_the_default(registry) -> None:
+def test_removed_enum_symbol_becomes_the_default(registry) -> None:
     def order(**kind):
         return record("Order", {"name": "kind", "type": {"type": "enum", "name": "Kind"} | kind})
 

@@ -36,7 +36,7 @@ def test_fields_are_those_of_the_values() -> None:
     assert found.reasons[4] == "more is not in the schema"
 
 
-def test_different_types_become_json_and_names_that_are_data_a_map() -> None:
+def test_mixed_types_become_json_and_dynamic_keys_become_a_map() -> None:
     ids = ",".join(f'"{number}":{number}' for number in range(300))
     sample = [b'{"id":1,"x":[1,"a"]}', b'{"id":"1","by":{%s}}' % ids.encode()]
     schema = infer_schema(sample)
@@ -50,7 +50,7 @@ def test_different_types_become_json_and_names_that_are_data_a_map() -> None:
     assert len(rows[1]["by"]) == 300
 
 
-def test_values_that_are_no_objects() -> None:
+def test_values_that_are_not_objects() -> None:
     assert infer_schema([]).kind == pa.struct([])
     with pytest.raises(ConfigError, match="no record contains a JSON object"):
         infer_schema([b"\x00\x01", b"7"])
@@ -82,11 +82,11 @@ def column(values, present=None, **options):
         ([0.5, 20241223000000017], pa.string(), ["0.5", "20241223000000017"]),
     ],
 )
-def test_the_narrowest_type_that_loses_nothing(values, kind, items) -> None:
+def test_narrowest_lossless_type_is_chosen(values, kind, items) -> None:
     assert column(values) == (kind, items or values, {})
 
 
-def test_a_table_says_what_the_types_are() -> None:
+def test_existing_table_determines_the_types() -> None:
     money = pa.decimal128(10, 2)
     kind, items, reasons = column([10, 10.5, 1.005, "x"], money)
     assert (kind, [*map(str, items[:2])], [*reasons]) == (money, ["10.00", "10.50"], [2, 3])
@@ -100,7 +100,7 @@ def test_a_table_says_what_the_types_are() -> None:
     assert len(column(many, pa.struct({"n0": pa.int64()}))[2]) == 299, "none is left out in silence"
 
 
-def test_a_table_may_widen() -> None:
+def test_table_columns_may_be_widened() -> None:
     always = {"widens": lambda present, wider: True}
     assert column([1], pa.int32(), **always)[0] == pa.int32()
     assert column([2**40], pa.int32(), **always) == (pa.int64(), [2**40], {})
@@ -129,12 +129,12 @@ def shape_of(*values):
         ),
     ],
 )
-def test_numbers_that_are_new_in_a_table_may_get_fractions(name, value, present, kind) -> None:
+def test_new_integer_columns_are_widened_to_allow_fractions(name, value, present, kind) -> None:
     shape, given = shape_of(value)
     assert widen_new_integers(name, given, shape, present) == kind
 
 
-def test_a_table_settles_what_is_stray_within_a_field() -> None:
+def test_table_resolves_mixed_types_within_a_field() -> None:
     shape, _ = shape_of({"zip": 1, "day": "1 May", "n": [2**60]}, {"zip": "n/a"})
     table = {"zip": pa.float64(), "day": pa.date32(), "n": pa.list_(pa.float64())}
     assert disambiguating_type(shape, pa.struct(table)) == pa.struct({"zip": table["zip"], "n": table["n"]})
@@ -155,7 +155,7 @@ def sorted_type(kind):
 
 @settings(max_examples=inputs(40))
 @given(st.lists(st.dictionaries(NAMES, ANY, max_size=2), max_size=6))
-def test_neither_order_nor_portions_matter_and_everything_fits(values) -> None:
+def test_inference_is_independent_of_order_and_batching(values) -> None:
     given = texts(*values)
     apart = Objects()
     for value in reversed(given):
@@ -167,7 +167,7 @@ def test_neither_order_nor_portions_matter_and_everything_fits(values) -> None:
     assert not schema.decode(pa.array(given, pa.binary())).reasons
 
 
-def test_empty_values_are_not_searched_for(monkeypatch) -> None:
+def test_empty_values_are_reported_as_empty(monkeypatch) -> None:
     monkeypatch.delattr("raftlog.schemas.json_parsing.mark_rejected_rows")
     given = [b'{"id":1}', b"", b'{"id":2}']
     assert infer_schema(given).decode(pa.array(given)).reasons == {1: "the value is empty"}
@@ -197,7 +197,7 @@ def written(numbers, present=None):
     return columns.flatten()[0].to_pylist(), [*reasons]
 
 
-def test_numbers_keep_their_digits_among_texts() -> None:
+def test_numbers_keep_their_digits_in_a_string_column() -> None:
     numbers = ["12345678901234567.89", '{"é":[1e-400,0.5,"a",null]}', "0.0", "true"]
     assert written(numbers) == written(numbers, pa.string()) == (numbers, [])
 

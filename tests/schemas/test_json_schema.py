@@ -100,13 +100,13 @@ usual = st.builds(lambda value: json.dumps(value).encode(), objects)
 @pytest.mark.parser
 @settings(max_examples=inputs(60))
 @given(st.lists(usual | values, max_size=25))
-def test_all_at_once_is_as_one_after_another(some: list[bytes]) -> None:
+def test_bulk_decoding_equals_decoding_one_by_one(some: list[bytes]) -> None:
     assert decode(SCHEMA, *some) == one_by_one(SCHEMA, some)
 
 
 @settings(max_examples=inputs(25))
 @given(st.lists(objects, min_size=1, max_size=20))
-def test_what_was_read_is_written_as_it_was(some: list[dict[str, Any]]) -> None:
+def test_columns_round_trip(some: list[dict[str, Any]]) -> None:
     found = SCHEMA.decode(pa.array([json.dumps(each).encode() for each in some], pa.binary()))
     fit = found.columns.filter(found.columns.is_valid())
     written = SCHEMA.encode(fit)
@@ -115,7 +115,7 @@ def test_what_was_read_is_written_as_it_was(some: list[dict[str, Any]]) -> None:
     assert again.columns.equals(fit)
 
 
-def test_a_row_stays_its_row_whatever_the_others_are() -> None:
+def test_row_is_decoded_independently_of_other_rows() -> None:
     wrong = [b'{"id":1}{"id":2}', b"", b'{"id":3},{"id":4}', b"[]", b'{"id":1}]}\n{"":[{"id":2}', b"}", b"\n"]
     some = []
     for number in range(3000):
@@ -198,7 +198,7 @@ def test_types_that_pyarrow_does_not_parse() -> None:
     assert [*reasons] == [0, 1, 2]
 
 
-def test_a_bad_value_costs_itself_and_not_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bad_value_affects_only_its_own_row(monkeypatch: pytest.MonkeyPatch) -> None:
     some = [b'{"id":%d}' % number for number in range(20_000)]
     for row, value in [(7, b"{"), (9_000, b'{"id":1.5}'), (19_999, b'{"id":"x"}')]:
         some[row] = value
@@ -210,7 +210,7 @@ def test_a_bad_value_costs_itself_and_not_the_others(monkeypatch: pytest.MonkeyP
     assert len(alone) <= 3 * invalid_rows.SMALL_RANGE_ROWS
 
 
-def test_what_cannot_be_written_is_refused() -> None:
+def test_unencodable_values_are_rejected() -> None:
     def encode(**row: Any) -> Any:
         return SCHEMA.encode(pa.array([{"id": 1} | row], SCHEMA.kind)).to_pylist()
 
@@ -234,7 +234,7 @@ def test_what_cannot_be_written_is_refused() -> None:
         encode(size=float("nan"))
 
 
-def test_a_schema_that_json_lacks() -> None:
+def test_schema_that_json_cannot_represent_is_rejected() -> None:
     for kind in (pa.map_(pa.int64(), pa.string()), pa.month_day_nano_interval()):
         with pytest.raises(ConfigError, match="field 'x' has type "):
             JsonSchema.of_arrow(pa.schema({"x": kind}))

@@ -102,7 +102,7 @@ some = {
 @pytest.mark.parser
 @settings(max_examples=inputs(60))
 @given(st.lists(st.fixed_dictionaries({}, optional=some).map(lambda more: GOOD | more), max_size=25))
-def test_columns_have_what_pydantic_makes_of_each_value(objects: list[dict[str, Any]]) -> None:
+def test_columns_hold_the_values_that_pydantic_produces(objects: list[dict[str, Any]]) -> None:
     rows, reasons = decode(ORDERS, *objects)
     for number, (each, row) in enumerate(zip(objects, rows, strict=True)):
         try:
@@ -120,7 +120,7 @@ def test_columns_have_what_pydantic_makes_of_each_value(objects: list[dict[str, 
         assert row == expected
 
 
-def test_good_values_are_not_looked_at_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_valid_values_are_validated_in_bulk(monkeypatch: pytest.MonkeyPatch) -> None:
     schema = schema_of_model(Order)
     seen = alone(monkeypatch, schema)
     whole = GOOD | {
@@ -140,21 +140,21 @@ def test_good_values_are_not_looked_at_one_by_one(monkeypatch: pytest.MonkeyPatc
     )
 
 
-def test_a_default_is_not_for_null() -> None:
+def test_default_does_not_replace_an_explicit_null() -> None:
     rows, reasons = decode(
         ORDERS, GOOD, GOOD | {"note": None}, b'{"n\\u006fte":null,' + json.dumps(GOOD).encode()[1:]
     )
     assert (rows[0]["note"], [*reasons]) == ("none", [1, 2])
 
 
-def test_reasons_are_pydantics() -> None:
+def test_error_reasons_come_from_pydantic() -> None:
     _, reasons = decode(ORDERS, {"id": 0}, b"\xff", b"")
     assert reasons[0] == "id: Input should be greater than 0 (and 2 more)"
     assert reasons[1].startswith("Invalid JSON")
     assert reasons[2] == "the value is empty"
 
 
-def test_functions_of_the_user_see_every_value() -> None:
+def test_user_validators_see_every_value() -> None:
     class Even(BaseModel):
         id: int
 
@@ -169,7 +169,7 @@ def test_functions_of_the_user_see_every_value() -> None:
     assert (rows, reasons) == ([None, {"id": 20}], {0: "id: Value error, odd"})
 
 
-def test_what_a_model_may_have() -> None:
+def test_supported_field_types_round_trip() -> None:
     class Inner(BaseModel):
         model_config = ConfigDict(extra="forbid")
         name: str = Field(alias="firstName")
@@ -226,7 +226,7 @@ def test_models_without_columns() -> None:
         schema_of_model(pydantic.RootModel[int])
 
 
-def test_what_does_not_fit_the_model_is_not_written() -> None:
+def test_rows_that_do_not_match_the_model_are_not_written() -> None:
     rows, _ = decode(ORDERS, GOOD)
     with pytest.raises(InvalidRecord, match="id: Input should be greater than 0"):
         ORDERS.encode(pa.array([rows[0] | {"id": 0}], ORDERS.kind))

@@ -112,7 +112,7 @@ def test_values_with_and_without_an_id() -> None:
     assert decode(pickle.loads(pickle.dumps(schema)), plain) == ([ROW], {})
 
 
-def test_a_bad_value_costs_itself() -> None:
+def test_bad_value_affects_only_its_own_row() -> None:
     schema = ProtobufSchema(Order.DESCRIPTOR)
     values = [order(number).SerializeToString() for number in range(1000)]
     values[3] = b"{}"
@@ -126,7 +126,7 @@ def test_a_bad_value_costs_itself() -> None:
     assert [row and row["id"] for row in rows] == [None if n in reasons else n for n in range(1000)]
 
 
-def test_what_was_read_is_written_as_it_was() -> None:
+def test_columns_round_trip() -> None:
     registry = Registry("mock://protobuf", message=Order)
     client = registry.connection()._client
     number = client.register_schema("t-value", Schema("syntax = ...", "PROTOBUF"))

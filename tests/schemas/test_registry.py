@@ -83,7 +83,7 @@ def refusal(url: str, topic: str, error: type[RaftlogError], **settings: Any) ->
     return said
 
 
-def test_with_the_right_login(port: int) -> None:
+def test_correct_credentials_are_accepted(port: int) -> None:
     registry = Registry(f"http://ada:s3cret@127.0.0.1:{port}")
     assert schema_of(registry, "t").required == {"id"}
     assert schema_of(registry, "t").__reduce__()[1][0] == pickle.loads(pickle.dumps(registry)) == registry
@@ -104,14 +104,14 @@ def test_errors_name_the_cause_and_hide_the_login(port: int) -> None:
     assert "registry ftp://…@x" in refusal("ftp://ada:s3cret@x", "t", ConfigError)
 
 
-def test_the_login_is_in_no_log(port: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_credentials_are_never_logged(port: int, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.DEBUG):
         schema_of(Registry(f"http://ada:s%33cret@127.0.0.1:{port}"), "t")
     assert "/subjects/t-value" in caplog.text
     assert "cret" not in caplog.text
 
 
-def test_a_value_that_names_a_forbidden_schema_costs_its_row(port: int) -> None:
+def test_value_with_a_forbidden_schema_affects_only_its_own_row(port: int) -> None:
     schema = schema_of(Registry(f"http://ada:s3cret@127.0.0.1:{port}"), "t")
     reasons = schema.decode(pa.array([b"\0\0\0\0\x07"], pa.binary())).reasons
     assert "denied access to schema 7 (403)" in reasons[0]
@@ -122,7 +122,7 @@ def test_the_latest_schema_is_asked_for_each_time(port: int) -> None:
     assert [connection.latest("growing").id for _ in range(3)] == [1, 2, 3]
 
 
-def test_only_the_registry_says_that_there_is_no_such_schema(port: int) -> None:
+def test_only_the_registrys_own_404_means_that_a_schema_is_missing(port: int) -> None:
     schema = schema_of(Registry(f"http://ada:s3cret@127.0.0.1:{port}"), "t")
     for number in (8, 9):
         with pytest.raises(ConnectionLost, match=f"failed to return schema {number}: 404"):

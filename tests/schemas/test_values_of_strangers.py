@@ -40,7 +40,7 @@ def named(number, body=b""):
 # -- Avro ----------------------------------------------------------------------------------------------------
 
 
-def test_values_cannot_bring_the_marks_between_them(subject) -> None:
+def test_values_cannot_forge_the_separators_between_them(subject) -> None:
     number = subject.register(PAYMENT)
 
     def payment(user, amount):
@@ -54,7 +54,7 @@ def test_values_cannot_bring_the_marks_between_them(subject) -> None:
 
 
 @pytest.mark.parametrize("item", ["null", NOTHING, {"type": "fixed", "name": "Nil", "size": 0}])
-def test_lists_whose_items_take_no_bytes(subject, item) -> None:
+def test_lists_of_zero_byte_items_are_limited(subject, item) -> None:
     number = subject.register(record(lists={"type": "array", "items": {"type": "array", "items": item}}))
     few, many = varint(3) + b"\0", varint(EMPTY_MAX // 2) + b"\0"
     bodies = [
@@ -69,7 +69,7 @@ def test_lists_whose_items_take_no_bytes(subject, item) -> None:
     assert all("items that take no bytes" in each for each in reasons.values())
 
 
-def test_a_long_decimal_is_not_computed(subject) -> None:
+def test_oversized_decimal_is_rejected_without_computing_it(subject) -> None:
     schema = record(note="string", price={"type": "bytes", "logicalType": "decimal", "precision": 50})
     number = subject.register(schema)
     right = written(number, schema, {"note": "x" * 5000, "price": Decimal(7)})
@@ -165,7 +165,7 @@ def kind_of(name):
 @pytest.mark.parametrize("name", ["json", "protobuf", "avro", "avro one by one"])
 @settings(max_examples=inputs(40))
 @given(before=damages, after=damages, twice=st.booleans())
-def test_damaged_values_cost_their_own_rows(name, before, after, twice) -> None:
+def test_damaged_values_affect_only_their_own_rows(name, before, after, twice) -> None:
     schema, (one, two) = kind_of(name)
     first = damaged(one, before) + (one if twice else b"")
     columns, reasons = decode(schema, first, one, damaged(two, after), two)
@@ -185,7 +185,7 @@ def test_any_header_names_a_schema_or_none(name, changes) -> None:
     assert columns[2].as_py() == VALUE | {"id": 2}
 
 
-def test_a_length_of_protobuf_that_wraps() -> None:
+def test_overflowing_protobuf_length_affects_only_its_own_row() -> None:
     schema, (one, _) = kind_of("protobuf")
     columns, reasons = decode(schema, b"\x12\xfe" + 8 * b"\xff" + b"\x01", one)
     assert ([*reasons], columns[1].as_py()["id"]) == ([0], 1)
@@ -198,6 +198,6 @@ WIDE = json.dumps({f"name {each}": 1 for each in range(FIELDS_MAX + 1)}).encode(
 @pytest.mark.parser
 @settings(max_examples=inputs(30))
 @given(changes=damages, odd=st.sampled_from([WIDE, *(b'{"more":%s}' % each for each in ODD)]))
-def test_a_sample_with_any_values_gives_columns_for_the_others(changes, odd) -> None:
+def test_bad_values_in_a_sample_do_not_prevent_inference(changes, odd) -> None:
     values = [TEXT % 1, damaged(TEXT % 2, changes), odd]
     assert 0 not in decode(infer_schema(values), *values).reasons

@@ -38,7 +38,7 @@ from tests.telemetry.test_addresses_and_commands import split_by_bash
         (("CN=a b,O=c", "write", "transactional-id", "it's"), {}, (5, "it's", 3, "User:CN=a b,O=c", "*", 4)),
     ],
 )
-def test_a_sentence_becomes_an_acl_and_is_shown_in_the_same_words(words, options, fields):
+def test_acl_text_round_trips(words, options, fields):
     (acl,) = parse_acls(Permission.ALLOW, *words, **options)
     assert acl == Acl(*fields, Permission.ALLOW)
     shown = shlex.split(describe_acl(acl))
@@ -50,7 +50,7 @@ def test_a_sentence_becomes_an_acl_and_is_shown_in_the_same_words(words, options
     check_acl(acl)
 
 
-def test_several_operations():
+def test_several_operations_produce_one_acl_each():
     acls = parse_acls(Permission.DENY, "bob", "read, WRITE", "topic", "orders")
     assert [acl.operation for acl in acls] == [Operation.READ, Operation.WRITE]
     assert acls == parse_acls(Permission.DENY, "bob", ["read", "write"], "topic", "orders")
@@ -73,12 +73,12 @@ def test_several_operations():
         (("", "read", "topics"), {}, "a user name must have 1 to"),
     ],
 )
-def test_an_error_says_what_was_meant(words, options, message):
+def test_error_suggests_the_intended_word(words, options, message):
     with pytest.raises(ConfigError, match=message):
         parse_acls(Permission.ALLOW, *words, **options)
 
 
-def test_topics_have_the_names_that_topics_can_have():
+def test_topic_names_in_acls_are_validated():
     with pytest.raises(InvalidTopic):
         parse_acls(Permission.ALLOW, "ann", "read", "topic", "or ders")
 
@@ -86,7 +86,7 @@ def test_topics_have_the_names_that_topics_can_have():
 @pytest.mark.parametrize(
     "name", ["", "User:ann", "*", "ANONYMOUS", "raftlog", "everybody", "a\0b", "x" * 2000, None]
 )
-def test_names_that_no_user_can_have(name):
+def test_invalid_user_names_are_rejected(name):
     with pytest.raises(ConfigError):
         parse_user(name)
 
@@ -97,7 +97,7 @@ def test_an_error_does_not_repeat_a_name_that_is_too_long():
     assert "xx" not in str(caught.value)
 
 
-def test_words_choose_acls():
+def test_partial_acl_text_selects_matching_acls():
     acls = [
         *parse_acls(Permission.ALLOW, "ann", "read,write", "topic", "logs"),
         *parse_acls(Permission.DENY, "ann", "read", "topic", "logs", prefix=True),
@@ -124,7 +124,7 @@ def test_words_choose_acls():
         chosen("ann read topic", prefix=True)
 
 
-def test_principals():
+def test_principals_are_parsed_and_described():
     assert parse_principal("ann") == parse_principal("User:ann") == "User:ann"
     assert parse_principal(describe_principal("User:User:ann")) == "User:User:ann"
     assert parse_principal("everybody") == parse_principal("*") == "User:*"
@@ -150,7 +150,7 @@ def _acl(name, pattern=Pattern.LITERAL):
     return Acl(Resource.TOPIC, name, pattern, "User:ann", "*", Operation.READ, Permission.ALLOW)
 
 
-def test_filters_choose_acls_by_their_names_or_by_that_of_a_resource():
+def test_filters_select_acls_by_pattern_or_by_resource_name():
     """The cases of KIP-290."""
     acls = [_acl("orders"), _acl("*"), _acl("ord", Pattern.PREFIXED), _acl("logs")]
 
@@ -175,7 +175,7 @@ addresses = st.ip_addresses().map(str)
 
 @pytest.mark.slow
 @given(data=st.data())
-def test_every_acl_is_made_again_by_its_own_words(data):
+def test_every_acl_is_parsed_back_from_its_description(data):
     resource = data.draw(st.sampled_from([each for each in Resource if each is not Resource.USER]))
     operations = [each for each in Operation if _is_applicable(each, resource)]
     is_prefix = resource is not Resource.CLUSTER and data.draw(st.booleans())
@@ -226,7 +226,7 @@ words = (
 
 @pytest.mark.parser
 @given(st.lists(words, min_size=3, max_size=4), st.booleans(), words | addresses)
-def test_any_words_make_acls_or_an_error_that_explains(given_words, prefix, host):
+def test_any_input_gives_acls_or_a_helpful_error(given_words, prefix, host):
     for work in (
         lambda: parse_acls(Permission.ALLOW, *given_words, prefix=prefix, host=host),
         lambda: parse_selection(given_words, prefix=prefix, host=host),

@@ -30,7 +30,7 @@ def test_without_acls_everybody_may_do_everything():
     assert Authorizer().allows_on_any_resource(BOB, Operation.WRITE, Resource.TOPIC)
 
 
-def test_with_any_acl_what_nothing_permits_is_denied():
+def test_once_an_acl_exists_the_default_is_deny():
     rules = Authorizer([acl(Operation.READ)])
     assert rules.allows(ANN, Operation.READ, Resource.TOPIC, "orders")
     assert not rules.allows(ANN, Operation.WRITE, Resource.TOPIC, "orders")
@@ -40,11 +40,11 @@ def test_with_any_acl_what_nothing_permits_is_denied():
 
 
 @pytest.mark.parametrize("operation", [Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER])
-def test_who_may_use_a_topic_may_see_it(operation):
+def test_permission_to_use_a_topic_implies_describe(operation):
     assert Authorizer([acl(operation)]).allows(ANN, Operation.DESCRIBE, Resource.TOPIC, "orders")
 
 
-def test_a_denial_counts_more_and_implies_nothing():
+def test_deny_overrides_allow_and_implies_nothing():
     rules = Authorizer([acl(Operation.ALL), acl(Operation.READ, permission=Permission.DENY)])
     assert not rules.allows(ANN, Operation.READ, Resource.TOPIC, "orders")
     assert rules.allows(ANN, Operation.DESCRIBE, Resource.TOPIC, "orders")
@@ -54,7 +54,7 @@ def test_a_denial_counts_more_and_implies_nothing():
     assert not rules.allows(ANN, Operation.READ, Resource.TOPIC, "orders")
 
 
-def test_names_hosts_and_everybody():
+def test_acls_match_names_hosts_and_wildcards():
     rules = Authorizer(
         [
             acl(Operation.READ, "logs-", pattern=Pattern.PREFIXED, principal="User:*"),
@@ -67,7 +67,7 @@ def test_names_hosts_and_everybody():
     assert not rules.allows(Client("User:ann", "10.0.0.9"), Operation.WRITE, Resource.TOPIC, "anything")
 
 
-def test_super_users_and_who_knows_the_secret_are_free():
+def test_super_users_and_holders_of_the_secret_bypass_acls():
     rules = Authorizer(
         [acl(Operation.ALL, "*", principal="User:*", permission=Permission.DENY)], ["User:ann"]
     )
@@ -77,7 +77,7 @@ def test_super_users_and_who_knows_the_secret_are_free():
     assert rules.allows(trusted, Operation.ALTER, Resource.CLUSTER, "kafka-cluster")
 
 
-def test_permission_for_some_resource():
+def test_allows_on_any_resource():
     nowhere = Authorizer([acl(Operation.WRITE), acl(Operation.WRITE, "*", permission=Permission.DENY)])
     assert not nowhere.allows_on_any_resource(ANN, Operation.WRITE, Resource.TOPIC)
     for pattern in Pattern:
@@ -88,7 +88,7 @@ def test_permission_for_some_resource():
     assert everywhere.allows_on_any_resource(ANN, Operation.WRITE, Resource.TOPIC), "in every other topic"
 
 
-def test_permission_for_some_resource_is_one_for_any_name():
+def test_allows_on_any_resource_agrees_with_checking_every_name():
     """Random ACLs, compared with the decisions about all names that they could mean."""
     rng = random.Random(1)
     names = ["".join(letters) for size in (1, 2, 3) for letters in itertools.product("abc", repeat=size)]

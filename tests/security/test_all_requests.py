@@ -410,7 +410,7 @@ ROWS: Final = [
 
 
 @pytest.mark.parametrize("row", ROWS)
-def test_native_request(world: World, row: Row) -> None:
+def test_native_request_needs_its_permissions(world: World, row: Row) -> None:
     connection, request, payload = dial_as(world), row.make(Places(world)), (row.payload,)
     try:
         set_acls(world.cluster)
@@ -442,7 +442,7 @@ def test_native_request(world: World, row: Row) -> None:
         connection.close()
 
 
-def test_no_answer_names_a_topic_that_the_user_may_not_see(world: World) -> None:
+def test_no_response_names_a_topic_that_the_user_may_not_see(world: World) -> None:
     """Nor its id, which would lead to the name: also where a group or a transaction that the user may see
     uses the topic, or where its name stands in the way."""
     secret, colliding = "secret.merger", "secret_merger"

@@ -63,7 +63,7 @@ def refuse(audit: Audit, name: str = "orders", client: Client = ANN) -> None:
     audit.refused(client, Operation.WRITE, Resource.TOPIC, name)
 
 
-def test_a_refusal_says_who_from_where_and_what(watched: Watched) -> None:
+def test_denial_logs_the_user_address_and_operation(watched: Watched) -> None:
     assert watched.do(refuse) == ["User:ann from 10.0.0.7 may not write topic orders"]
     assert watched.fields == {
         "principal": "User:ann",
@@ -96,12 +96,12 @@ def test_a_flood_of_different_refusals_takes_little_memory(watched: Watched) -> 
     ]
 
 
-def test_a_name_is_not_a_line_of_its_own(watched: Watched) -> None:
+def test_name_cannot_inject_a_log_line(watched: Watched) -> None:
     (line,) = watched.do(lambda audit: refuse(audit, "a\nb", Client("User:x\ny", "10.0.0.7")))
     assert "\n" not in line
 
 
-def test_what_was_counted_is_written_at_the_end(watched: Watched) -> None:
+def test_suppressed_counts_are_written_at_the_end(watched: Watched) -> None:
     watched.do(lambda audit: [audit.login_failed("10.0.0.7", "ann", "PLAIN", "wrong") for _ in range(3)])
     assert watched.do(lambda audit: audit.close()) == [
         "login as 'ann' by PLAIN from 10.0.0.7 failed: wrong (2 more times)"

@@ -50,20 +50,20 @@ def exhaust(quotas: ClientQuotas, client: Client, client_id: str) -> None:
 
 
 @pytest.mark.parametrize("first", range(len(BY_PRECEDENCE)))
-def test_the_quota_that_counts_is_kafkas(first: int) -> None:
+def test_quota_precedence_matches_kafka(first: int) -> None:
     quotas = ClientQuotas(Clock())
     quotas.change({key: {FETCHED: 1000 + n} for n, key in enumerate(BY_PRECEDENCE) if n >= first})
     assert quotas.fetch_bytes_max(ANN, "etl", 1 << 20) == BURST_S * (1000 + first)
 
 
-def test_each_limit_is_that_of_the_first_quota_which_has_it() -> None:
+def test_each_limit_comes_from_the_first_quota_that_sets_it() -> None:
     quotas = ClientQuotas(Clock())
     quotas.change({("ann", "etl"): {PRODUCED: 1.0}, ("ann", None): {FETCHED: 5.0}, ("", ""): {FETCHED: 6.0}})
     assert quotas.fetch_bytes_max(ANN, "etl", 100) == 5 * BURST_S
     assert quotas.fetch_bytes_max(BOB, "etl", 100) == 6 * BURST_S
 
 
-def test_clients_share_what_the_quota_is_for() -> None:
+def test_clients_that_match_the_same_quota_entity_share_its_budget() -> None:
     for key, shares_user, shares_id in (
         (("", None), True, False),
         ((None, ""), False, True),
@@ -75,14 +75,14 @@ def test_clients_share_what_the_quota_is_for() -> None:
         assert (quotas.use(BOB, "etl", PRODUCED, 1) > 0) == shares_id, key
 
 
-def test_programs_of_the_cluster_have_no_share_of_each_user() -> None:
+def test_default_user_quota_does_not_apply_to_cluster_programs() -> None:
     trusted = Client(TRUSTED, "1.2.3.4", is_trusted=True)
     assert quotas_of(Clock(), ("", None)).use(trusted, "etl", PRODUCED, 2 * RATE * BURST_S) == 0
     assert quotas_of(Clock(), (None, "")).use(trusted, "etl", PRODUCED, 2 * RATE * BURST_S) > 0
     assert quotas_of(Clock(), ("", None)).use(Client(ANONYMOUS, "?"), "etl", PRODUCED, 2 * RATE * BURST_S) > 0
 
 
-def test_a_burst_is_free_and_a_pause_ends() -> None:
+def test_burst_is_not_throttled_and_throttle_time_is_capped() -> None:
     clock = Clock()
     quotas = quotas_of(clock, ("ann", None))
     assert quotas.use(ANN, "", PRODUCED, RATE * BURST_S) == 0
@@ -94,7 +94,7 @@ def test_a_burst_is_free_and_a_pause_ends() -> None:
     assert quotas.use(ANN, "", PRODUCED, 0) == 0
 
 
-def test_a_fetch_returns_what_its_pause_makes_up_for() -> None:
+def test_fetch_size_is_limited_to_what_throttling_can_compensate() -> None:
     clock = Clock()
     quotas = quotas_of(clock, ("ann", None), limit=FETCHED)
     for seconds in (BURST_S, 1.0, 1.0):
@@ -105,7 +105,7 @@ def test_a_fetch_returns_what_its_pause_makes_up_for() -> None:
     assert quotas.fetch_bytes_max(ANN, "", 1 << 20) == 5 * RATE
 
 
-def test_time_of_the_event_loop_is_in_percent() -> None:
+def test_event_loop_time_quota_is_a_percentage() -> None:
     quotas = ClientQuotas(Clock())
     quotas.change({("ann", None): {LOOP_TIME: 50.0}})
     assert quotas.use(ANN, "", LOOP_TIME, 0.5 * BURST_S) == 0

@@ -100,7 +100,7 @@ def example() -> Iterator[Example]:
         yield Example(cluster)
 
 
-def test_the_four_do_their_work(example):
+def test_all_four_users_can_do_their_work(example):
     assert list(COMMANDS) == ["worker", "caller", "pipeline", "nightly"]
     for user in COMMANDS:
         example.allow(user)

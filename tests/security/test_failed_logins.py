@@ -28,7 +28,7 @@ def fail(failures: FailedLogins, host: str, user: str, times: int) -> list[float
     return delays
 
 
-def test_a_few_mistakes_cost_nothing_and_more_cost_more_up_to_a_limit() -> None:
+def test_delay_starts_after_a_few_failures_and_grows_up_to_a_limit() -> None:
     failures = FailedLogins(Clock())
     delays = fail(failures, "a", "ann", 20)
     assert delays[: USER_FREE_FAILURES + 1] == [0.0] * (USER_FREE_FAILURES + 1)
@@ -37,7 +37,7 @@ def test_a_few_mistakes_cost_nothing_and_more_cost_more_up_to_a_limit() -> None:
     assert delays[-1] == DELAY_MAX_S
 
 
-def test_nobody_is_slowed_down_at_another_address() -> None:
+def test_other_addresses_are_not_delayed() -> None:
     failures = FailedLogins(Clock())
     fail(failures, "a", "ann", 1000)
     assert failures.delay_s("b", "ann") == 0

@@ -82,7 +82,7 @@ async def log_in(
 
 
 @pytest.mark.parametrize("mechanism", [*HASHES, "PLAIN"])
-def test_right_and_wrong(loop: SimLoop, logins: Authenticator, mechanism: str) -> None:
+def test_only_the_correct_password_logs_in(loop: SimLoop, logins: Authenticator, mechanism: str) -> None:
     login = loop.run_until_complete(log_in(logins, mechanism, "ann", "secret"))
     assert login.principal == "User:ann"
     for name, password in (("ann", "Secret"), ("bob", "secret"), ("ann", "")):
@@ -91,7 +91,7 @@ def test_right_and_wrong(loop: SimLoop, logins: Authenticator, mechanism: str) -
 
 
 @pytest.mark.parametrize("mechanism", [*HASHES, "PLAIN"])
-def test_who_guesses_is_answered_late(loop: SimLoop, logins: Authenticator, mechanism: str) -> None:
+def test_password_guessing_delays_the_response(loop: SimLoop, logins: Authenticator, mechanism: str) -> None:
     """Whether the password is right or wrong."""
 
     async def fail(attempt: Attempt) -> None:
@@ -131,7 +131,7 @@ def test_a_password_is_derived_once(loop: SimLoop, logins: Authenticator, users:
         loop.run_until_complete(log_in(logins, "PLAIN", "ann", "secret"))
 
 
-def test_a_password_needs_tls(logins: Authenticator) -> None:
+def test_plain_mechanism_needs_tls(logins: Authenticator) -> None:
     assert "PLAIN" not in logins.mechanisms(is_encrypted=False)
     with pytest.raises(AuthenticationFailed, match="needs TLS"):
         logins.begin("PLAIN", host="10.0.0.7", is_encrypted=False)
@@ -139,7 +139,7 @@ def test_a_password_needs_tls(logins: Authenticator) -> None:
         logins.begin("GSSAPI", host="10.0.0.7", is_encrypted=True)
 
 
-def test_nobody_learns_who_is_a_user(logins: Authenticator, users: Users) -> None:
+def test_login_does_not_reveal_whether_a_user_exists(logins: Authenticator, users: Users) -> None:
     """An unknown one has a salt, which stays the same, and as many iterations as others."""
     known, unknown = logins.find("ann", "SCRAM-SHA-256"), logins.find("bob", "SCRAM-SHA-256")
     assert known[1] == users.users["ann"].verifiers["SCRAM-SHA-256"]
@@ -158,7 +158,7 @@ def watch(loop: SimLoop, logins: Authenticator, login: Login) -> Connection:
     return connection
 
 
-def test_a_login_counts_while_the_user_has_that_password(
+def test_login_is_valid_until_the_password_changes(
     loop: SimLoop, logins: Authenticator, users: Users
 ) -> None:
     login = loop.run_until_complete(log_in(logins, "PLAIN", "ann", "secret"))
@@ -189,9 +189,7 @@ def test_a_token_expires(loop: SimLoop, logins: Authenticator) -> None:
     assert "has expired" in str(connection.error)
 
 
-def test_nobody_gains_time_with_a_token_when_the_clock_is_set_back(
-    loop: SimLoop, logins: Authenticator
-) -> None:
+def test_setting_the_clock_back_does_not_extend_a_token(loop: SimLoop, logins: Authenticator) -> None:
     connection = watch(loop, logins, Login("ann", "OAUTHBEARER", expires_ms=loop.wall_ms() + 60_000))
     loop.adjust_clock("", jump_ms=-3_600_000)
     loop.run_for(59)
@@ -202,7 +200,7 @@ def test_nobody_gains_time_with_a_token_when_the_clock_is_set_back(
 
 @pytest.mark.parser
 @given(st.lists(st.sampled_from(["ann", "bob", "", "\0", "é"])).map("".join).map(str.encode) | st.binary())
-def test_messages_of_plain(message: bytes) -> None:
+def test_any_plain_message_is_parsed_or_rejected(message: bytes) -> None:
     with suppress(AuthenticationFailed):
         name, password = decode_plain(message)
         assert message in (f"{identity}\0{name}\0{password}".encode() for identity in ("", name))

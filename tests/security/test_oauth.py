@@ -108,7 +108,7 @@ class Checker:
         return asyncio.run(self.tokens.check(token, self.settings))
 
 
-def test_what_is_accepted(tmp_path: Any) -> None:
+def test_only_valid_tokens_are_accepted(tmp_path: Any) -> None:
     path = tmp_path / "keys.json"
     path.write_bytes(key_set("one", "two"))
     checker = Checker(oauth_keys=str(path), oauth_issuer="us", oauth_clock_skew_s=30)
@@ -137,7 +137,7 @@ def test_what_is_accepted(tmp_path: Any) -> None:
             checker.check(token)
 
 
-def test_without_an_audience_only_tokens_for_everybody_are_accepted(provider: Provider) -> None:
+def test_without_a_configured_audience_only_tokens_without_one_are_accepted(provider: Provider) -> None:
     """As in Kafka without ``sasl.oauthbearer.expected.audience``. Nobody could log in with a token."""
     checker = Checker(oauth_keys=provider.address, oauth_audience=None)
     assert checker.check(sign(aud=None))[0] == "ann"
@@ -151,7 +151,7 @@ def test_another_claim_names_the_user(provider: Provider) -> None:
     assert checker.check(sign(email="ann@example.org", kid=None))[0] == "ann@example.org"
 
 
-def test_when_keys_are_read(provider: Provider) -> None:
+def test_signing_keys_are_fetched_when_needed(provider: Provider) -> None:
     checker = Checker(oauth_keys=provider.address)
     for _ in range(3):
         checker.check(sign())
@@ -189,7 +189,7 @@ def test_when_keys_are_read(provider: Provider) -> None:
     ],
     ids=str,
 )
-def test_a_key_signs_as_its_set_says(
+def test_signature_must_match_its_entry_in_the_key_set(
     changes: dict[str, Any], kid: str | None, refusal: str | None, tmp_path: Any
 ) -> None:
     """The other key of the set has an id if the first one has."""
@@ -207,7 +207,7 @@ def test_a_key_signs_as_its_set_says(
             checker.check(sign(kid=kid))
 
 
-def test_settings_that_do_less_than_their_names_say() -> None:
+def test_misleading_settings_cause_a_warning() -> None:
     for settings, doubt in (
         ({"client_certificates": "required"}, "neither certificate nor login"),
         ({"client_certificates": "required", "login": "required"}, "needs to log in"),
@@ -221,7 +221,7 @@ def test_settings_that_do_less_than_their_names_say() -> None:
         assert found is None if doubt is None else doubt in str(found), settings
 
 
-def test_where_keys_may_be(provider: Provider) -> None:
+def test_location_of_the_key_set_is_validated(provider: Provider) -> None:
     for source in ("http://example.org/keys", "keys.json", "ftp://example.org/keys", ""):
         with pytest.raises(ConfigError, match="oauth_keys"):
             SecurityConfig(oauth_keys=source)
@@ -238,13 +238,13 @@ PIECES = st.lists(
 
 @pytest.mark.parser
 @given(PIECES.map("".join).map(str.encode) | st.binary())
-def test_messages(message: bytes) -> None:
+def test_any_oauthbearer_message_is_parsed_or_rejected(message: bytes) -> None:
     with suppress(AuthenticationFailed):
         token, wanted = decode_token(message)
         assert token
         assert wanted in ("", "ann")
 
 
-def test_what_a_client_sends() -> None:
+def test_client_message_encodes_the_token() -> None:
     assert decode_token(encode_token("a.b.c")) == ("a.b.c", "")
     assert decode_token(b"n,a=ann,\1host=x\1auth=bearer a.b.c\1traceId=1\1\1") == ("a.b.c", "ann")

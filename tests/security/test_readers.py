@@ -110,7 +110,7 @@ def known_producers(world):
 
 
 @pytest.mark.parametrize("rights", [(), (OWN_IDS,)], ids=["no ids", "ids of its own"])
-def test_nobody_is_a_producer_because_it_says_so(world, staged, rights):
+def test_user_cannot_claim_the_producer_id_of_another_user(world, staged, rights):
     set_acls(world.cluster, *READER, *rights)
     producer_id, epoch = world.begin("shop")
     for named in ((producer_id, epoch), (producer_id, 30_000), (producer_id + 1, 30_000)):
@@ -121,7 +121,7 @@ def test_nobody_is_a_producer_because_it_says_so(world, staged, rights):
     assert not known_producers(world)
 
 
-def test_an_own_transactional_id_stands_for_its_open_transaction_alone(world, staged):
+def test_own_transactional_id_authorizes_only_its_open_transaction(world, staged):
     set_acls(world.cluster, *READER, OWN_IDS)
     others, (own, epoch) = world.begin("shop"), world.begin("ann-id")
     for named in (others, (own, 30_000), (own + 1, 0)):
@@ -133,7 +133,7 @@ def test_an_own_transactional_id_stands_for_its_open_transaction_alone(world, st
     assert known_producers(world) == {own}
 
 
-def test_clients_that_name_no_transactional_id_go_on(world, staged):
+def test_clients_that_send_no_transactional_id_still_work(world, staged):
     set_acls(world.cluster, *READER, OWN_IDS)
     own = world.begin("ann-id")
     assert world.refusal(staged(own)) is None
@@ -141,7 +141,7 @@ def test_clients_that_name_no_transactional_id_go_on(world, staged):
 
 
 @pytest.mark.parametrize("may_abort", [False, True])
-def test_others_abort_only_what_a_lost_worker_s_user_may(world, may_abort):
+def test_lost_workers_transaction_is_aborted_only_if_its_user_may_abort_it(world, may_abort):
     set_acls(world.cluster, *READER, *[OWN_IDS] * may_abort)
     world.call(world.ann, world.take("loader"))
     waiting = world.ask(world.root, world.take("honest", wait_ms=5_000))
@@ -154,7 +154,7 @@ def test_others_abort_only_what_a_lost_worker_s_user_may(world, may_abort):
 
 @pytest.mark.parametrize("limit_ms", [0, 500])
 @pytest.mark.parametrize("by_key", [False, True])
-def test_tasks_that_a_worker_names_cost_no_more_than_it_has_sent(world, monkeypatch, limit_ms, by_key):
+def test_cost_of_a_workers_task_ranges_is_bounded_by_the_request_size(world, monkeypatch, limit_ms, by_key):
     count = 60_000
     for _ in range(3):
         world.written(world.root, batch(*[b""] * (count // 3)))
@@ -175,7 +175,7 @@ def test_tasks_that_a_worker_names_cost_no_more_than_it_has_sent(world, monkeypa
     assert world.replica(0).queues[GROUP].counts[1] == 1, "all others are back"
 
 
-def test_failures_do_not_grow_with_the_topic(world, monkeypatch):
+def test_stored_failure_counts_do_not_grow_with_the_topic(world, monkeypatch):
     monkeypatch.setattr(deliveries, "FAILED_MAX", 5)
     put(world, 0, 40, size=40)
     world.call(world.ann, world.open())
@@ -198,21 +198,21 @@ def creations(world, group):
 
 
 @pytest.mark.parametrize("operation", [None, Operation.WRITE, Operation.ALTER_CONFIGS])
-def test_a_reader_s_queue_keeps_no_records(world, operation):
+def test_queue_of_a_read_only_user_does_not_hold_back_retention(world, operation):
     set_acls(world.cluster, *READER, *([acl(operation, Resource.TOPIC, TOPIC)] if operation else []))
     for number in range(3):
         assert world.refusal(creations(world, f"ann-{number}")[number]) is None
         assert world.queue(f"ann-{number}").keeps == (operation is not None)
 
 
-def test_a_queue_that_keeps_records_goes_on_with_it_for_readers(world):
+def test_queue_keeps_holding_back_retention_when_a_read_only_user_opens_it(world):
     assert not world.call(world.ann, world.open())[0].keeps
     assert world.call(world.root, world.open())[0].keeps
     assert world.call(world.ann, world.open(action=MOVE))[0].keeps
     assert world.queue().keeps
 
 
-def test_one_user_does_not_get_the_last_queues(world, monkeypatch):
+def test_one_user_cannot_exhaust_the_queues(world, monkeypatch):
     for module in (queue_permissions, queue_requests):
         monkeypatch.setattr(module, "QUEUES_MAX", 20)
     for number in range(18):
@@ -237,7 +237,7 @@ def test_groups_that_workers_only_name_are_forgotten(world, monkeypatch):
 # -- sizes ---------------------------------------------------------------------------------------------------
 
 
-def test_an_answer_has_no_more_tasks_than_fit_into_a_frame(world):
+def test_response_has_no_more_tasks_than_fit_into_a_frame(world):
     for _ in range(20):
         world.written(world.root, batch(bytes(1_000_000)))
     _, payload = world.call(world.ann, world.take(room=10_000, bytes_max=2**40, wait_ms=1_000))
@@ -245,7 +245,7 @@ def test_an_answer_has_no_more_tasks_than_fit_into_a_frame(world):
 
 
 @pytest.mark.parametrize("kind", ["fetch", "tasks"])
-def test_nothing_is_read_for_who_leaves_answers_unread(world, kind):
+def test_broker_stops_reading_for_a_client_that_does_not_read_responses(world, kind):
     for _ in range(4):
         world.written(world.root, batch(b"x"))
     world.call(world.ann, world.open())
@@ -267,7 +267,7 @@ async def called(function):
     function()
 
 
-def test_few_requests_of_a_connection_read_the_disk_at_a_time(world, monkeypatch):
+def test_concurrent_disk_reads_per_connection_are_limited(world, monkeypatch):
     world.written(world.root, batch(b"x"))
     reading, most, read = set(), [0], fetch.read
 
@@ -292,7 +292,7 @@ def test_few_requests_of_a_connection_read_the_disk_at_a_time(world, monkeypatch
     assert all(each.exception() for each in asked)
 
 
-def test_what_is_named_again_is_answered_once(world):
+def test_repeated_items_in_a_request_are_answered_once(world):
     set_acls(world.cluster, *READER, OWN_IDS)
     offsets = [rpc.GroupOffset(world.topic_id, 0, 1)]
     world.call(world.ann, rpc.OffsetCommitRequest(world.groups, 0, GROUP, "", -1, offsets))
@@ -306,7 +306,7 @@ def test_what_is_named_again_is_answered_once(world):
         assert len(getattr(world.call(world.ann, request)[0], field)) == 1, request
 
 
-def test_what_is_too_large_is_refused(world):
+def test_oversized_requests_are_rejected(world):
     set_acls(world.cluster, *READER, OWN_IDS)
     put(world, 0, 1)
     world.call(world.ann, world.open())
@@ -335,7 +335,7 @@ def test_what_is_too_large_is_refused(world):
         world.call(world.root, AlterUserRequest("ann", {"SCRAM-SHA-256": verifier}))
 
 
-def test_no_offsets_are_kept_for_partitions_that_never_were(world):
+def test_no_offsets_are_stored_for_nonexistent_partitions(world):
     world.create("gone")
     gone = world.broker(0).image.topics["gone"].topic_id
     world.call(world.root, rpc.DeleteTopicRequest("gone"))

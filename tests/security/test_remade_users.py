@@ -21,7 +21,7 @@ def log_in(world: TransactionWorld, password: str) -> aio.Log:
 
 
 @pytest.mark.parametrize("password", ["second", "first"])
-def test_connections_of_the_former_never_have_the_permissions_of_the_next(password: str) -> None:
+def test_connections_of_a_removed_user_never_get_the_new_users_permissions(password: str) -> None:
     with TransactionWorld(brokers=1) as world:
 
         async def work() -> None:
@@ -41,7 +41,7 @@ def test_connections_of_the_former_never_have_the_permissions_of_the_next(passwo
         world.run(work())
 
 
-def test_rules_and_quotas_belong_to_the_name() -> None:
+def test_acls_and_quotas_belong_to_the_user_name() -> None:
     with TransactionWorld(brokers=1) as world:
 
         async def work() -> None:

@@ -99,12 +99,12 @@ def test_every_request_has_a_row():
     assert set(kafka_rows()) == set(KAFKA)
 
 
-def test_those_that_no_user_may_send_say_so():
+def test_requests_forbidden_to_all_users_are_documented_as_such():
     refused = {OWN[name] for name, row in own_rows().items() if row.identity.startswith("Refused to all")}
     assert refused == set(ROLES)
 
 
-def test_rows_speak_of_all_identities_and_amounts():
+def test_rows_mention_all_identity_and_amount_fields():
     missing = {
         name: unanswered(own_rows()[name], set(own_fields(msgspec.inspect.type_info(kind))))
         for name, kind in OWN.items()
@@ -116,12 +116,12 @@ def test_rows_speak_of_all_identities_and_amounts():
     assert {name: fields for name, fields in missing.items() if fields} == {}
 
 
-def test_a_row_that_is_silent_about_a_field_is_found():
+def test_row_that_omits_a_field_is_detected():
     fields = set(own_fields(msgspec.inspect.type_info(txn.AbortTransactionRequest))) | {"bytes_max"}
     assert unanswered(Row("`transactional_id`", "none", ""), fields) == ["stays", "producer_id", "bytes_max"]
 
 
-def test_somebody_confirms_each_producer_that_a_user_names():
+def test_every_producer_id_from_a_user_is_verified_by_a_coordinator():
     """Its own coordinator, to which the request goes, or the one that is asked for a claim."""
     for kind, rule in PERMISSIONS.items():
         fields = set(own_fields(msgspec.inspect.type_info(kind)))
@@ -137,7 +137,7 @@ class _Nowhere:
     topic = groups = transactions = bytes(16)
 
 
-def test_the_limits_are_those_of_the_code():
+def test_documented_limits_match_the_code():
     text = PAGE.read_text()
     files = dict(re.findall(r"^\[([\w.]+)\]: \.\./\.\./(.*)\.py$", text, re.MULTILINE))
     limits = re.findall(r"\[([\d,]+) ?(\w*)\]\[([\w.]+)\]", text)
@@ -172,7 +172,7 @@ def entries(world: World) -> int:
     )
 
 
-def test_own_requests_that_leave_nothing_log_nothing(world):
+def test_native_requests_documented_as_stateless_write_no_log_entries(world):
     connection, before = world.dial(0), entries(world)
     for name in [name for name, row in own_rows().items() if row.stays == "nothing"]:
         for row in NATIVE[OWN[name]]:
@@ -182,7 +182,7 @@ def test_own_requests_that_leave_nothing_log_nothing(world):
     assert entries(world) > before, "it would be seen"
 
 
-def test_kafka_s_requests_that_leave_nothing_log_nothing(world):
+def test_kafka_requests_documented_as_stateless_write_no_log_entries(world):
     before = entries(world)
     for name in [name for name, row in kafka_rows().items() if row.stays == "nothing"]:
         api = KAFKA[name]

@@ -45,7 +45,7 @@ VERIFIERS = {mechanism: make_verifier("sécret ², =", mechanism, iterations=FEW
 
 @pytest.mark.parametrize("mechanism", HASHES)
 @pytest.mark.parametrize("name", ["ann", "a=b,c=3D", "ª"])
-def test_a_login(mechanism: str, name: str) -> None:
+def test_client_and_server_complete_a_login(mechanism: str, name: str) -> None:
     asked = []
 
     def find(wanted: str) -> Verifier:
@@ -61,7 +61,7 @@ def test_a_login(mechanism: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("mechanism", HASHES)
-def test_a_client_of_kafka(mechanism: str) -> None:
+def test_kafka_client_derives_the_same_keys(mechanism: str) -> None:
     """It derives the same keys from a password that SASLprep would change."""
     client: Any = ScramAuthenticator(
         loop=None, sasl_plain_password="sécret ², =", sasl_plain_username="ann", sasl_mechanism=mechanism
@@ -74,7 +74,7 @@ def test_a_client_of_kafka(mechanism: str) -> None:
 @pytest.mark.parametrize(
     ("other", "succeeds"), [("", True), ("a=a=3Db", True), ("a=bob", False), ("bob", False)]
 )
-def test_a_user_may_name_itself_as_the_one_to_be(other: str, succeeds: bool) -> None:
+def test_authorization_id_may_equal_the_user(other: str, succeeds: bool) -> None:
     """RFC 5802 calls that the authorization id. Kafka takes it, too."""
     server = ScramServer("SCRAM-SHA-256", lambda _: VERIFIERS["SCRAM-SHA-256"])
     client = ScramClient("SCRAM-SHA-256", "a=b", "sécret ², =")
@@ -94,7 +94,7 @@ def test_a_user_may_name_itself_as_the_one_to_be(other: str, succeeds: bool) -> 
     assert server.verify(f"{begin},p={proof}".encode()).startswith(b"v=")
 
 
-def test_a_server_that_does_not_know_the_user() -> None:
+def test_client_rejects_a_server_that_cannot_prove_its_identity() -> None:
     client = ScramClient("SCRAM-SHA-256", "ann", "secret")
     server = ScramServer("SCRAM-SHA-256", lambda _: VERIFIERS["SCRAM-SHA-256"])
     with pytest.raises(AuthenticationFailed, match="does not belong to the cluster"):
@@ -121,7 +121,7 @@ MESSAGES = st.binary(max_size=40) | PIECES.map(lambda text: text.encode(errors="
 
 @pytest.mark.parser
 @given(MESSAGES, MESSAGES)
-def test_anything_else_is_refused(first: bytes, last: bytes) -> None:
+def test_malformed_messages_are_rejected(first: bytes, last: bytes) -> None:
     server = ScramServer("SCRAM-SHA-256", lambda _: VERIFIERS["SCRAM-SHA-256"])
     client = ScramClient("SCRAM-SHA-256", "ann", "secret")
     with suppress(AuthenticationFailed):
@@ -133,7 +133,7 @@ def test_anything_else_is_refused(first: bytes, last: bytes) -> None:
 
 
 @given(st.text(min_size=1))
-def test_any_name_arrives(name: str) -> None:
+def test_any_user_name_round_trips(name: str) -> None:
     server = ScramServer("SCRAM-SHA-256", lambda _: VERIFIERS["SCRAM-SHA-256"])
     try:
         server.challenge(ScramClient("SCRAM-SHA-256", name, "").first())
@@ -143,6 +143,6 @@ def test_any_name_arrives(name: str) -> None:
 
 
 @pytest.mark.parametrize("password", ["", None, b"secret", "p\udce4ssword"])
-def test_passwords_that_nobody_can_have(password):
+def test_invalid_passwords_are_rejected(password):
     with pytest.raises(ConfigError, match="password"):
         make_verifiers(password)

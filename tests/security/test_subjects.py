@@ -65,11 +65,11 @@ def test_several_attributes_in_one_part() -> None:
         ("RULE:[[C]N=(.*?),.*/$1/", "Ann"),
     ],
 )
-def test_the_first_rule_that_matches_counts(rules: str, name: str) -> None:
+def test_first_matching_rule_wins(rules: str, name: str) -> None:
     assert PrincipalRules(rules).name_of("CN=Ann,OU=ops,C=DE") == name
 
 
-def test_whom_no_rule_matches_is_nobody() -> None:
+def test_subject_that_matches_no_rule_is_rejected() -> None:
     with pytest.raises(AuthenticationFailed, match="CN=bob"):
         PrincipalRules("RULE:^CN=(ann)$/$1/").name_of("CN=bob")
 
@@ -78,7 +78,7 @@ def test_whom_no_rule_matches_is_nobody() -> None:
     "rules",
     ["CN=(.*)", "RULE:(/x/", "RULE:a/$1/", "RULE:a/b", "DEFAULT DEFAULT", "RULE:a{4294967296}/x/"],
 )
-def test_what_is_no_rule_is_refused(rules: str) -> None:
+def test_invalid_rules_are_rejected(rules: str) -> None:
     with pytest.raises(ConfigError):
         SecurityConfig(principal_rules=rules)
 
@@ -88,13 +88,13 @@ PIECES = ["RULE:", "/", "/L", ",", "DEFAULT", "$1", "$", "\\", "(", ")", ".*", "
 
 @pytest.mark.parser
 @given(st.lists(st.sampled_from([*PIECES, f"{{{2**32}}}"]) | st.text(max_size=3), max_size=9).map("".join))
-def test_any_text_is_rules_or_refused(text: str) -> None:
+def test_any_string_is_parsed_as_rules_or_rejected(text: str) -> None:
     """Also if a rule comes first, so that there is more to refuse."""
     for rules in (text, f"RULE:{text}/$1/"):
         with contextlib.suppress(ConfigError, AuthenticationFailed):
             assert isinstance(PrincipalRules(rules).name_of("CN=Ann,OU=ops,C=DE"), str)
 
 
-def test_kafkas_names() -> None:
+def test_kafkas_setting_names_are_accepted() -> None:
     settings = SecurityConfig(**{"ssl.client.auth": "requested", "ssl.principal.mapping.rules": "DEFAULT"})
     assert (settings.client_certificates, settings.principal_rules) == ("optional", "DEFAULT")

@@ -130,7 +130,7 @@ def test_a_good_history_has_no_anomaly() -> None:
     assert check(good()) == []
 
 
-def test_what_is_allowed() -> None:
+def test_permitted_behaviour_is_not_flagged() -> None:
     """Send skips between producers, an unknown send that is there, one that is not, an open one."""
     history = good()
     history.sends[b"b"].producer = "q"
@@ -152,7 +152,7 @@ def without_the_first_two() -> History:
     return history
 
 
-def test_what_retention_removed_may_be_missing() -> None:
+def test_records_removed_by_retention_may_be_missing() -> None:
     history = without_the_first_two()
     assert check(history) == []
     history.finals["replica 1", "t/0"].insert(0, (1, b"b"))  # it dropped less
@@ -170,13 +170,13 @@ def test_above_the_log_start_nothing_may_be_missing() -> None:
     assert kinds(history) == {Kind.LOST_WRITE, Kind.POLL_SKIP}
 
 
-def test_a_consumer_goes_on_at_a_log_start_and_nowhere_else() -> None:
+def test_consumer_may_skip_only_to_a_log_start_offset() -> None:
     history = without_the_first_two()
     history.starts["t/0"] = [0, 3]
     assert kinds(history) == {Kind.POLL_SKIP}
 
 
-def test_a_gap_of_any_size_is_a_finding() -> None:
+def test_gap_of_any_size_is_flagged() -> None:
     """Listing its offsets took all memory."""
     history = good()
     history.sends[b"e"] = Send("p", "t/0", b"e", Outcome.OK, 1 << 37, 1.0)

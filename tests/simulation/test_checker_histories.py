@@ -46,7 +46,7 @@ def found(history: History, *, writes_interleave: bool = False) -> set[Kind]:
     return {anomaly.kind for anomaly in check(history, writes_interleave=writes_interleave)}
 
 
-def test_the_good_one_is_good() -> None:
+def test_correct_history_has_no_anomaly() -> None:
     assert check(good(), writes_interleave=False) == []
 
 
@@ -304,20 +304,20 @@ GOOD = [
 
 
 @pytest.mark.parametrize("change", GOOD, ids=[change.__name__ for change in GOOD])
-def test_what_is_allowed(change: Callable[[History], None]) -> None:
+def test_permitted_behaviour_is_not_flagged(change: Callable[[History], None]) -> None:
     history = good()
     change(history)
     assert check(history, writes_interleave=False) == []
 
 
-def test_transactions_that_interleave_are_no_write_cycle() -> None:
+def test_interleaved_transactions_are_not_a_write_cycle() -> None:
     history = good()
     written_in_a_circle(history)
     assert found(history, writes_interleave=True) == set()
 
 
 @pytest.mark.slow
-def test_circles_of_any_shape() -> None:
+def test_cycles_of_any_shape_are_found() -> None:
     assert components({"a": {"b"}, "b": {"c"}, "c": {"d"}}) == []
     assert components({"a": {"a"}}) == []
     two = components({"a": {"b"}, "b": {"c", "d"}, "c": {"a"}, "d": {"e"}, "e": {"d"}})

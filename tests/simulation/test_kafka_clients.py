@@ -35,7 +35,7 @@ def test_kafka_and_native_clients_read_each_other(kind: int) -> None:
     assert read["kafka-reader-all"] == read["reader"] == history.sends.keys()
 
 
-def test_a_run_repeats() -> None:
+def test_run_is_deterministic() -> None:
     traces = []
     for _ in range(2):
         workload = calm()
@@ -124,7 +124,7 @@ def test_transactions_copy_everything_once(kind: int, is_classic: bool) -> None:
     assert not [name for name in workload.kafka.counts if "transactions failed" in name]
 
 
-def test_an_answer_to_another_request_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_response_to_a_different_request_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     encode = connection._encode
     monkeypatch.setattr(
         connection, "_encode", lambda correlation, *rest: encode(correlation + (correlation == 3), *rest)

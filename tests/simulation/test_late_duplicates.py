@@ -28,7 +28,7 @@ CASES: dict[str, tuple[Callable[[Any], object], bool]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_what_was_refused_does_not_come_once_more(case: str) -> None:
+def test_rejected_request_is_not_resent(case: str) -> None:
     """Found by seed 70110: a batch that a full disk had refused, as its producer was told, came again when
     there was room. No connection does that."""
     end, may = CASES[case]
@@ -43,7 +43,7 @@ def test_what_was_refused_does_not_come_once_more(case: str) -> None:
         loop.close()
 
 
-def test_each_batch_of_a_request_may_come_once_more_by_its_own_answer() -> None:
+def test_each_batch_is_resent_depending_on_its_own_result() -> None:
     loop = SimLoop(1)
     try:
         answers = [loop.create_future() for _ in range(4)]

@@ -50,7 +50,7 @@ def test_an_acknowledged_record_has_to_stay_at_its_offset() -> None:
         books.find((0, first), (1, second), (2, second))
 
 
-def test_a_record_without_an_answer_has_to_stay_once_it_was_read() -> None:
+def test_unacknowledged_record_must_stay_once_it_was_read() -> None:
     books = Books()
     entry = books.ledger.send("t")
     books.find()
@@ -82,7 +82,7 @@ def test_the_offset_of_a_lost_record_stays_taken_unless_its_partition_is_lost() 
         books.write(0, partition=0)
 
 
-def test_a_topic_that_is_made_again_has_the_new_records_and_none_of_the_old() -> None:
+def test_recreated_topic_has_the_new_records_and_none_of_the_old() -> None:
     books = Books()
     old = books.write(0)
     books.replace_topic()
@@ -96,7 +96,7 @@ def test_a_topic_that_is_made_again_has_the_new_records_and_none_of_the_old() ->
     books.find((0, old))
 
 
-def test_a_transaction_is_whole() -> None:
+def test_transaction_must_be_atomic() -> None:
     books = Books()
     first, _ = books.write(0, transaction=b"a"), books.write(1, transaction=b"a")
     books.ledger.allow_loss("t", 0.0)
@@ -136,7 +136,7 @@ def live(profile: Profile) -> Result:
 
 
 @pytest.mark.slow
-def test_a_life_repeats_and_is_part_of_the_trace() -> None:
+def test_lifecycle_run_is_deterministic_and_part_of_the_trace() -> None:
     profile = only(LifeProfile(brokers=1, steps=1, weights={"total loss": 1.0}, has_archive=True))
     first, second, without = live(profile), live(profile), live(profile.without(frozenset({0})))
     assert (first.trace, first.fault_log) == (second.trace, second.fault_log)
@@ -144,7 +144,7 @@ def test_a_life_repeats_and_is_part_of_the_trace() -> None:
     assert first.trace != without.trace
 
 
-def test_a_life_that_fails_is_told_with_the_steps_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_lifecycle_run_is_reported_with_its_minimal_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftlog.actors.cluster_plan.can_elect", lambda logs: False)
     failed = run_once(only(LifeProfile(brokers=1, steps=2, weights={"power cut of all": 1.0})))
     assert failed.kind == (Verdict.CORRECTNESS, "start refused")

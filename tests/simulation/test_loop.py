@@ -120,7 +120,7 @@ def test_random_bytes_of_the_operating_system_come_from_the_seed() -> None:
     assert os.urandom is real
 
 
-def test_the_garbage_collector_decides_nothing(loop: SimLoop) -> None:
+def test_garbage_collection_does_not_affect_a_run(loop: SimLoop) -> None:
     async def numbers() -> Any:
         yield 1
 
@@ -230,7 +230,7 @@ def test_a_killed_node_can_be_started_again(loop: SimLoop) -> None:
     assert not old.done()
 
 
-def test_a_future_of_the_living_does_not_wake_the_dead(loop: SimLoop) -> None:
+def test_future_of_a_live_node_does_not_wake_a_killed_one(loop: SimLoop) -> None:
     seen: list[str] = []
     future = loop.create_future()
 
@@ -293,7 +293,7 @@ def test_run_until_and_its_timeout(loop: SimLoop) -> None:
     loop.run_until(lambda: len(seen) > 1, timeout=100.0)
 
 
-def test_deadlock_names_who_waits(loop: SimLoop) -> None:
+def test_deadlock_error_lists_the_waiting_tasks(loop: SimLoop) -> None:
     async def stuck() -> None:
         await loop.create_future()
 
@@ -339,7 +339,7 @@ def test_an_error_in_a_task_that_nobody_awaits_ends_the_simulation(loop: SimLoop
         loop.run_for(1.0)
 
 
-def test_errors_in_killed_tasks_are_nobodys_business(loop: SimLoop) -> None:
+def test_errors_in_killed_tasks_are_ignored(loop: SimLoop) -> None:
     async def bad() -> None:
         raise ValueError("bad task")
 
@@ -359,7 +359,7 @@ def test_wall_clocks_jump_and_drift_apart(loop: SimLoop) -> None:
     assert loop.wall_ms("b") == WALL_EPOCH_MS + 100_000
 
 
-def test_the_real_world_is_refused(loop: SimLoop) -> None:
+def test_real_io_and_real_clocks_are_rejected(loop: SimLoop) -> None:
     async def main() -> None:
         with pytest.raises(RuntimeError, match="runtime"):
             await asyncio.to_thread(print)
@@ -391,7 +391,7 @@ def test_the_real_world_is_refused(loop: SimLoop) -> None:
     assert "another thread" in str(failures[0])
 
 
-def test_asyncio_itself_works_on_it(loop: SimLoop) -> None:
+def test_standard_asyncio_works_on_the_simulated_loop(loop: SimLoop) -> None:
     async def main() -> list[str]:
         queue: asyncio.Queue[str] = asyncio.Queue(1)
         lock = asyncio.Lock()
@@ -412,7 +412,7 @@ def test_asyncio_itself_works_on_it(loop: SimLoop) -> None:
     assert loop.run_until_complete(main()) == ["a", "b", "c"]
 
 
-def test_what_a_killed_process_would_still_have_done_fails_in_silence(
+def test_leftover_work_of_a_killed_process_fails_silently(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its coroutines end with the loop, and whatever they wait for in ``finally`` blocks."""

@@ -209,7 +209,7 @@ def test_an_address_is_used_once_and_free_again_after_close(world: World) -> Non
     world.loop.run_until_complete(world.loop.run_as("a", main()))
 
 
-def test_one_way_cut_swallows_one_direction_without_a_word(world: World) -> None:
+def test_one_way_cut_silently_drops_one_direction(world: World) -> None:
     here, there = world.pair()
     world.network.cut("a", "b", both=False)
     here.transport.write(b"into the void")
@@ -236,7 +236,7 @@ def test_a_healed_cut_delivers_late_or_breaks_both_ends() -> None:
     assert outcomes == {True, False}
 
 
-def test_partition_splits_groups_and_spares_their_inside(world: World) -> None:
+def test_partition_separates_groups_but_not_their_members(world: World) -> None:
     world.listen("a")
     world.listen("b")
     world.network.partition(["a", "c"], ["b", "d"])
@@ -330,7 +330,7 @@ def test_a_writer_whose_whole_window_was_lost_still_learns_of_it(world: World) -
     assert isinstance(here.lost[0], ConnectionResetError)
 
 
-def test_a_host_that_never_answers_again_is_given_up_after_a_quarter_of_an_hour(world: World) -> None:
+def test_connection_to_a_dead_host_times_out_after_15_minutes(world: World) -> None:
     here, _ = world.pair()
     start = world.loop.time()
     world.network.power_cut("b")
@@ -349,7 +349,7 @@ def test_closing_with_bytes_unread_is_a_reset(world: World) -> None:
     assert isinstance(here.lost[0], ConnectionResetError)
 
 
-def test_giving_up_while_the_answer_is_under_way_leaves_nothing_open(world: World) -> None:
+def test_cancelling_a_connect_in_flight_leaves_nothing_open(world: World) -> None:
     world.listen("b")
     world.network.set_latency("b", "a", 4.0, 4.0)
     with pytest.raises(ConnectionLost):

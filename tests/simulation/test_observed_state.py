@@ -36,7 +36,7 @@ def test_a_quorum_is_a_majority_of_each_half(
     assert is_quorum(conf, replicas) is enough
 
 
-def test_which_configurations_may_follow_one_another() -> None:
+def test_only_overlapping_configurations_may_follow_one_another() -> None:
     one, other = ConfState((1, 2, 3)), ConfState((1, 2, 4))
     joint = ConfState((1, 2, 4), outgoing=(1, 2, 3))
     assert not overlap(one, other), "1 3 and 2 4 are a quorum each"
@@ -71,7 +71,7 @@ def partition(**policy: Any) -> tuple[Group, list[Entry]]:
         ({"retention_bytes": 691, "retention_ms": 5_000}, True),
     ],
 )
-def test_what_retention_may_drop(policy: dict[str, int], allowed: bool) -> None:
+def test_retention_may_drop_only_what_the_settings_allow(policy: dict[str, int], allowed: bool) -> None:
     group, _ = partition(**policy)
     if allowed:
         group.log_start_moved(5)
@@ -90,7 +90,7 @@ def test_equal_index_and_term_is_the_same_entry() -> None:
     group.record_entry(Entry.create(1, FrameKind.NOOP, 2, entries[3].index, 0, b""), 0.0)
 
 
-def test_what_is_synced_and_what_a_later_sync_has_covered() -> None:
+def test_sync_tracking_accounts_for_later_syncs() -> None:
     member = Member(1, 0)
     disk: Any = SimpleNamespace(commits_done=0, commits_written=1, commits_marked=-1)
     member.unsynced.extend([[1, 5], [2, 9]])
@@ -115,7 +115,7 @@ def test_what_is_synced_and_what_a_later_sync_has_covered() -> None:
 
 
 @pytest.mark.slow
-def test_the_atlas_leaves_one_good_copy_of_every_entry() -> None:
+def test_damage_map_leaves_one_good_copy_of_every_entry() -> None:
     workload = Workload(
         Profile(4, partitions=1, weights={"connection reset": 1.0}, fault_count=2, large_values=0.3)
     )

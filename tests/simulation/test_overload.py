@@ -83,9 +83,7 @@ def test_a_broker_that_comes_back_disturbs_only_the_groups_that_it_led(cluster: 
 
 
 @pytest.mark.parametrize("seconds", [1.1, 1.3, 2.5])
-def test_a_broker_that_stands_still_for_a_while_is_replaced_at_most_once(
-    cluster: SimCluster, seconds: float
-) -> None:
+def test_stalled_broker_is_replaced_as_leader_at_most_once(cluster: SimCluster, seconds: float) -> None:
     cluster.loop.pause(broker_name(0))
     cluster.loop.run_for(seconds)
     cluster.loop.resume(broker_name(0))
@@ -118,7 +116,7 @@ def test_on_a_starved_machine_all_brokers_keep_their_groups(quiet_after_ms: int)
     cluster.close()
 
 
-def test_quiet_groups_leave_nothing_behind_in_the_tick_set(cluster: SimCluster) -> None:
+def test_quiesced_groups_leave_the_tick_set(cluster: SimCluster) -> None:
     cluster.loop.run_for(10.0)
     assert [len(broker.liveness._ticks) for broker in cluster.brokers.values()] == [0, 0, 0]
 
@@ -132,7 +130,7 @@ def test_without_a_fault_no_leader_is_replaced() -> None:
     assert run_once(RUSH).verdict is Verdict.GOOD
 
 
-def test_a_candidate_that_wins_too_late_is_no_leader_that_is_replaced() -> None:
+def test_candidate_that_wins_too_late_does_not_count_as_a_replaced_leader() -> None:
     """Found by seed 225: after a restart of all, another one campaigned in the next term by then."""
     workload = Workload(replace(draw(225), life=None))
     try:

@@ -52,7 +52,7 @@ def test_every_input_is_processed_once() -> None:
 
 
 @pytest.mark.slow
-def test_nobody_can_tell_what_is_open_where_nobody_leads() -> None:
+def test_open_transactions_are_unknown_while_a_coordinator_has_no_leader() -> None:
     """A coordinator that had just lost its term was taken for one without transactions (seed 49)."""
     workload = calm(workers=1, stall=0)
     try:
@@ -67,7 +67,7 @@ def test_nobody_can_tell_what_is_open_where_nobody_leads() -> None:
 
 
 @pytest.mark.slow
-def test_groups_without_transactions_take_everything() -> None:
+def test_groups_without_transactions_consume_everything() -> None:
     workload = calm(offset_committers=2, stall=0)
     try:
         history = workload.run()
@@ -89,7 +89,7 @@ def test_groups_without_transactions_take_everything() -> None:
     ("group", "broken"),
     [(AT_LEAST_ONCE, "never processed .* at least once"), (AT_MOST_ONCE, "twice, at most once")],
 )
-def test_a_group_that_breaks_its_promise_is_found(
+def test_group_that_breaks_its_delivery_guarantee_is_detected(
     group: str, broken: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def lose_or_repeat(self: OffsetCommitter, consumer: Consumer) -> None:
@@ -109,7 +109,7 @@ def test_a_group_that_breaks_its_promise_is_found(
 
 
 @pytest.mark.slow
-def test_epochs_are_used_up() -> None:
+def test_producer_epochs_are_exhausted() -> None:
     before = transaction_coordinator.EPOCH_MAX
     workload = calm(epoch_max=4)
     try:
@@ -122,7 +122,7 @@ def test_epochs_are_used_up() -> None:
 
 
 @pytest.mark.slow
-def test_a_group_that_nobody_is_in_is_forgotten() -> None:
+def test_empty_group_expires() -> None:
     drawn = PipelineProfile(transactions=6, offsets_retention_ms=20_000)
     config = BrokerConfig(offsets_retention_ms=20_000)
     profile = Profile(5, fault_count=0, values=5, partitions=1, pipeline=drawn, config=config)
@@ -148,7 +148,7 @@ def test_producers_of_one_id_fence_each_other() -> None:
 
 
 @pytest.mark.slow
-def test_late_copies_do_no_harm() -> None:
+def test_late_duplicates_do_no_harm() -> None:
     workload = calm(late_duplicates=True)
     try:
         workload.run()
@@ -173,7 +173,7 @@ def test_a_reader_ahead_of_the_last_stable_offset_is_found(monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-def test_what_is_released_while_it_is_held_is_found() -> None:
+def test_partition_reassigned_while_still_owned_is_detected() -> None:
     workload = calm(workers=3)
     watch, pipeline = workload.cluster.invariants, workload.pipeline
     assert pipeline is not None

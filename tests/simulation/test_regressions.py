@@ -16,7 +16,7 @@ from simulator.workloads.workload import Workload
 
 
 @pytest.mark.parametrize("seed", [5, 11])
-def test_failed_disks_end_no_client(seed: int) -> None:
+def test_failed_disks_do_not_terminate_clients(seed: int) -> None:
     """Found by seed 3 of the first swarm. A broker whose sync had failed answered with StorageFailed, which a
     client takes for final: consumers ended, and sends failed that another broker would have taken."""
     profile = Profile(seed, weights={"failed sync": 1.0}, fault_count=3, gap_seconds=(0.5, 1.0), values=120)
@@ -33,7 +33,7 @@ def test_failed_disks_end_no_client(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_single_worker_that_takes_its_time_gets_to_the_end() -> None:
+def test_single_slow_worker_reaches_the_end() -> None:
     """Found by seed 3103871: moments of ten seconds for so many records took longer than it was given."""
     pipeline = PipelineProfile(feeders=3, transactions=16, workers=1, stall=0.4, timeout_ms=(10_000,))
     assert run_once(Profile(3, fault_count=0, values=5, pipeline=pipeline)).verdict is Verdict.GOOD
@@ -46,7 +46,7 @@ def test_a_lost_broker_that_had_replicas_of_a_deleted_topic_is_forgotten() -> No
     assert result.faults["forgotten"]
 
 
-def test_what_is_on_the_disks_is_the_same_in_every_process(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_contents_are_the_same_in_every_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Found by seed 100184. Clients of pipelines had the name of the process that ran the simulation, which
     their groups write down: a longer or shorter one put what follows at another place."""
 
@@ -66,7 +66,7 @@ def test_what_is_on_the_disks_is_the_same_in_every_process(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_no_time_passes_between_the_choice_of_a_quorum_and_the_end_of_the_others(seed: int) -> None:
+def test_no_time_passes_between_choosing_a_quorum_and_killing_the_others(seed: int) -> None:
     """Found by seed 701. One that had been chosen of three was none of the four that there were when the last
     of the others had been killed."""
     workload = Workload(Profile(seed, fault_count=0, values=5))
@@ -89,7 +89,7 @@ def test_no_time_passes_between_the_choice_of_a_quorum_and_the_end_of_the_others
 
 
 @pytest.mark.slow
-def test_a_leader_that_gets_its_place_back_is_calm() -> None:
+def test_restoring_the_preferred_leader_is_not_a_spurious_election() -> None:
     """Found by seed 8000158: a clog that outlived the faults cost a leader its place, and the controller gave
     it back while elections were counted."""
     assert run_once(replace(draw(8_000_158), queue=None)).verdict is Verdict.GOOD
@@ -104,7 +104,7 @@ def test_a_broker_that_the_metadata_forgot_is_replaced() -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_a_broker_that_lost_its_file_system_knows_what_that_may_have_cost(seed: int) -> None:
+def test_broker_that_lost_its_file_system_detects_possible_data_loss(seed: int) -> None:
     """The machine was not restarted, and the note that something was wrong was on that file system."""
     topic = {"segment_bytes": 64 << 10, "flush": "interval", "flush_interval_ms": 5_000}
     faults = {"lost file system": 1.0}

@@ -37,7 +37,7 @@ def test_every_request_is_tried_and_refused(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.slow
-def test_a_list_of_queues_with_nothing_in_it_is_no_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_list_of_queues_is_not_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     """Found by seed 9000123."""
     monkeypatch.setattr(restricted_client, "REQUESTS", {DescribeQueuesRequest.api: DescribeQueuesRequest})
     result = run_once(PROFILE)

@@ -19,7 +19,7 @@ PROFILE = Profile(
 
 
 @pytest.mark.slow
-def test_what_members_fail_to_do_gets_dead_letters() -> None:
+def test_records_that_members_fail_are_dead_lettered() -> None:
     result = run_once(PROFILE)
     assert result.verdict is Verdict.GOOD, result.text
     assert result.counts["tasks done by share consumers"]

@@ -65,7 +65,7 @@ def test_the_worst_verdict_decides(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow_cases("blackout")
 @pytest.mark.parametrize("missing", ["blackout", "truncations"])
-def test_what_never_happens_in_fifty_seeds_is_a_failure(
+def test_fault_that_never_occurs_in_fifty_seeds_is_a_failure(
     missing: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def answer(profile: Profile) -> Result:
@@ -80,7 +80,7 @@ def test_what_never_happens_in_fifty_seeds_is_a_failure(
     assert f"never happened: {missing}" in capsys.readouterr().out
 
 
-def test_a_run_that_does_not_repeat_is_a_failure(
+def test_nondeterministic_run_is_a_failure(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     traces: Iterator[int] = count()
@@ -96,7 +96,7 @@ def test_a_run_that_does_not_repeat_is_a_failure(
 
 
 @pytest.mark.slow
-def test_in_several_processes_a_seed_is_the_same_run() -> None:
+def test_seed_gives_the_same_run_in_every_process() -> None:
     def said(jobs: str) -> list[str]:
         command = [sys.executable, "-m", "simulator", "--seed", "5", "--seeds", "2", "--trace"]
         done = subprocess.run([*command, "--jobs", jobs], capture_output=True, text=True, check=True)
@@ -106,7 +106,7 @@ def test_in_several_processes_a_seed_is_the_same_run() -> None:
     assert said("2") == said("1")
 
 
-def test_shrinking_leaves_only_the_faults_that_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrinking_keeps_only_the_necessary_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     tried = []
 
     def answer(profile: Profile) -> Result:
@@ -130,7 +130,7 @@ def test_a_good_run_shows_its_trace_too(
     assert "is leader in term" in capsys.readouterr().out
 
 
-def test_a_failure_is_told_with_its_last_events(
+def test_failure_is_reported_with_its_last_events(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def answer(profile: Profile) -> Result:
@@ -150,7 +150,7 @@ def test_a_failure_is_told_with_its_last_events(
     assert "the stack" in said
 
 
-def test_another_failure_is_not_taken_for_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_different_failure_is_not_mistaken_for_the_same_one(monkeypatch: pytest.MonkeyPatch) -> None:
     fake(monkeypatch, lambda profile: rich(profile, Verdict.LIVENESS, "NoProgress: none"))
     best = shrink(rich(Profile(0), Verdict.CORRECTNESS, "lost write: a value"))
     assert best.profile.skip == frozenset()
@@ -175,7 +175,7 @@ def test_a_failure_comes_with_its_trace(monkeypatch: pytest.MonkeyPatch) -> None
     assert "Violation" in result.stack
 
 
-def test_a_run_that_goes_round_for_ever_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endless_run_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also one that never comes to its next step, and catches whatever it is told."""
 
     def turn(_workload: Workload) -> None:
@@ -222,7 +222,7 @@ def test_a_planted_bug_is_found_in_a_process_of_its_own(capsys: pytest.CaptureFi
     assert "correctness: durable before acknowledged" in capsys.readouterr().out
 
 
-def test_a_name_that_no_planted_bug_has_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_planted_bug_name_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(PatchFailed, match="no planted bug"):
         runner.run_all(1, "no such bug")
     with pytest.raises(SystemExit):
@@ -291,7 +291,7 @@ def test_the_search_for_a_bug_ends(
     assert "0 of 2 planted bugs were found" in capsys.readouterr().out
 
 
-def test_a_rare_bug_keeps_no_other_waiting(
+def test_rare_bug_does_not_delay_the_others(
     planted: Planted, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     planted.found_by = {"a": {9}, "b": {1}}
@@ -351,7 +351,7 @@ def test_when_the_code_has_changed_another_seed_is_found(
     assert planted.tried["a"] == [4, 5, 0, 1, 2]
 
 
-def test_an_interrupted_search_goes_on_where_it_was(planted: Planted, notes: Path) -> None:
+def test_interrupted_search_resumes_where_it_stopped(planted: Planted, notes: Path) -> None:
     planted.interrupted = 4
     assert simulate.main(["--mutations", "--seeds", "6"]) == 130
     planted.interrupted = -1
@@ -362,7 +362,7 @@ def test_an_interrupted_search_goes_on_where_it_was(planted: Planted, notes: Pat
     assert not notes.exists(), "the next command begins anew"
 
 
-def test_after_a_change_of_the_source_it_begins_anew(planted: Planted, notes: Path) -> None:
+def test_search_restarts_after_a_source_change(planted: Planted, notes: Path) -> None:
     planted.interrupted = 4
     assert simulate.main(["--mutations", "--seeds", "6"]) == 130
     planted.interrupted = -1
@@ -371,13 +371,13 @@ def test_after_a_change_of_the_source_it_begins_anew(planted: Planted, notes: Pa
     assert planted.tried["a"] == [0, 1, 2, 0, 1, 2]
 
 
-def test_kept_seeds_are_those_of_planted_bugs() -> None:
+def test_kept_seeds_belong_to_existing_planted_bugs() -> None:
     """After a bug was renamed, ``python -m simulator --mutations --keep`` writes them down again."""
     assert runner.read_kept().keys() <= {mutation.name for mutation in MUTATIONS}
 
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda each: each.name)
-def test_the_controller_of_a_shaped_run_wants_the_brokers_there_are(mutation: Mutation) -> None:
+def test_controller_of_a_customized_run_targets_the_actual_broker_count(mutation: Mutation) -> None:
     """Else it never rests, and the run without the bug fails too."""
     profile = catalogue.shaped(mutation, draw(2))
     assert profile.policy.brokers == profile.brokers

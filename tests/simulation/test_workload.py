@@ -44,7 +44,7 @@ def run(profile: Profile) -> tuple[History, int]:
 
 @pytest.mark.slow_cases("11", "6")
 @pytest.mark.parametrize("seed", SEEDS)
-def test_promises_hold(seed: int) -> None:
+def test_guarantees_hold(seed: int) -> None:
     result = run_once(draw(seed))
     assert result.verdict is Verdict.GOOD, f"{result.text}\n{result.events}\n{result.stack}"
     enough = result.profile.values // 2

@@ -49,12 +49,12 @@ def test_the_advice_for_a_queue_names_this_queue(topic, group) -> None:
 
 
 @pytest.mark.parametrize("keeps", [True, False])
-def test_health_says_that_retention_spares_tasks_only_if_it_does(keeps) -> None:
+def test_health_mentions_retention_only_if_it_keeps_unfinished_tasks(keeps) -> None:
     (problem,) = _queues([QueueDescription("orders", "ann", 30, 0, 0, 0, 9e5, {}, 9e5, False, [], keeps)])
     assert ("retention does not delete unfinished tasks" in str(problem)) == keeps
 
 
-def test_the_words_of_a_command() -> None:
+def test_command_arguments_are_quoted_for_the_shell() -> None:
     command = shell_command("raftlog x", "=ls", 2, from_=0, by_key=True, cluster=None)
     assert command == "`raftlog x '=ls' 2 --from 0 --by-key`"
 
@@ -70,13 +70,13 @@ def test_the_words_of_a_command() -> None:
         ("file:///shared/a@b", "file:///shared/a@b"),
     ],
 )
-def test_addresses(address, shown) -> None:
+def test_addresses_are_redacted(address, shown) -> None:
     assert redact_address(address) == shown
 
 
 @pytest.mark.parser
 @given(has_scheme=st.booleans(), around=st.text(":/?#@,%[ a", max_size=8))
-def test_no_sign_in_a_password_brings_it_out(has_scheme, around) -> None:
+def test_no_character_in_a_password_defeats_redaction(has_scheme, around) -> None:
     address = f"{has_scheme * 's3://'}ann:{around[:4]}cret{around[4:]}@host/folder"
     assert "cret" not in redact_address(address)
     assert "cret" not in redact_error(f"cannot open '{address}': no", address)
@@ -118,7 +118,7 @@ def test_no_repr_has_a_password() -> None:
     assert pickle.loads(pickle.dumps(config)).login == {"password": "secret"}
 
 
-def test_what_a_catalog_says_has_no_password(caplog) -> None:
+def test_catalog_errors_have_no_password(caplog) -> None:
     from raftlog.data.tables.attempts import Attempts, GaveUp
 
     def ask():

@@ -30,14 +30,14 @@ def measure(latency: Latency, times: int) -> int:
     return timed
 
 
-def test_few_are_all_timed() -> None:
+def test_all_events_are_timed_when_there_are_few() -> None:
     latency = Latency()
     assert measure(latency, 10) == 10
     assert latency.take() == [0.5] * 10
     assert latency.take() == []
 
 
-def test_of_many_a_sample_is_timed_evenly_spread() -> None:
+def test_evenly_spread_sample_is_timed_when_there_are_many() -> None:
     latency = Latency()
     measure(latency, 100_000)
     assert len(latency.take()) <= 2 * SAMPLES_PER_INTERVAL, "whatever happens, memory is bounded"
@@ -49,7 +49,7 @@ def test_of_many_a_sample_is_timed_evenly_spread() -> None:
     assert measure(latency, 10) >= 9, "when it is quiet again, all are timed again"
 
 
-def test_traffic_outlives_the_replicas_that_count() -> None:
+def test_traffic_counts_outlive_their_replicas() -> None:
     counters = Counters(lambda: 0.0)
     counters.traffic("orders").records_in += 3
     counters.traffic("orders").bytes_in += 300
@@ -58,7 +58,7 @@ def test_traffic_outlives_the_replicas_that_count() -> None:
     assert counters.totals() == {"records_in": 4, "bytes_in": 300, "bytes_out": 0, "elections_won": 2}
 
 
-def test_deleted_topics_count_in_the_sums_alone() -> None:
+def test_deleted_topics_count_only_in_the_totals() -> None:
     counters = Counters(lambda: 0.0)
     for number in range(100):
         counters.traffic(f"topic-{number}").records_in += 1
@@ -72,7 +72,7 @@ def test_few_series_stay_as_they_are() -> None:
     assert limit_series(samples, 5) == samples
 
 
-def test_too_many_series_are_added_up_from_the_last_tag_on() -> None:
+def test_excess_series_are_aggregated_starting_with_the_last_tag() -> None:
     samples = [
         Sample(LAG, (1,), (f"g{g}", f"t{t}", str(p))) for g in range(3) for t in range(4) for p in range(5)
     ]

@@ -61,12 +61,12 @@ def check(expression: str) -> set[Metric]:
     return used
 
 
-def test_it_shows_every_metric() -> None:
+def test_dashboard_shows_every_metric() -> None:
     shown = set().union(*map(check, expressions()))
     assert set(METRICS.values()) - shown == set()
 
 
-def test_every_panel_asks_the_chosen_source_about_the_chosen_cluster() -> None:
+def test_every_panel_queries_the_selected_source_and_cluster() -> None:
     for panel in panels():
         assert panel["datasource"] == {"type": "prometheus", "uid": "${datasource}"}, panel["title"]
         for target in panel["targets"]:
@@ -75,7 +75,7 @@ def test_every_panel_asks_the_chosen_source_about_the_chosen_cluster() -> None:
                 assert 'cluster="$cluster"' in selector, name
 
 
-def test_nothing_lies_on_anything_else() -> None:
+def test_panels_do_not_overlap() -> None:
     document = json.loads(DASHBOARD.read_text())
     taken: set[tuple[int, int]] = set()
     for panel in document["panels"]:
@@ -91,7 +91,7 @@ def test_nothing_lies_on_anything_else() -> None:
     assert len({panel["id"] for panel in document["panels"]}) == len(document["panels"])
 
 
-def test_its_variables_are_asked_of_metrics_that_are_there() -> None:
+def test_dashboard_variables_query_existing_metrics() -> None:
     variables = {each["name"]: each for each in json.loads(DASHBOARD.read_text())["templating"]["list"]}
     assert variables.keys() == {"datasource", "cluster", "broker", "topic"}
     for name in ("cluster", "broker", "topic"):
@@ -101,7 +101,7 @@ def test_its_variables_are_asked_of_metrics_that_are_there() -> None:
         assert name in {"cluster", "broker", *metric_of(asked[1]).tags}
 
 
-def test_alerts_name_metrics_that_are_there_and_say_what_to_do() -> None:
+def test_alerts_use_existing_metrics_and_say_what_to_do() -> None:
     (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
     assert len(group["rules"]) >= 10
     assert len({rule["alert"] for rule in group["rules"]}) == len(group["rules"])

@@ -81,13 +81,13 @@ def test_logfmt_can_be_split(logger: logging.Logger) -> None:
     }
 
 
-def test_text_is_for_people(logger: logging.Logger) -> None:
+def test_text_format_is_human_readable(logger: logging.Logger) -> None:
     line = line_in("text", logger, "leader_won", broker=2)
     assert line.endswith(" INFO raftlog.broker: broker 2: all is well\n")
 
 
 @pytest.mark.parametrize("log_format", FORMATS)
-def test_lines_without_an_event_are_lines_too(log_format: str, logger: logging.Logger) -> None:
+def test_lines_without_an_event_are_formatted_too(log_format: str, logger: logging.Logger) -> None:
     line = line_in(log_format, logger, None)
     assert "so" in line
     if log_format == "text":
@@ -112,7 +112,7 @@ def test_a_traceback_is_in_the_line(logger: logging.Logger) -> None:
     assert "ValueError: bang" in found["exception"]
 
 
-def test_nothing_is_made_of_an_event_that_nobody_wants(logger: logging.Logger) -> None:
+def test_disabled_event_is_not_formatted(logger: logging.Logger) -> None:
     class Untouched:
         def __str__(self) -> str:
             raise AssertionError("nobody wants to know")

@@ -30,7 +30,7 @@ def is_harmless(text: str) -> bool:
 
 
 @given(names)
-def test_nothing_is_left_that_a_terminal_obeys(name: str) -> None:
+def test_terminal_control_characters_are_escaped(name: str) -> None:
     assert is_harmless(visible(name))
     assert is_harmless(
         visible(name, lines=True)
@@ -42,13 +42,13 @@ def test_nothing_is_left_that_a_terminal_obeys(name: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["ünïcode", "日本語", "می‌خواهم", "👩‍👩‍👧", "a b", "C:\\x1b", ""])
-def test_text_stays_as_it_is(text: str) -> None:
+def test_ordinary_text_is_unchanged(text: str) -> None:
     assert visible(text) == text
 
 
 @pytest.mark.parametrize("log_format", FORMATS)
 @given(name=names)
-def test_a_name_cannot_pretend_to_be_a_line_of_the_log(log_format: str, name: str) -> None:
+def test_name_cannot_inject_a_log_line(log_format: str, name: str) -> None:
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
     handler.setFormatter(formatter(log_format))

@@ -45,7 +45,7 @@ def remade(*found: str) -> Counter[str]:
     return anomalies([*wrote, event("found", **fields, values=list(found))], {})
 
 
-def test_a_topic_that_is_made_anew_has_its_records_and_no_others() -> None:
+def test_recreated_topic_has_its_own_records_and_no_others() -> None:
     assert not remade("w.1:2:0", "w.1:2:1")
     assert not remade("w.1:2:0", "w.1:2:1", "w.1:2:5")  # not acknowledged
     assert remade("w.1:2:1") == {"lost": 1}
@@ -56,7 +56,7 @@ def test_a_topic_that_is_made_anew_has_its_records_and_no_others() -> None:
 # -- a total loss --------------------------------------------------------------------------------------------
 
 
-def test_a_total_loss_costs_what_was_not_saved_and_no_more() -> None:
+def test_total_loss_may_lose_only_unarchived_records() -> None:
     saved, late = written(0, "w.1:0"), written(1, "w.1:1")
     loss = event("lost", saved=saved["t"] + 0.5)
     assert not anomalies([saved, late], {"t": read("w.1:0")}, [loss])
@@ -94,13 +94,13 @@ def test_each_order_has_one_invoice() -> None:
     assert anomalies([], {"orders": orders, "invoices": read("w.1:1", "w.1:0", "w.1:0")})["doubled"]
 
 
-def test_a_task_of_a_share_group_comes_to_somebody() -> None:
+def test_every_task_of_a_share_group_is_delivered() -> None:
     put, last = written(0, "w.1:0", "shared"), {"shared": read("w.1:0")}
     assert not anomalies([put, event("done", topic="shared", values=["w.1:0"])], last)
     assert anomalies([put], last) == {"undone": 1}
 
 
-def test_who_keeps_records_outside_has_all() -> None:
+def test_external_store_has_all_records() -> None:
     kept = event("kept", topic="orders", records=[(0, 0, "w.1:0")])
     last = {"orders": read("w.1:0", "w.1:1")}
     assert anomalies([kept], last) == {"missed outside": 1}
@@ -142,7 +142,7 @@ def test_a_group_that_has_caught_up_has_processed_everything() -> None:
     assert anomalies(members, {"t": read("w.1:0", "w.1:1")}, world) == {"not processed": 1}
 
 
-def test_a_position_that_goes_back_counts_for_its_topic_alone() -> None:
+def test_offset_regression_is_reported_only_for_its_own_topic() -> None:
     seen = [event("positions", group="g", since=0, at={"t/0": offset}) for offset in (5, 3)]
     assert anomalies(seen, {"t": read(), "quick": read()}) == {"went back": 1}
 

@@ -19,7 +19,7 @@ def test_the_page_is_up_to_date() -> None:
     assert all(each.does in page for each in TRIED)
 
 
-def test_changes_exist() -> None:
+def test_page_refers_only_to_existing_changes() -> None:
     assert {each.change for each in TRIED} <= CHANGES.keys() | {""}
 
 
@@ -42,7 +42,7 @@ def test_outcomes_add_up() -> None:
     assert outcome(tried, [other]) == NOT_RUN
 
 
-def test_what_a_world_has_found_comes_to_the_page(tmp_path: Path) -> None:
+def test_results_of_a_world_appear_on_the_page(tmp_path: Path) -> None:
     tried = next(each for each in TRIED if each.change == "lost volumes")
     found = Findings(acknowledged=9)
     found.add("lost", ["w.1:0", "w.1:1"])

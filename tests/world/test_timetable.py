@@ -12,7 +12,7 @@ SEEDS = range(1, 200)
 COUNTED = ("smaller", "larger", "total loss")
 
 
-def test_a_seed_is_one_timetable() -> None:
+def test_seed_determines_the_timetable() -> None:
     assert draw(7, 15) == draw(7, 15)
     assert len({str(draw(seed, 15)) for seed in SEEDS}) == len(SEEDS)
 
@@ -50,12 +50,12 @@ def test_a_quarter_of_an_hour_has_most_changes() -> None:
         assert 0 < sum(CHANGES.get(epoch.change, 0) for epoch in timetable.epochs) <= 15 * 60 - END_S
 
 
-def test_only_some_changes() -> None:
+def test_timetable_can_be_restricted_to_some_changes() -> None:
     for seed in SEEDS:
         timetable = draw(seed, 15, frozenset({"power cut"}))
         assert {epoch.change for epoch in timetable.epochs} == {"", "power cut"}
 
 
-def test_all_that_can_be_drawn_can_be_done() -> None:
+def test_every_scheduled_event_has_an_implementation() -> None:
     assert changes.DO.keys() == CHANGES.keys() | {""}
     assert faults.DO.keys() == FAULTS.keys()

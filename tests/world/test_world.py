@@ -41,7 +41,7 @@ def processes_of(folder: Path) -> list[int]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-def test_nothing_runs_on_when_it_is_ended(how: signal.Signals, tmp_path: Path) -> None:
+def test_no_process_survives_termination(how: signal.Signals, tmp_path: Path) -> None:
     folder = tmp_path / "world"
     with subprocess.Popen([*SMALL, "--keep", str(folder)], cwd=ROOT, stdout=subprocess.DEVNULL) as world:
         assert until(lambda: len(processes_of(folder)) > 10)
@@ -50,7 +50,7 @@ def test_nothing_runs_on_when_it_is_ended(how: signal.Signals, tmp_path: Path) -
     assert until(lambda: not processes_of(folder), within=60), processes_of(folder)
 
 
-def test_the_timetable_alone(capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_can_print_only_the_timetable(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seed", "7", "--timetable"]) == 0
     first = capsys.readouterr().out
     assert first.startswith("seed 7, 15 minutes: ")

@@ -49,7 +49,7 @@ def catalog(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Catalog]
     yield from request.param(tmp_path)
 
 
-def test_a_pipeline(log: raftlog.Log, catalog: Catalog) -> None:
+def test_pipeline_writes_through_the_catalog(log: raftlog.Log, catalog: Catalog) -> None:
     name = catalog.name
     log.create_topic(name, partitions=24)  # so many that their offsets are in the manifest list
 

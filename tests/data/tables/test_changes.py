@@ -27,7 +27,7 @@ def plain(changes: Changes) -> tuple[dict[int, str], list[int]]:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_last_row_of_a_key_counts(seed: int) -> None:
+def test_last_row_of_a_key_wins(seed: int) -> None:
     random = Random(seed)
     rows = [
         {"id": random.randrange(12), "name": str(n), "_tombstone": random.random() < 0.4} for n in range(40)
@@ -60,13 +60,13 @@ def test_a_tombstone_has_the_key_of_its_record(key: Any) -> None:
         ),
     ],
 )
-def test_what_is_no_change(rows: Any, error: Any, text: str) -> None:
+def test_invalid_change_rows_are_rejected(rows: Any, error: Any, text: str) -> None:
     with pytest.raises(error, match=text):
         changes_of(rows)
 
 
 @pytest.mark.parametrize("wrap", [lambda event: event, lambda event: {"payload": event}])
-def test_events_of_debezium(wrap: Any) -> None:
+def test_debezium_events_become_changes(wrap: Any) -> None:
     def of(*events: Any) -> Any:
         return plain(changes_of([wrap(each) if each else {} for each in events], "debezium"))
 
@@ -83,6 +83,6 @@ def test_events_of_debezium(wrap: Any) -> None:
 @pytest.mark.parametrize(
     "wrong", [(None, "gone", "rows"), (None, None, "debezium"), ([], None, "rows"), ("id", None, "cdc")]
 )
-def test_arguments(wrong: Any) -> None:
+def test_invalid_arguments_are_rejected(wrong: Any) -> None:
     with pytest.raises(ConfigError):
         parse_key_options(*wrong)

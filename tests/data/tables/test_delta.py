@@ -96,7 +96,7 @@ def test_rows_and_offsets_are_one_commit(uri: str) -> None:
 
 
 @pytest.mark.parametrize("start", [0, 20, 40])
-def test_rows_have_to_begin_where_the_table_is(uri: str, start: int) -> None:
+def test_rows_must_start_at_the_tables_offsets(uri: str, start: int) -> None:
     write(uri, 0, 30)
     with pytest.raises(StaleOffsets, match="at offset 30 of orders"):
         write(uri, start, 50)
@@ -111,7 +111,7 @@ def test_faults_of_the_store(uri: str, hooks: list[Any], fault: Any) -> None:
     assert numbers(uri) == [*range(20)]
 
 
-def test_a_store_that_never_answers(uri: str, hooks: list[Any]) -> None:
+def test_store_that_never_responds_leaves_the_commit_in_doubt(uri: str, hooks: list[Any]) -> None:
     hooks += [lose_request] * 1000
     with pytest.raises(CommitInDoubt, match="reset"):
         write(uri, 0, 10)
@@ -120,7 +120,7 @@ def test_a_store_that_never_answers(uri: str, hooks: list[Any]) -> None:
     assert numbers(uri) == [*range(10)]
 
 
-def test_who_is_overtaken_compares_again(uri: str, hooks: list[Any]) -> None:
+def test_writer_that_loses_a_commit_race_rechecks_the_offsets(uri: str, hooks: list[Any]) -> None:
     def overtaken_by(group: str) -> Any:
         def overtake(commit: Commit) -> None:
             write(uri, 0, 15, group)
@@ -138,7 +138,7 @@ def test_who_is_overtaken_compares_again(uri: str, hooks: list[Any]) -> None:
 
 
 @pytest.mark.slow
-def test_others_commit_all_the_time(uri: str, hooks: list[Any]) -> None:
+def test_constant_commit_conflicts_raise_busy(uri: str, hooks: list[Any]) -> None:
     rounds = 0
 
     def overtake(commit: Commit) -> None:
@@ -154,7 +154,7 @@ def test_others_commit_all_the_time(uri: str, hooks: list[Any]) -> None:
         write(uri, 0, 10)
 
 
-def test_a_table_that_was_made_anew(uri: str) -> None:
+def test_commit_to_a_recreated_table_is_aborted(uri: str) -> None:
     files = written(uri, range(10))
     DeltaTable.create(uri, pa.schema([("number", pa.int64())]), mode="overwrite")
     with pytest.raises(TransactionAborted, match="was recreated"):
@@ -203,7 +203,7 @@ def test_a_table_gains_columns(uri: str) -> None:
         ("huge", pa.decimal256(50, 2)),
     ],
 )
-def test_a_column_that_it_cannot_have_is_refused_at_once(uri: str, column: Any) -> None:
+def test_unsupported_column_is_rejected_immediately(uri: str, column: Any) -> None:
     clock = Clock()
     table = DeltaLog(uri, None, Attempts(lambda: clock.now, clock.wait))
     table.add_columns(pa.schema([("rough", pa.float32())]))
@@ -226,7 +226,9 @@ def test_changes_and_offsets_are_one_commit(uri: str, monkeypatch: pytest.Monkey
     assert (position(uri), DeltaTable(uri).version()) == (9, 3), "also if nothing changes"
 
 
-def test_a_merge_that_is_overtaken_compares_again(uri: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_merge_that_loses_a_commit_race_rechecks_the_offsets(
+    uri: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     real = TableMerger.execute
 
     def overtaken(merger: TableMerger) -> Any:
@@ -240,12 +242,12 @@ def test_a_merge_that_is_overtaken_compares_again(uri: str, monkeypatch: pytest.
     assert (numbers(uri), position(uri)) == ([0, 1, 2], 3)
 
 
-def test_there_is_no_table(tmp_path: Path) -> None:
+def test_missing_table_is_a_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"there is no Delta table .*DeltaTable\.create"):
         DeltaLog(str(tmp_path / "nothing")).load()
 
 
-def test_rules_that_a_writer_has_to_apply(uri: str, tmp_path: Path) -> None:
+def test_tables_with_constraints_or_generated_columns_are_rejected(uri: str, tmp_path: Path) -> None:
     files = written(uri, range(10))
     DeltaTable(uri).alter.add_constraint({"few": "number < 5"})
     with pytest.raises(ConfigError, match=r"has rules that .*: delta\.constraints\.few"):
@@ -270,7 +272,7 @@ def die_after(commit: Commit) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_each_row_is_there_once(uri: str, hooks: list[Any], seed: int) -> None:
+def test_each_row_is_written_once(uri: str, hooks: list[Any], seed: int) -> None:
     """A pipeline that is started again when it dies, another one, checkpoints, and an unreliable store."""
     random = Random(seed)
 

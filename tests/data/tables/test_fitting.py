@@ -41,7 +41,7 @@ TABLE = pa.schema(
         ("home", pa.array([{"city": "Bonn", "zip": None}, {"city": None, "zip": None}])),
     ],
 )
-def test_what_fits_without_loss(column: str, values: pa.Array) -> None:
+def test_lossless_casts_are_accepted(column: str, values: pa.Array) -> None:
     fitted = fit(pa.table({column: values}), TABLE)
     assert fitted[column].to_pylist() == values.cast(TABLE.field(column).type).to_pylist()
     assert fitted[column].cast(TABLE.field(column).type)
@@ -59,7 +59,7 @@ def test_what_fits_without_loss(column: str, values: pa.Array) -> None:
         ("name", [b"\xff"]),
     ],
 )
-def test_what_would_lose_something_is_refused(column: str, values: Any) -> None:
+def test_lossy_casts_are_rejected(column: str, values: Any) -> None:
     if column == "name":  # bytes are no text, also if they might be
         values = pa.array(values, pa.binary())
     with pytest.raises(InvalidRecord, match=f"column '{column}' has type"):
@@ -77,7 +77,7 @@ def test_what_would_lose_something_is_refused(column: str, values: Any) -> None:
         (pa.array([{"at": [5]}]), pa.struct([("at", pa.list_(pa.timestamp("us")))])),
     ],
 )
-def test_no_value_becomes_another_one(values: pa.Array, kind: Any) -> None:
+def test_casting_never_changes_a_value(values: pa.Array, kind: Any) -> None:
     with pytest.raises(InvalidRecord, match="would change"):
         fit(pa.table({"it": values}), pa.schema([("it", kind)]))
 
@@ -104,7 +104,7 @@ def test_columns_that_the_table_lacks(column: str, kind: Any, added: Any) -> Non
     assert lacking(schema.empty_table(), TABLE) == [pa.field(column, added)]
 
 
-def test_integers_get_longer_only_if_values_need_it() -> None:
+def test_integer_columns_widen_only_if_values_need_it() -> None:
     assert lacking(pa.table({"id": [1]}), TABLE, widens=True) == []
     assert lacking(pa.table({"id": [2**40]}), TABLE, widens=True) == [pa.field("id", pa.int64())]
     assert lacking(pa.table({"id": [2**40]}), TABLE) == []
@@ -130,7 +130,7 @@ def test_columns_of_files_keep_their_types() -> None:
     assert extended(files, rows) == pa.schema({"n": pa.int64(), "home": home})
 
 
-def test_null_among_integers_that_were_numpys() -> None:
+def test_nulls_among_integers_from_numpy_are_restored() -> None:
     assert fit(pa.table({"id": [1.0, float("nan")]}), TABLE)["id"].to_pylist() == [1, None]
 
 

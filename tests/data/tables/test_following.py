@@ -82,7 +82,7 @@ def test_a_program_dies_between_two_tables(pipeline: Pipeline, materialize: bool
 
 
 @pytest.mark.parametrize("materialize", [False, True])
-def test_one_read_dies_between_two_tables(pipeline: Pipeline, materialize: bool) -> None:
+def test_one_shot_read_catches_up_a_table_that_was_left_behind(pipeline: Pipeline, materialize: bool) -> None:
     for start in (0, 20):
         pipeline.fill(range(start, start + 10))
         pipeline.run_once("a", materialize=materialize)
@@ -95,7 +95,7 @@ def test_one_read_dies_between_two_tables(pipeline: Pipeline, materialize: bool)
         assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(start + 20)]
 
 
-def test_one_read_into_a_table_for_each_day(pipeline: Pipeline) -> None:
+def test_one_shot_reads_write_to_a_table_per_day(pipeline: Pipeline) -> None:
     pipeline.fill(range(10))
     pipeline.run_once("all", "monday")
     pipeline.fill(range(10, 20))
@@ -106,7 +106,7 @@ def test_one_read_into_a_table_for_each_day(pipeline: Pipeline) -> None:
     assert found == [[*range(30)], [*range(10)], [*range(10, 30)]]
 
 
-def test_one_of_two_tables_goes_back(pipeline: Pipeline) -> None:
+def test_one_of_two_tables_is_rolled_back(pipeline: Pipeline) -> None:
     pipeline.fill(range(20))
     pipeline.run("a", "b", max_rows=12)
     pipeline.roll_back("b")
@@ -120,7 +120,9 @@ def test_one_of_two_tables_goes_back(pipeline: Pipeline) -> None:
     assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(30)], "made anew"
 
 
-def test_a_table_made_anew_begins_where_it_did(pipeline: Pipeline, caplog: pytest.LogCaptureFixture) -> None:
+def test_recreated_table_starts_at_its_original_offset(
+    pipeline: Pipeline, caplog: pytest.LogCaptureFixture
+) -> None:
     pipeline.fill(range(10), partitions=1)
     pipeline.run("a", start=4)
     shutil.rmtree(pipeline.folder / "a")
@@ -145,7 +147,7 @@ def test_an_idle_stream_finds_a_rollback(pipeline: Pipeline, monkeypatch: pytest
     assert pipeline.numbers("a") == [*range(10)]
 
 
-def test_a_single_table_is_followed_at_once(pipeline: Pipeline) -> None:
+def test_group_offset_follows_a_single_table_immediately(pipeline: Pipeline) -> None:
     pipeline.fill(range(5), partitions=1)
     pipeline.run("a")
     pipeline.fill(range(5, 10), partitions=1)

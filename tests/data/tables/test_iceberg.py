@@ -70,7 +70,7 @@ def test_rows_and_offsets_are_one_snapshot(catalog: HookedCatalog) -> None:
 
 
 @pytest.mark.parametrize("start", [0, 20, 40])
-def test_rows_have_to_begin_where_the_table_is(catalog: HookedCatalog, start: int) -> None:
+def test_rows_must_start_at_the_tables_offsets(catalog: HookedCatalog, start: int) -> None:
     write(catalog, 0, 30)
     with pytest.raises(StaleOffsets, match=r"table shop\.orders is at offset 30 of orders\[0\]") as raised:
         write(catalog, start, 50)
@@ -78,7 +78,7 @@ def test_rows_have_to_begin_where_the_table_is(catalog: HookedCatalog, start: in
     assert numbers(catalog) == [*range(30)]
 
 
-def test_no_rows_bring_it_forward_too(catalog: HookedCatalog) -> None:
+def test_commit_without_rows_advances_the_offsets(catalog: HookedCatalog) -> None:
     write(catalog, 0, 5)
     table = table_in(catalog)
     table.append(written(table, range(0)), step(5, 100))
@@ -97,7 +97,7 @@ def test_faults_of_the_catalog(catalog: HookedCatalog, fault: Any) -> None:
     assert numbers(catalog) == [*range(30)], "also the files of manifests are there"
 
 
-def test_a_wrong_answer_is_not_a_refusal(catalog: HookedCatalog) -> None:
+def test_garbled_catalog_response_is_not_treated_as_a_rejection(catalog: HookedCatalog) -> None:
     def garble(commit: Commit) -> Any:
         commit()
         raise ValueError("this is no JSON")
@@ -157,7 +157,7 @@ def test_pipelines_of_other_names_both_commit(catalog: HookedCatalog) -> None:
     assert (position(catalog), position(catalog, "other")) == (10, 15)
 
 
-def test_a_catalog_that_never_answers(catalog: HookedCatalog) -> None:
+def test_catalog_that_never_responds_leaves_the_commit_in_doubt(catalog: HookedCatalog) -> None:
     table = table_in(catalog)
     rows = written(table, range(10))
     catalog.hooks = [lose_request] * 1000
@@ -169,7 +169,7 @@ def test_a_catalog_that_never_answers(catalog: HookedCatalog) -> None:
     assert numbers(catalog) == [*range(10)]
 
 
-def test_others_commit_all_the_time(catalog: HookedCatalog) -> None:
+def test_constant_commit_conflicts_raise_busy(catalog: HookedCatalog) -> None:
     def conflict(commit: Commit) -> Any:
         raise CommitFailedException("somebody was first")
 
@@ -178,7 +178,7 @@ def test_others_commit_all_the_time(catalog: HookedCatalog) -> None:
         write(catalog, 0, 10)
 
 
-def test_what_is_refused_is_not_tried_again(catalog: HookedCatalog) -> None:
+def test_rejected_commit_is_not_retried(catalog: HookedCatalog) -> None:
     def forbid(commit: Commit) -> Any:
         raise ForbiddenError("you may not")
 
@@ -188,7 +188,7 @@ def test_what_is_refused_is_not_tried_again(catalog: HookedCatalog) -> None:
     assert len(catalog.hooks) == 1
 
 
-def test_a_topic_that_was_made_anew_begins_anew(catalog: HookedCatalog) -> None:
+def test_recreated_topic_is_read_from_its_start(catalog: HookedCatalog) -> None:
     write(catalog, 0, 10)
     write(catalog, 0, 5, topic_id="0b" * 16)
     assert position(catalog, topic_id="0b" * 16) == 5
@@ -199,7 +199,7 @@ def test_a_topic_that_was_made_anew_begins_anew(catalog: HookedCatalog) -> None:
 # -- what others do to the table -----------------------------------------------------------------------------
 
 
-def test_positions_outlive_compaction_and_expired_snapshots(catalog: HookedCatalog) -> None:
+def test_offsets_survive_compaction_and_snapshot_expiry(catalog: HookedCatalog) -> None:
     for start in range(0, 30, 10):
         write(catalog, start, start + 10)
     table = catalog.load_table(NAME)
@@ -213,7 +213,7 @@ def test_positions_outlive_compaction_and_expired_snapshots(catalog: HookedCatal
     assert numbers(catalog) == [*range(40)]
 
 
-def test_a_lost_answer_whose_snapshot_has_expired(catalog: HookedCatalog) -> None:
+def test_lost_response_causes_no_duplicates_after_its_snapshot_expired(catalog: HookedCatalog) -> None:
     def lose(commit: Commit) -> Any:
         commit()
         write(catalog, 0, 1, group="other")
@@ -242,7 +242,7 @@ def test_a_table_that_is_rolled_back_gets_its_rows_again(catalog: HookedCatalog)
     assert numbers(catalog) == [*range(30)]
 
 
-def test_a_table_that_is_rolled_back_to_before_a_pipeline(catalog: HookedCatalog) -> None:
+def test_rollback_to_before_the_pipelines_first_commit_is_an_error(catalog: HookedCatalog) -> None:
     write(catalog, 0, 10, group="other")
     table = catalog.load_table(NAME)
     write(catalog, 0, 20)
@@ -253,7 +253,7 @@ def test_a_table_that_is_rolled_back_to_before_a_pipeline(catalog: HookedCatalog
     assert position(catalog, "lake-2") == 20
 
 
-def test_a_table_that_was_made_anew_takes_no_files_of_the_former(catalog: HookedCatalog) -> None:
+def test_recreated_table_gets_no_files_written_for_the_old_one(catalog: HookedCatalog) -> None:
     table = table_in(catalog)
     rows = written(table, range(10))
     catalog.drop_table(NAME)
@@ -262,7 +262,7 @@ def test_a_table_that_was_made_anew_takes_no_files_of_the_former(catalog: Hooked
         table.append(rows, step(0, 10))
 
 
-def test_a_column_that_was_made_anew_takes_no_values_of_the_former(catalog: HookedCatalog) -> None:
+def test_recreated_column_gets_no_values_written_for_the_old_one(catalog: HookedCatalog) -> None:
     table = table_in(catalog)
     table.add_columns(pa.schema([("city", pa.string())]))
     rows = written(table, range(10), city="Bonn")
@@ -296,7 +296,7 @@ def test_a_table_gains_columns(catalog: HookedCatalog) -> None:
         table.add_columns(pa.schema([("took", pa.duration("s"))]))
 
 
-def test_errors_of_who_names_no_table(catalog: HookedCatalog) -> None:
+def test_missing_or_invalid_table_is_a_config_error(catalog: HookedCatalog) -> None:
     with pytest.raises(ConfigError, match=r"there is no table shop\.bills: .*catalog\.create_table"):
         IcebergTable("shop.bills", catalog).load()
 
@@ -317,7 +317,7 @@ def die_after(commit: Commit) -> Any:
     raise Killed
 
 
-def test_rivals_at_the_same_time(tmp_path: Path) -> None:
+def test_concurrent_programs_write_each_row_once_per_group(tmp_path: Path) -> None:
     """Two programs for a group, and two for another one, as they come."""
     make_catalog(tmp_path)
 
@@ -333,7 +333,7 @@ def test_rivals_at_the_same_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_each_row_is_there_once(tmp_path: Path, seed: int) -> None:
+def test_each_row_is_written_once(tmp_path: Path, seed: int) -> None:
     """A pipeline that is started again when it dies, another one, maintenance, and an unreliable catalog."""
     random = Random(seed)
     catalog = make_catalog(tmp_path)

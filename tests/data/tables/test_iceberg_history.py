@@ -72,7 +72,9 @@ def forget_metadata(catalog: HookedCatalog) -> None:
 
 
 @pytest.mark.parametrize("partitions", [1, 500])
-def test_rolled_back_compacted_and_expired(catalog: HookedCatalog, partitions: int) -> None:
+def test_offsets_are_correct_after_rollback_compaction_and_expiry(
+    catalog: HookedCatalog, partitions: int
+) -> None:
     snapshots = write_batches(catalog, partitions)
     roll_back(catalog, snapshots[0])
     assert position(catalog) == 10
@@ -94,7 +96,9 @@ def test_a_catalog_that_sends_only_the_newest_snapshot(catalog: HookedCatalog, m
     assert position(catalog) == 10
 
 
-def test_a_history_that_proves_nothing(catalog: HookedCatalog, caplog: pytest.LogCaptureFixture) -> None:
+def test_inconclusive_history_causes_a_warning_or_an_error(
+    catalog: HookedCatalog, caplog: pytest.LogCaptureFixture
+) -> None:
     newest = write_batches(catalog, 1)[-1]
     compact_and_expire(catalog)
     assert (position(catalog), caplog.text) == (30, "")
@@ -151,13 +155,13 @@ def test_rows_that_a_delete_file_names_do_not_come_back(catalog: HookedCatalog, 
     assert read_data_file(table, task, table.schema())["number"].to_pylist() == [0, 2, 4]
 
 
-def test_a_table_may_keep_its_metadata(catalog: HookedCatalog) -> None:
+def test_tables_own_metadata_retention_setting_is_respected(catalog: HookedCatalog) -> None:
     set_properties(catalog, {"write.metadata.delete-after-commit.enabled": "false"})
     write(catalog, 0, 1)
     assert catalog.load_table(NAME).properties["write.metadata.delete-after-commit.enabled"] == "false"
 
 
-def test_a_table_of_an_earlier_release_goes_on(catalog: HookedCatalog) -> None:
+def test_table_of_an_earlier_release_is_resumed(catalog: HookedCatalog) -> None:
     """That had all offsets in each summary, and no count of rows in the property."""
     table = catalog.load_table(NAME)
     for end in (10, 20):
@@ -227,7 +231,7 @@ def test_rows_are_replaced_as_the_table_is_at_the_commit(catalog: HookedCatalog)
 @pytest.mark.parametrize(
     ("by", "error"), [("day(nothing)", "names 'nothing'"), ("day(number)", "cannot create table")]
 )
-def test_a_table_that_cannot_be_made(catalog: HookedCatalog, by: str, error: str) -> None:
+def test_failed_table_creation_is_a_config_error(catalog: HookedCatalog, by: str, error: str) -> None:
     table = IcebergTable("shop.new", catalog, patient(), creation=Creation(None, (by,)))
     with pytest.raises(ConfigError, match=error):
         table.add_columns(pa.schema({"number": pa.int64()}))

@@ -91,7 +91,7 @@ def test_changes_of_debezium(log: raftlog.Log, tmp_path: Path, kind: str) -> Non
 
 
 @pytest.mark.parametrize("kind", ["iceberg", "delta", "parquet"])
-def test_a_fraction_follows_whole_numbers(log: raftlog.Log, tmp_path: Path, kind: str) -> None:
+def test_integer_field_accepts_fractions_later(log: raftlog.Log, tmp_path: Path, kind: str) -> None:
     """Also behind a transformation, where the table's types are not those of the rows."""
     lake, topic = Lake(kind, tmp_path), f"fraction-{kind}"
     creation = {} if kind == "parquet" else {"create": True}
@@ -137,7 +137,7 @@ def test_materialized_rows_get_the_same_columns(log: raftlog.Log, tmp_path: Path
     assert lakes[2].table().column_names == ["value_value"], "other Datasets know nothing of that read"
 
 
-def test_the_last_block_counts_and_new_columns_are_no_crash(tmp_path: Path) -> None:
+def test_last_block_wins_and_new_columns_are_added(tmp_path: Path) -> None:
     lake, logged = Lake("iceberg", tmp_path), []
     handler = logging.Handler(logging.ERROR)
     handler.emit = logged.append  # type: ignore[assignment,method-assign]
@@ -217,7 +217,7 @@ def test_an_object_store(log: raftlog.Log, tmp_path: Path, endpoint: str) -> Non
     ]
 
 
-def test_the_programs_of_the_page(log: raftlog.Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_programs_run(log: raftlog.Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connect, "connect", lambda *_: log)
     page = (Path(__file__).parents[3] / "docs" / "TABLES.md").read_text()
     send(log, "purchases", *((n, {"amount": n}) for n in range(5)))

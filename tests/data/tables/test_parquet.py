@@ -72,7 +72,7 @@ async def lose_request(create: Create) -> None:
     raise ArchiveUnavailable("reset", indeterminate=True)
 
 
-def test_files_count_when_a_manifest_has_them(path: str) -> None:
+def test_files_are_visible_only_when_a_manifest_lists_them(path: str) -> None:
     assert (parquet_files(path), position(path)) == ([], None)
     write(path, 0, 10)
     ParquetFolder(path).write("lake", b"left by somebody who died")
@@ -87,7 +87,7 @@ def test_files_count_when_a_manifest_has_them(path: str) -> None:
 
 
 @pytest.mark.parametrize("start", [0, 20, 40])
-def test_rows_have_to_begin_where_the_folder_is(path: str, start: int) -> None:
+def test_rows_must_start_at_the_folders_offsets(path: str, start: int) -> None:
     write(path, 0, 30)
     with pytest.raises(StaleOffsets, match="at offset 30 of orders"):
         write(path, start, 50)
@@ -143,13 +143,13 @@ def test_readers_need_few_manifests(path: str, monkeypatch: pytest.MonkeyPatch) 
     assert numbers(path) == [*range(10)]
 
 
-def test_what_is_no_folder() -> None:
+def test_unsupported_folder_url_is_rejected() -> None:
     with pytest.raises(ConfigError, match="folder='ftp://x/y' is not a supported archive URL"):
         ParquetFolder("ftp://x/y")
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_each_row_is_there_once(path: str, hooks: list[Any], seed: int) -> None:
+def test_each_row_is_written_once(path: str, hooks: list[Any], seed: int) -> None:
     random, died = Random(seed), ArchiveRefused("which nothing in the program gets over")
 
     async def die_before(create: Create) -> None:

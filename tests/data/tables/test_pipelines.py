@@ -47,7 +47,7 @@ def test_events_with_and_without_payload(feed: Feed) -> None:
 
 
 @kinds("iceberg")
-def test_ids_of_another_table_do_not_count(feed: Feed) -> None:
+def test_field_ids_from_another_table_are_ignored(feed: Feed) -> None:
     fields = [pa.field(name, pa.int64(), metadata={"PARQUET:field_id": n}) for name, n in ("b1", "a2")]
     rows = LocalDataset.of(pa.table({"b": [20], "a": [10]}, pa.schema(fields)))
     feed.lake.write(rows, create=pa.schema({"a": pa.int64(), "b": pa.int64()}))
@@ -93,7 +93,7 @@ def test_rows_of_nulls_wait_for_their_table(feed: Feed) -> None:
 @kinds("parquet")
 @pytest.mark.parametrize("value", ['{"id": %s}', '{"s": {"id": %s}}', '{"ids": [%s]}'])
 @pytest.mark.parametrize("exists", [False, True])
-def test_integers_lose_no_digits_in_numpy(feed: Feed, value: str, exists: bool) -> None:
+def test_integers_lose_no_digits_when_passed_through_numpy(feed: Feed, value: str, exists: bool) -> None:
     if exists:
         feed.send(value % 1)
         feed.run()
@@ -120,7 +120,7 @@ def letters(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
 
 @kinds("parquet")
-def test_what_a_table_reads_again_may_be_a_dead_letter_now(feed: Feed, letters: list[bytes]) -> None:
+def test_reread_record_may_become_a_dead_letter(feed: Feed, letters: list[bytes]) -> None:
     feed.send('{"id": 1, "n": "many"}', '{"id": 2}')
     feed.run({"schema": pa.schema({"id": pa.int64()}), "on_error": "dead-letters"})
     shutil.rmtree(feed.lake.name)
@@ -131,7 +131,7 @@ def test_what_a_table_reads_again_may_be_a_dead_letter_now(feed: Feed, letters: 
 
 
 @kinds("delta")
-def test_a_new_column_repeats_no_dead_letter(feed: Feed, letters: list[bytes]) -> None:
+def test_new_column_causes_no_duplicate_dead_letters(feed: Feed, letters: list[bytes]) -> None:
     feed.send('{"id": "a"}', '{"id": 1, "new": 1}')
     feed.run({"on_error": "dead-letters"}, create=pa.schema({"id": pa.int64()}))
     assert (feed.lake.rows("id", "new"), letters) == ([(1, 1)], [b'{"id": "a"}'])
@@ -145,7 +145,7 @@ def test_the_key_of_the_record_has_one_column(feed: Feed) -> None:
 
 
 @kinds("delta")
-def test_an_empty_key_is_no_partition(feed: Feed) -> None:
+def test_empty_key_in_a_partition_column_is_rejected(feed: Feed) -> None:
     feed.send('{"id": 1, "region": ""}')
     with pytest.raises(InvalidRecord, match="is empty in some rows"):
         feed.run(key=["id", "region"], partition_by="region")
@@ -166,7 +166,7 @@ def test_bytes_are_not_changed_by_partitions(feed: Feed) -> None:
 
 
 @kinds("delta")
-def test_fields_of_several_types_have_only_numbers_later(feed: Feed) -> None:
+def test_mixed_type_field_stays_a_string_when_only_numbers_follow(feed: Feed) -> None:
     feed.send('{"id": "a", "x": "n/a"}', key=b"a")
     feed.run(key="id")
     feed.send('{"id": 1, "x": 123456789012}', key=b"1")
@@ -177,7 +177,9 @@ def test_fields_of_several_types_have_only_numbers_later(feed: Feed) -> None:
 
 
 @kinds("delta")
-def test_keys_that_tombstones_would_miss(feed: Feed, caplog: pytest.LogCaptureFixture) -> None:
+def test_warns_if_tombstones_would_not_match_the_key_column(
+    feed: Feed, caplog: pytest.LogCaptureFixture
+) -> None:
     for key in (b"a", None, b'"a"'):
         assert "tombstones would not delete" not in caplog.text
         feed.send('{"id": "a"}', key=key)

@@ -12,7 +12,7 @@ from raftlog.data.tables.running import tables_of
 from raftlog.errors import InvalidRecord
 
 
-def test_lists_that_were_numpys_are_lists() -> None:
+def test_lists_from_numpy_are_written_as_lists() -> None:
     ragged = np.empty(2, object)
     ragged[:] = [np.array([1]), np.array([2, 3])]
     block = BlockAccessor.batch_to_arrow_block({"ragged": ragged, "same": np.array([[1, 2], [3, 4]])})
@@ -24,5 +24,5 @@ def test_lists_that_were_numpys_are_lists() -> None:
 
 def test_objects_are_refused() -> None:
     block = BlockAccessor.batch_to_arrow_block({"it": np.array([{1, 2}, object], object)})
-    with pytest.raises(InvalidRecord, match="column 'it' has type .*, which cannot be encoded"):
+    with pytest.raises(InvalidRecord, match=r"column 'it' has type .*, which cannot be encoded"):
         list(tables_of([block]))

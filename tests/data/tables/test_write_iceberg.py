@@ -49,7 +49,7 @@ def test_a_stream_ends_in_a_table(log: raftlog.Log, catalog: HookedCatalog, tmp_
     assert len(catalog.load_table(NAME).metadata.snapshots) == 4, "nothing new, nothing written"
 
 
-def test_it_goes_on_where_the_table_is(
+def test_write_resumes_at_the_tables_offsets(
     log: raftlog.Log, catalog: HookedCatalog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever the group says: its offsets were not committed, it was reset, it is ahead."""
@@ -71,7 +71,7 @@ def test_it_goes_on_where_the_table_is(
     assert numbers(catalog) == [*range(300)]
 
 
-def test_a_dataset_that_cannot_begin_elsewhere(log: raftlog.Log, catalog: HookedCatalog) -> None:
+def test_dataset_with_fixed_offsets_is_not_written_twice(log: raftlog.Log, catalog: HookedCatalog) -> None:
     fill(log, "fixed-lake", range(100))
     first = raftlog.read_topic("fixed-lake", group="fixed-lake", log=log)
     commit = ("fixed-lake", raftlog.offsets_of(first))
@@ -104,7 +104,7 @@ def test_columns_that_come_later(log: raftlog.Log, catalog: HookedCatalog) -> No
     assert len(cities) - cities.null_count == 29
 
 
-def test_what_a_topic_has_can_be_written_as_it_is(log: raftlog.Log, catalog: HookedCatalog) -> None:
+def test_raw_records_can_be_written_unchanged(log: raftlog.Log, catalog: HookedCatalog) -> None:
     fill(log, "raw", range(10))
     catalog.create_table("shop.raw", schema=pa.schema([("offset", pa.int64())]))
     ds = raftlog.read_topic("raw", log=log)
@@ -115,7 +115,7 @@ def test_what_a_topic_has_can_be_written_as_it_is(log: raftlog.Log, catalog: Hoo
     assert rows[0]["timestamp"].tzinfo is not None
 
 
-def test_errors(log: raftlog.Log, catalog: HookedCatalog) -> None:
+def test_invalid_tables_and_rows_raise_errors(log: raftlog.Log, catalog: HookedCatalog) -> None:
     fill(log, "wrong", range(10))
     ds = raftlog.read_topic("wrong", group="wrong", log=log)
     with pytest.raises(ConfigError, match="there is no table"):

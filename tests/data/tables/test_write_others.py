@@ -32,7 +32,7 @@ def numbers(where: str, to: Any) -> list[int]:
 
 
 @pytest.mark.parametrize("to", [raftlog.write_delta, raftlog.write_parquet])
-def test_a_stream_ends_there(
+def test_stream_is_written_to_the_table(
     log: raftlog.Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, to: Any
 ) -> None:
     topic, where, marker = to.__name__, str(tmp_path / "lake"), tmp_path / "died"
@@ -53,7 +53,7 @@ def test_a_stream_ends_there(
     assert numbers(where, to) == sorted([*range(300)] * 2), "without commit= each time"
 
 
-def test_what_does_not_fit_a_delta_table(log: raftlog.Log, tmp_path: Path) -> None:
+def test_rows_that_do_not_match_a_delta_table_are_rejected(log: raftlog.Log, tmp_path: Path) -> None:
     where = str(tmp_path / "lake")
     DeltaTable.create(where, pa.schema([("number", pa.int32())]))
     with pytest.raises(InvalidRecord, match="column 'number' has type"):
