@@ -119,6 +119,8 @@ def test_commands_without_ray_explain_how_to_start_it(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     monkeypatch.setattr(ray, "init", refuse)
+    # The real session saves the runner's stdout in this global. Later tests would write to the closed stream.
+    monkeypatch.setattr("raftlog.cli.session._real_stdout", None)
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setattr(
         "raftlog.actors.launch._wait_for_recorded_ray_address", lambda: None

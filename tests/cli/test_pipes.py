@@ -252,7 +252,7 @@ def test_the_console_serves_until_ctrl_c(cluster: LocalCluster) -> None:
             assert b"<main" in page.read()
         with command(cluster, "console", "--port", address.split("/")[2].split(":")[1]) as second:
             code, says = end(second)
-            assert (code, says.startswith(b"error: port ")) == (1, True)
+            assert (code, says.startswith(b"error: cannot listen on port ")) == (1, True)
         process.send_signal(signal.SIGINT)
         assert end(process) == (130, b"press Ctrl-C to stop the console\n")
 
