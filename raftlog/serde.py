@@ -69,7 +69,9 @@ def _serde_function(given: Any, name: str) -> Callable[[Any], Any] | None:
     found: Callable[[Any], Any] = getattr(given, name, given)
     if callable(found):
         return found
-    raise ConfigError(f"{given!r} is not callable, and has no method {name!r}")
+    raise ConfigError(
+        f"expected a serde or a function, but {given!r} is not callable, and has no method {name!r}"
+    )
 
 
 _NON_FINITE_REPR: Final = re.compile(r"\b(nan|inf)\b")

@@ -482,7 +482,9 @@ class BrokerHost:
             ProtocolError: The message is not a valid tunnel message.
         """
         if self._tunnels is None:
-            raise NotRunning("the broker of this actor is not running")
+            raise NotRunning(
+                "the broker of this actor is not running: it has not started yet, or has stopped"
+            )
         return await self._tunnels.exchange(message)
 
     async def stop(self) -> None:

@@ -102,7 +102,10 @@ def plan_cluster(
     plan = interrupted or choose_plan(spec.name, found)
     if spec.new_id and plan.cluster_id != spec.new_id:
         if any(found.values()):
-            raise DataNotNew(f"{spec.data_dir} already holds the data of cluster {plan.cluster_name!r}")
+            raise DataNotNew(
+                f"cannot start a new cluster: {spec.data_dir} already holds the data of cluster "
+                f"{plan.cluster_name!r}"
+            )
         plan = dataclasses.replace(plan, cluster_id=spec.new_id)
     # Bootstrap only if a broker that may run has no identity yet. In any other case a missing identity means
     # lost data, and that folder must not be bootstrapped again.

@@ -233,7 +233,9 @@ def _check_may_join_ephemeral(spec: ClusterSpec) -> None:
     """Reject a start that names durable storage, because the running cluster is ephemeral. Otherwise warn."""
     what = f"cluster {spec.name!r} is already running and is ephemeral, so its data is deleted when it stops"
     if not spec.is_usual or spec.config.get("archive"):
-        raise AlreadyRunning(f"{what}; this start asked for a durable cluster")
+        raise AlreadyRunning(
+            f"{what}; this start asked for a durable cluster, so it cannot use the running one"
+        )
     logger.warning("%s; give a durable cluster another name", what)
 
 

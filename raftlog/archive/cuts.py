@@ -373,7 +373,9 @@ async def _read(bucket: Bucket, tail: Tail, start: int, size: int | None) -> Buf
     try:
         return await bucket.read(tail.name, start, size)
     except FileNotFoundError as error:
-        raise DamagedData(f"{error} is missing", path=tail.name, position=0) from error
+        raise DamagedData(
+            f"the archive is damaged: its object {error} is missing", path=tail.name, position=0
+        ) from error
 
 
 class ObjectRange(NamedTuple):
@@ -630,7 +632,12 @@ def parse_piece(data: Buffer, tail: Tail, piece: Piece) -> GroupContents:
         DamagedData: The bytes are corrupt.
     """
     if len(data) != piece.length + piece.entries_length:
-        raise DamagedData(f"{tail.name} is truncated", path=tail.name, position=piece.position)
+        raise DamagedData(
+            f"the archived log segment {tail.name} is truncated: read {len(data)} bytes, expected "
+            f"{piece.length + piece.entries_length}",
+            path=tail.name,
+            position=piece.position,
+        )
     snapshot = parse_snapshot(data[: piece.length], piece.index, tail.name) if piece.length else None
     return GroupContents(snapshot, list(_parse_entries(data, piece.length, tail)))
 
@@ -660,5 +667,9 @@ def _check_chain(snapshot: LogSnapshot | None, entries: Sequence[Entry], last: T
     crc = None if snapshot is None else snapshot.crc
     for entry in entries:
         if entry.index != index + 1 or crc not in (None, entry.prev_crc):
-            raise DamagedData(f"entries are missing before index {entry.index}", path=last.name, position=0)
+            raise DamagedData(
+                f"the archived log is incomplete: entries are missing before index {entry.index}",
+                path=last.name,
+                position=0,
+            )
         index, crc = entry.index, entry.crc

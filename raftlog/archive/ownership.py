@@ -206,7 +206,9 @@ async def take(
         if found is not None and not (
             take_over and found.kind == RUNNING and newest and found.cluster_id == newest.cluster_id
         ):
-            raise ArchiveInUse(f"cluster {found.cluster_id} uses the archive {bucket.url}")
+            raise ArchiveInUse(
+                f"cannot claim the archive, because cluster {found.cluster_id} uses the archive {bucket.url}"
+            )
         # If this number was already taken, the previous cluster is still alive and creating cuts (cluster
         # snapshots). Try the next number.
         newest = found or cut
@@ -249,7 +251,8 @@ async def record_archive_move(bucket: Bucket, cluster_id: str, moved_to: str, no
             # Done. If an in-flight cut has taken this number first, the loop retries with the next one.
             return
     raise ArchiveUnavailable(
-        f"{bucket.url}: cannot create a cut, because other cuts keep taking the next number"
+        f"{bucket.url}: cannot create a cut (cluster snapshot), because other cuts keep taking the next "
+        "number; try again"
     )
 
 
@@ -289,7 +292,8 @@ async def save(bucket: Bucket, cluster_id: str, level: int, tails: Sequence[Tail
             # Done. If an in-flight cut has taken this number first, the loop retries with the next one.
             return
     raise ArchiveUnavailable(
-        f"{bucket.url}: cannot create a cut, because other cuts keep taking the next number"
+        f"{bucket.url}: cannot create a cut (cluster snapshot), because other cuts keep taking the next "
+        "number; try again"
     )
 
 

@@ -38,7 +38,8 @@ async def read_successor_offsets(bucket: Bucket, cluster_id: str) -> dict[Group,
     said = [cut.ends for cut in takeovers if cut.ends is not None]
     if not said:
         raise DataNotFound(
-            f"{bucket.url} does not say which records the next cluster started with",
+            f"the archive {bucket.url} does not say which records the next cluster started with when it "
+            "took over",
             path=bucket.url,
             hint="that cluster started from its own disks, or ran an older release",
         )

@@ -131,9 +131,11 @@ def _read_private_file(file: Path) -> bytes:
     with open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC), "rb") as opened:
         found = os.fstat(opened.fileno())
         if found.st_uid != os.geteuid() or found.st_mode & _GROUP_AND_OTHER_BITS:
-            raise PermissionError(f"other users have access to {file}")
+            raise PermissionError(
+                f"the connection cache {file} is not private: other users have access to it"
+            )
         if not 0 <= time.time() - found.st_mtime < MAX_AGE_S:
-            raise FileNotFoundError(f"{file} is too old")
+            raise FileNotFoundError(f"the connection cache {file} is too old to be used")
         return opened.read()
 
 

@@ -118,7 +118,10 @@ def _translate(number: int, text: bytes, error: Exception) -> _Record:
                 "timestamp_ms",
             )
         if ours in fields:
-            raise BadLine(f"line {number} has {ours!r} twice, the second time as {name!r}")
+            raise BadLine(
+                f"line {number} has {ours!r} twice, the second time as {name!r}: both names mean the "
+                "same field, so remove one"
+            )
         fields[ours] = value
     if "value" not in fields:
         raise BadLine(

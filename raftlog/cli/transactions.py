@@ -177,7 +177,8 @@ def abort(
         else:
             if topic is None or partition is None or producer_id is None or epoch is None:
                 raise ConfigError(
-                    "a hanging transaction needs all of --topic, --partition, --producer-id and --epoch"
+                    "aborting a hanging transaction needs all of --topic, --partition, --producer-id and "
+                    "--epoch"
                 )
             if not yes:
                 typer.confirm(f"Abort the hanging transaction in {topic}[{partition}]?", abort=True)

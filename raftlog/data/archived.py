@@ -102,7 +102,9 @@ def read_without_brokers(span: Span, isolation: str) -> Iterator[Frames]:
             found = io_thread().call(_reload_partition(replace(span, start=offset), isolation))
             renewed = replace(span, volumes=found.volumes).between(offset, span.end)
             if renewed.volumes == span.between(offset, span.end).volumes:
-                raise DamagedData(f"{error} is missing", path=str(error), position=0) from error
+                raise DamagedData(
+                    f"the archive is damaged: its object {error} is missing", path=str(error), position=0
+                ) from error
             span = renewed
 
 
@@ -136,7 +138,9 @@ def read_newest(span: Span, isolation: str) -> Iterator[NewestFrames]:
     except FileNotFoundError as error:
         found = io_thread().call(_reload_partition(span, isolation))
         if found.newest == newest:
-            raise DamagedData(f"{error} is missing", path=str(error), position=0) from error
+            raise DamagedData(
+                f"the archive is damaged: its object {error} is missing", path=str(error), position=0
+            ) from error
         again = replace(span, volumes=found.volumes, newest=found.newest)
         for frames in read_without_brokers(again, isolation) if again.start < again.archived_end else ():
             yield NewestFrames(frames.data, [], again.start)
@@ -158,7 +162,8 @@ async def _reload_partition(span: Span, isolation: str) -> ArchivedPartition:
     topic = topics.topic(span.topic)
     if topic.topic_id != span.topic_id:
         raise UnknownTopic(
-            f"topic {span.topic!r} was deleted and created again since the Dataset was created"
+            f"topic {span.topic!r} was deleted and created again since the Dataset was created: create a "
+            "new Dataset"
         )
     found = await topics.partition(topic, span.partition, isolation)
     if found.start > span.start or found.end < span.end:

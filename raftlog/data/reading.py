@@ -98,7 +98,10 @@ async def fetch(
         chunk = payload[: row.length]
         end = end_of(chunk) if row.length else None
         if end is None or end[0] <= offset:
-            raise RequestTimeout(f"{view} has nothing to read at offset {offset} yet", indeterminate=False)
+            raise RequestTimeout(
+                f"timed out waiting for records: {view} has nothing to read at offset {offset} yet",
+                indeterminate=False,
+            )
         return Fetched(chunk, row.aborted, offset, *end)
 
     return await retry(attempt, random=cluster.runtime.random, deadline=deadline)
@@ -278,7 +281,8 @@ async def _partition_of(cluster: ClusterClient, span: Span) -> PartitionView:
             view = await cluster.partition(span.topic, span.partition, timeout=LOOKUP_TIMEOUT_S)
         if view.topic_id != span.topic_id:
             raise UnknownTopic(
-                f"topic {span.topic!r} was deleted and created again since the Dataset was created"
+                f"topic {span.topic!r} was deleted and created again since the Dataset was created: "
+                "create a new Dataset"
             )
         return view
 

@@ -285,8 +285,9 @@ def check_group_position(log: Log, group: str, offsets: Offsets) -> None:
             continue
         if start is not None or position > end:
             raise StaleOffsets(
-                f"group {group!r} is at offset {position} of {name.topic}[{name.partition}], but these are "
-                f"records {start} to {end}"
+                "committing would repeat or skip records, because they must start at the group's "
+                f"committed offset: group {group!r} is at offset {position} of "
+                f"{name.topic}[{name.partition}], but these are records {start} to {end}"
             )
 
 

@@ -112,7 +112,10 @@ class TopicDatasource(Datasource):
         found = find_spans(log, list(places.topic_ids), begins, ends, None, self._isolation)
         for each in found:
             if each.topic_id != places.topic_ids[each.topic]:
-                raise UnknownTopic(f"topic {each.topic!r} was deleted and created again since it was read")
+                raise UnknownTopic(
+                    f"topic {each.topic!r} was deleted and created again since it was read, so the "
+                    "offsets from that read no longer apply"
+                )
         runtime = client_of(log)
         spans = runtime.io.call(
             attach_archived_volumes(runtime.cluster, [each for each in found if each.name in places])
@@ -307,7 +310,10 @@ def offsets_of(ds: ray.data.Dataset) -> Offsets:
                 offsets.starts.setdefault(name, source.offsets.starts[name]),
             )
             if known != (end, source.offsets.starts[name]):
-                raise ConfigError(f"{name.topic}[{name.partition}] is read twice, with different offsets")
+                raise ConfigError(
+                    f"{name.topic}[{name.partition}] is read twice, with different offsets, so this "
+                    "Dataset has no single range of offsets for it: read each partition only once"
+                )
     return offsets
 
 

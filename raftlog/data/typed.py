@@ -308,8 +308,8 @@ def _raw_values(table: pa.Table) -> pa.LargeBinaryArray | None:
         return None
     if VALUE not in table.column_names:
         raise InvalidRecord(
-            f"some rows have an {ERROR!r}, but there is no {VALUE!r} column: drop these rows, or keep "
-            "both columns"
+            f"some rows have an {ERROR!r}, but there is no {VALUE!r} column with their original bytes to "
+            "write: drop these rows, or keep both columns"
         )
     raw = table.column(VALUE).cast(pa.large_binary())
     return _combine_chunks(

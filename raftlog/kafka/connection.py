@@ -487,7 +487,8 @@ def _frame_size(data: Buffer, position: int) -> int:
     if _HEADER.size <= length <= limit:
         return _LENGTH.size + cast(int, length)
     raise ProtocolError(
-        f"a request of {length} bytes is not a valid Kafka request, or exceeds the limit of {limit}"
+        f"a request of {length} bytes is not a valid Kafka request: the size must be from {_HEADER.size} "
+        f"to {limit} bytes"
     )
 
 

@@ -116,7 +116,10 @@ def check_collision(session: Session, name: str) -> None:
             if each != name and each.replace(".", "_") == written:
                 may_see = session.allows(Operation.DESCRIBE, Resource.TOPIC, each)
                 other = f"topic {each!r}" if may_see else "another topic"
-                raise InvalidTopic(f"{name!r} differs from the name of {other} only in '.' and '_'")
+                raise InvalidTopic(
+                    f"the topic name {name!r} differs from the name of {other} only in '.' and '_', "
+                    "which Kafka treats as a collision: choose another name"
+                )
 
 
 async def wait_for_leaders(session: Session, name: str, timeout: float) -> None:

@@ -41,7 +41,9 @@ async def serve_each(
         name = key(item)
         try:
             if counts[tuple(name.values())] > 1:
-                raise ProtocolError("the request lists this item more than once")
+                raise ProtocolError(
+                    "the request lists this item more than once, but each item may appear only once"
+                )
             async with semaphore:
                 # Yield to other clients, because a request may have thousands of items.
                 await asyncio.sleep(0)

@@ -76,7 +76,7 @@ def check_lengths(step: Step, request: memoryview) -> memoryview:
     except (IndexError, struct.error):
         is_valid = False
     if not is_valid:
-        raise ProtocolError("a length is invalid, or the request is truncated")
+        raise ProtocolError("cannot parse the request: a length is invalid, or the request is truncated")
     return _strip_tags(unknown, request) if unknown else request
 
 

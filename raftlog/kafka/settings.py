@@ -389,7 +389,10 @@ def _check_unchanged(settings: Mapping[str, Setting], configs: Iterable[Any]) ->
 def _check_no_duplicates(configs: Iterable[Any]) -> None:
     twice = [name for name, count in Counter(each.name for each in configs).items() if count > 1]
     if twice:
-        raise ProtocolError(f"{', '.join(twice)}: named more than once")
+        raise ProtocolError(
+            "each setting may appear only once in a request, but these are named more than once: "
+            f"{', '.join(twice)}"
+        )
 
 
 def _changed_value(topic: Topic, change: Any) -> str | None:

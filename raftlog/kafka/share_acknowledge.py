@@ -132,7 +132,9 @@ class Acknowledgements:
             if not is_valid or len(types) not in (1, last - first + 1):
                 raise refusal(
                     "invalid_request",
-                    f"invalid acknowledgement batch: offsets {first} to {last} with {len(types or ())} types",
+                    f"invalid acknowledgement batch: offsets {first} to {last} with {len(types or ())} "
+                    "types; batches must ascend without overlapping, and have either one acknowledgement "
+                    "type or one per offset",
                 )
             following = last + 1
             if len(types) == 1:
@@ -182,7 +184,10 @@ async def acknowledge(session: Session, share: ShareSession, request: Any) -> Ou
         try:
             acknowledged = Acknowledgements(batches, renews=renews)
             if acknowledged.renewed and not settings.renews:
-                raise refusal("invalid_record_state", "the group's share.renew.acknowledge.enable is false")
+                raise refusal(
+                    "invalid_record_state",
+                    "cannot renew locks, because the group's share.renew.acknowledge.enable is false",
+                )
             if settings.dead_letters and acknowledged.rejected:
                 await _dead_letter_rejected(session, share, place, acknowledged)
             waiting[place] = _settle(session, share, place, acknowledged, settings.lock_ms)
@@ -239,7 +244,10 @@ def _settle(
         queue.acknowledge(share.member_id, *sets, limit_ms, done)
     except TaskLost as error:
         if acknowledged.named.end > queue.delivered_end_offset:
-            raise refusal("invalid_request", "these records have not been delivered yet") from error
+            raise refusal(
+                "invalid_request",
+                "cannot acknowledge these records, because they have not been delivered yet",
+            ) from error
         raise refusal("invalid_record_state", error.message) from error
     return answered
 

@@ -242,7 +242,10 @@ async def alter_share_group_offsets(session: Session, request: Any) -> Any:
             session.check(Operation.READ, Resource.TOPIC, topic.topic_name)
             found = session.image.topic(topic.topic_name)
             if not 0 <= index < len(found.partitions):
-                raise UnknownPartition(f"topic {found.name!r} has {len(found.partitions)} partitions")
+                raise UnknownPartition(
+                    f"topic {found.name!r} has {len(found.partitions)} partitions, so partition {index} "
+                    "does not exist"
+                )
             change = AlterQueueRequest(
                 found.topic_id,
                 index,

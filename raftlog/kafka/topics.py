@@ -136,7 +136,7 @@ async def _create(
 ) -> Row:
     config = check_topic(request.name, request.partitions, request.config)
     if request.name in session.image.topics:
-        raise TopicExists(f"topic {request.name!r} exists", topic=request.name)
+        raise TopicExists(f"topic {request.name!r} already exists", topic=request.name)
     check_collision(session, request.name)
     topic_id = bytes(16)
     if check_only:

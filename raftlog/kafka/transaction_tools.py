@@ -226,7 +226,10 @@ async def write_txn_markers(session: Session, request: Any) -> Any:
 async def _abort(session: Session, replica: PartitionReplica, identity: Identity) -> None:
     opened = replica.machine.open.get(identity.producer_id)
     if opened is None or opened.epoch != identity.epoch:
-        raise InvalidTransaction(f"{replica.name} has no open transaction of {tuple(identity)}")
+        raise InvalidTransaction(
+            f"{replica.name} has no open transaction of producer {identity.producer_id} with epoch "
+            f"{identity.epoch}"
+        )
     owner = await session.enlistments.find_owner(identity.producer_id)
     name = "" if owner is None else owner.transactional_id
     hanging = None

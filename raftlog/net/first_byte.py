@@ -197,5 +197,5 @@ async def listening_sockets(host: str, port: int, backlog: int) -> list[socket.s
         port = opened.getsockname()[1]
         sockets.append(opened)
     if not sockets:
-        raise missing or OSError(errno.EADDRNOTAVAIL, f"{host!r} has no address")
+        raise missing or OSError(errno.EADDRNOTAVAIL, f"host {host!r} has no address to listen on")
     return sockets

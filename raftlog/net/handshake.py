@@ -151,7 +151,7 @@ def decode_proof(header: Buffer) -> bytes:
     try:
         return _proof_decoder.decode(header).mac
     except UNDECODABLE as cause:
-        raise ProtocolError(f"invalid proof: {cause}") from cause
+        raise ProtocolError(f"invalid proof message in the handshake: {cause}") from cause
 
 
 class Handshake:
@@ -220,9 +220,12 @@ class Handshake:
         try:
             peer = _hello_decoder.decode(header)
         except UNDECODABLE as cause:
-            raise ProtocolError(f"invalid hello: {cause}") from cause
+            raise ProtocolError(f"invalid hello message in the handshake: {cause}") from cause
         if peer.role not in ROLES or peer.purpose not in PURPOSES or len(peer.nonce) != NONCE_BYTES:
-            raise ProtocolError(f"invalid hello: role {peer.role!r}, purpose {peer.purpose!r}")
+            raise ProtocolError(
+                f"invalid hello message in the handshake: its role ({peer.role!r}) or purpose "
+                f"({peer.purpose!r}) is unknown, or its nonce has the wrong length"
+            )
         self._theirs = bytes(header)
         self.peer = peer
         return peer

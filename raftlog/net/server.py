@@ -284,7 +284,9 @@ class ServerConnection(FrameStream):
     def _on_hello(self, frame: Frame) -> None:
         kind, _, version, _, header, _ = frame
         if kind != Kind.HELLO:
-            raise ProtocolError(f"expected a hello, got a frame of kind {kind}")
+            raise ProtocolError(
+                f"expected a hello message to begin the handshake, got a frame of kind {kind}"
+            )
         if version != HANDSHAKE_VERSION:
             self._refuse(
                 IncompatibleVersion(f"unsupported handshake version {version}, expected {HANDSHAKE_VERSION}")
@@ -307,7 +309,9 @@ class ServerConnection(FrameStream):
 
     def _on_proof(self, frame: Frame) -> None:
         if frame[0] != Kind.PROOF:
-            raise ProtocolError(f"expected a proof, got a frame of kind {frame[0]}")
+            raise ProtocolError(
+                f"expected a proof of the cluster's secret in the handshake, got a frame of kind {frame[0]}"
+            )
         handshake = self._handshake
         peer = handshake.peer
         assert peer is not None, "received PROOF before HELLO"
@@ -640,7 +644,8 @@ class RpcServer:
         newest = self._incarnations.get(broker_id, incarnation)
         if incarnation < newest:
             raise StaleIncarnation(
-                f"broker {broker_id} has a newer process (incarnation {newest}, this is {incarnation})",
+                f"this connection is from an outdated process: broker {broker_id} has a newer process "
+                f"(incarnation {newest}, this is {incarnation})",
                 broker_id=broker_id,
                 incarnation=incarnation,
                 newest=newest,

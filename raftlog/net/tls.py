@@ -335,11 +335,13 @@ def trust(authority: bytes) -> ssl.SSLContext:
     # Comments between the certificates may contain non-ASCII characters.
     text = authority.decode("ascii", "ignore")
     if not text:  # With empty data, Python would fall back to this machine's trust store.
-        raise ValueError("there are no certificates")
+        raise ValueError("there are no certificates in the certificate authority's PEM data")
     try:
         return ssl.create_default_context(cadata=text)
     except ssl.SSLError as error:
-        raise ValueError(f"there are no certificates: {error}") from error
+        raise ValueError(
+            f"there are no certificates in the certificate authority's PEM data: {error}"
+        ) from error
 
 
 def untrusted(error: ssl.SSLCertVerificationError, host: str, port: int) -> UntrustedCertificate:

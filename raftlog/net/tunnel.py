@@ -82,7 +82,9 @@ class Message(NamedTuple):
             ProtocolError: The bytes are not a valid message.
         """
         if len(encoded) < _HEAD.size:
-            raise ProtocolError(f"invalid tunnel message of {len(encoded)} bytes")
+            raise ProtocolError(
+                f"invalid tunnel message of {len(encoded)} bytes: its header alone needs {_HEAD.size}"
+            )
         tunnel, number, read, flags = _HEAD.unpack_from(encoded)
         return cls(tunnel, number, read, flags, encoded[_HEAD.size :])
 
@@ -259,7 +261,10 @@ class TunnelEnd(asyncio.Transport):
             self._unread.append(message.data)
             self._unread_bytes += len(message.data)
             if self._unread_bytes > WINDOW_BYTES:
-                raise ProtocolError("the peer of a tunnel sent more than its window allows")
+                raise ProtocolError(
+                    f"the peer of a tunnel sent more than its window allows: {self._unread_bytes} bytes "
+                    f"are unread, and the limit is {WINDOW_BYTES}"
+                )
             self._deliver()
         if message.flags & END:
             # Deliver the remaining data even if reading is paused. The pause may be waiting for the peer to

@@ -76,7 +76,10 @@ class ConfStack:
         for start, conf in reversed(self._stack):
             if start <= index:
                 return conf
-        raise AssertionError(f"no configuration known at {index}: the oldest is at {self._stack[0][0]}")
+        raise AssertionError(
+            f"no configuration known at {index}: that log index is before the oldest configuration that "
+            f"is kept, at index {self._stack[0][0]}"
+        )
 
     def possible(self, commit: int) -> Iterator[ConfState]:
         """Yield the configurations that may still end up in effect, newest first.

@@ -114,7 +114,10 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
             return cls(*_HEADER.unpack_from(buffer, position))
         except struct.error:
             left = max(0, len(buffer) - position)
-            raise CorruptBatch(f"{left} bytes are too few for a record batch header") from None
+            raise CorruptBatch(
+                f"{left} bytes are too few for a record batch header, which has {_HEADER.size}: the "
+                "batch is truncated"
+            ) from None
 
     @property
     def size(self) -> int:
@@ -171,7 +174,9 @@ def check_crc(batch: Buffer, header: BatchHeader) -> None:
     """Raise CorruptBatch unless the CRC-32C of ``batch``, which is exactly one batch, matches its header."""
     found = crc32c(memoryview(batch)[ATTRIBUTES_AT:])
     if found != header.crc:
-        raise CorruptBatch(f"record batch crc is {found:08x}, header says {header.crc:08x}")
+        raise CorruptBatch(
+            f"checksum mismatch: the record batch crc is {found:08x}, but its header says {header.crc:08x}"
+        )
 
 
 def check_batch(buffer: Buffer, bytes_max: int = BATCH_BYTES_LIMIT) -> BatchHeader:
@@ -225,11 +230,14 @@ def _check_attributes(attributes: int) -> None:
         ]
         what = ", ".join(names) or "unknown bits"
         raise CorruptBatch(
-            f"record batch attributes {attributes & 0xFFFF:#06x} are not accepted here: {what}"
+            f"record batch attributes {attributes & 0xFFFF:#06x} are not accepted here, because a "
+            f"producer must not set these flags: {what}"
         )
     compression = attributes & COMPRESSION_MASK
     if compression > Compression.ZSTD:
-        raise CorruptBatch(f"record batch compression {compression} is not known")
+        raise CorruptBatch(
+            f"record batch compression {compression} is not known: expected none, gzip, snappy, lz4 or zstd"
+        )
 
 
 def _check_producer(header: BatchHeader) -> None:
@@ -273,7 +281,10 @@ class UnsealedBatch(msgspec.Struct, frozen=True, gc=False):
         """
         header = BatchHeader.parse(batch)
         if header.compression > Compression.ZSTD:
-            raise CorruptBatch(f"record batch compression {header.compression} is not known")
+            raise CorruptBatch(
+                f"record batch compression {header.compression} is not known: expected none, gzip, "
+                "snappy, lz4 or zstd"
+            )
         records = memoryview(batch)[BATCH_HEADER_BYTES:]
         times = header.first_timestamp, header.max_timestamp
         return cls((records,), Compression(header.compression), header.record_count, *times)

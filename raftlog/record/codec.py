@@ -353,7 +353,11 @@ def decode_batch(
     """
     header = BatchHeader.parse(buffer)
     if header.magic != MAGIC or header.size != len(buffer):
-        raise CorruptBatch(f"{len(buffer)} bytes are not one record batch of magic {MAGIC}")
+        raise CorruptBatch(
+            f"expected exactly one record batch of magic {MAGIC} (the format version) in these "
+            f"{len(buffer)} bytes, but the header has magic {header.magic} and a size of {header.size} "
+            "bytes"
+        )
     if check:
         check_crc(buffer, header)
     plain = uncompressed(buffer, header, uncompressed_bytes_max)
@@ -381,7 +385,9 @@ def decode_batch(
     if header.has_gaps:
         offsets = (header.base_offset - 1, *(each.offset for each in records), header.next_offset)
         if any(before >= offset for before, offset in pairwise(offsets)):
-            raise CorruptBatch(f"the offsets in the batch at {header.base_offset} do not ascend")
+            raise CorruptBatch(
+                f"the record offsets in the batch at offset {header.base_offset} do not ascend"
+            )
     return records
 
 
@@ -424,7 +430,9 @@ def check_records_decode(batch: Buffer) -> int:
     if found != header.record_count:
         raise CorruptBatch(f"the header says {header.record_count} records, but the batch has {found}")
     if last != header.base_offset + found - 1:
-        raise CorruptBatch(f"the last of {found} records has offset delta {last - header.base_offset}")
+        raise CorruptBatch(
+            f"the last of {found} records has offset delta {last - header.base_offset}, expected {found - 1}"
+        )
     return greatest
 
 

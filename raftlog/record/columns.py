@@ -69,7 +69,11 @@ def decode_columns(
     """
     header = BatchHeader.parse(buffer)
     if header.magic != MAGIC or header.size != len(buffer):
-        raise CorruptBatch(f"{len(buffer)} bytes are not one record batch of magic {MAGIC}")
+        raise CorruptBatch(
+            f"expected exactly one record batch of magic {MAGIC} (the format version) in these "
+            f"{len(buffer)} bytes, but the header has magic {header.magic} and a size of {header.size} "
+            "bytes"
+        )
     if check:
         check_crc(buffer, header)
     records: Buffer = memoryview(buffer)[BATCH_HEADER_BYTES:]
@@ -78,7 +82,10 @@ def decode_columns(
         records = decompress(kind, records, uncompressed_bytes_max)
     count = header.record_count
     if not 0 <= count <= header.last_offset_delta + 1:
-        raise CorruptBatch(f"batch of {count} records has last offset delta {header.last_offset_delta}")
+        raise CorruptBatch(
+            f"invalid record count: a batch of {count} records has last offset delta "
+            f"{header.last_offset_delta}, which allows 0 to {header.last_offset_delta + 1} records"
+        )
     if not count:
         return columns_of(decode_batch(buffer, topic, partition, check=False))
     try:
@@ -97,7 +104,9 @@ def decode_columns(
     if header.has_gaps:
         offsets = _varints(np.frombuffer(records, np.uint8), fields.offset_at)[0] + header.base_offset
         if (np.diff(offsets, prepend=header.base_offset - 1, append=header.next_offset) < 1).any():
-            raise CorruptBatch(f"the offsets in the batch at {header.base_offset} do not ascend")
+            raise CorruptBatch(
+                f"the record offsets in the batch at offset {header.base_offset} do not ascend"
+            )
     section = pa.py_buffer(records)
     topics, partitions, no_headers = _constants(topic, partition, 1 << (count - 1).bit_length())
     return _record_batch(
@@ -211,7 +220,7 @@ def _decode(records: Buffer, count: int) -> _Fields | None:
         pieces.append(piece)
         count -= len(piece.deltas)
         if not count and at != len(data):
-            raise CorruptBatch(f"{len(data) - at} bytes follow the last record")
+            raise CorruptBatch(f"{len(data) - at} bytes follow the last record, where the batch should end")
     return pieces[0] if len(pieces) == 1 else _Fields(*map(np.concatenate, zip(*pieces, strict=True)))
 
 
@@ -270,7 +279,7 @@ def _varied_records(view: memoryview, data: Bytes, at: int, count: int) -> _Fiel
     lengths, places = _varints(data, starts)
     ends = places + lengths
     if not np.array_equal(ends[:-1], starts[1:]) or ends[-1] != len(data):
-        raise CorruptBatch("the lengths of the records do not add up")
+        raise CorruptBatch("the lengths of the records do not add up to the size of their batch")
     if data[places].any():
         return None
     deltas, places = _varints(data, places + 1)  # after the attributes

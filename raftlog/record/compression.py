@@ -236,11 +236,13 @@ def _decompress_snappy(data: Buffer, bytes_max: int) -> bytes:
     position, end = _XERIAL_HEADER_BYTES, len(view)
     while position < end:
         if end - position < _BLOCK_LENGTH.size:
-            raise CorruptBatch("snappy block has no length")
+            raise CorruptBatch("the snappy data is truncated: the last snappy block has no length field")
         (length,) = _BLOCK_LENGTH.unpack_from(view, position)
         position += _BLOCK_LENGTH.size
         if not 0 < length <= end - position:
-            raise CorruptBatch(f"snappy block claims {length} bytes, but {end - position} are left")
+            raise CorruptBatch(
+                f"a snappy block claims {length} bytes, but {end - position} are left in the compressed data"
+            )
         pieces.append(_decompress_block(view[position : position + length], bytes_max))
         bytes_max -= len(pieces[-1])
         position += length

@@ -115,7 +115,10 @@ def decode_marker(batch: Buffer, header: BatchHeader) -> Marker:
     )
     layout = (*start, value_length, headers, header.record_count, header.last_offset_delta)
     if layout != (*_RECORD_START, 12, 0, 1, 0) or (key_version, value_version) != (0, 0):
-        raise CorruptBatch(f"control record at offset {header.base_offset} has an unknown layout")
+        raise CorruptBatch(
+            f"control record at offset {header.base_offset} has an unknown layout: expected a "
+            "transaction marker of version 0"
+        )
     if kind not in (_ABORT, _COMMIT):
         raise CorruptBatch(
             f"control record at offset {header.base_offset} is of type {kind}, expected 0 (abort) or 1 "

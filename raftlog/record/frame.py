@@ -133,19 +133,32 @@ def parse_frame(buffer: Buffer, position: int = 0, *, check: bool = True) -> Fra
     """
     left = len(buffer) - position
     if left < FRAME_HEADER_BYTES:
-        raise CorruptFrame(f"{left} bytes are too few for a frame header")
+        raise CorruptFrame(
+            f"the log frame is truncated: {left} bytes are too few for a frame header, which has "
+            f"{FRAME_HEADER_BYTES}"
+        )
     header = FrameHeader(buffer, position)
     if not FRAME_HEADER_BYTES <= header.length <= FRAME_BYTES_MAX:
-        raise CorruptFrame(f"impossible frame length {header.length}")
+        raise CorruptFrame(
+            f"impossible frame length {header.length}: expected {FRAME_HEADER_BYTES} to "
+            f"{FRAME_BYTES_MAX} bytes"
+        )
     if header.length > left:
-        raise CorruptFrame(f"frame of {header.length} bytes truncated at {left}")
+        raise CorruptFrame(
+            f"the log frame is truncated: its header says {header.length} bytes, but only {left} are left"
+        )
     if header.version != FRAME_VERSION:
-        raise CorruptFrame(f"frame version {header.version}; this release reads {FRAME_VERSION}")
+        raise CorruptFrame(
+            f"unsupported log frame version {header.version}; this release reads {FRAME_VERSION}"
+        )
     if check:
         body = memoryview(buffer)[position + 8 : position + header.length]
         found = crc32c(body)
         if found != header.crc:
-            raise CorruptFrame(f"crc {found:08x} at index {header.index}, header says {header.crc:08x}")
+            raise CorruptFrame(
+                f"checksum mismatch: the log frame at index {header.index} has crc {found:08x}, but its "
+                f"header says {header.crc:08x}"
+            )
     return header
 
 

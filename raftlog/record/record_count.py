@@ -77,7 +77,9 @@ def count_records(records: Buffer, at: int = 0) -> int:
         raw = shift = 0
         while True:
             if at >= end or shift > _VARINT_BITS_MAX:
-                raise CorruptBatch(f"record {count} has no length")
+                raise CorruptBatch(
+                    f"record {count} has no length: the varint that should hold it is truncated or too long"
+                )
             byte = records[at]
             at += 1
             raw |= (byte & 0x7F) << shift
@@ -86,7 +88,10 @@ def count_records(records: Buffer, at: int = 0) -> int:
             shift += 7
         length = (raw >> 1) ^ -(raw & 1)
         if not RECORD_BYTES_MIN - 1 <= length <= end - at:
-            raise CorruptBatch(f"record {count} claims {length} bytes, but {end - at} are left")
+            raise CorruptBatch(
+                f"record {count} claims {length} bytes, but a record has at least "
+                f"{RECORD_BYTES_MIN - 1} and {end - at} are left in the batch"
+            )
         at += length
         count += 1
     return count

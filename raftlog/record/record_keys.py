@@ -84,7 +84,7 @@ def records_without_key(batch: Buffer, header: BatchHeader) -> Iterator[int]:
                 yield number
             at += size
     except IndexError:
-        raise CorruptBatch("a record's length points beyond the end") from None
+        raise CorruptBatch("a record's length points beyond the end of its batch") from None
 
 
 def keys_of(batch: Buffer, header: BatchHeader) -> Iterator[tuple[int, bytes | None]]:
@@ -116,7 +116,7 @@ def keys_of(batch: Buffer, header: BatchHeader) -> Iterator[tuple[int, bytes | N
             yield header.base_offset + delta, None if key_length < 0 else records[place : place + key_length]
             at = body + length
     except IndexError:
-        raise CorruptBatch("a record's length points beyond the end") from None
+        raise CorruptBatch("a record's length points beyond the end of its batch") from None
 
 
 def _lacks_key(records: bytes, at: int) -> bool:

@@ -87,7 +87,7 @@ class Runs:
                 )
             borders = list(accumulate(packed))
             if borders[-1] > OFFSET_MAX:
-                raise ValueError(f"offset {borders[-1]} is too high")
+                raise ValueError(f"offset {borders[-1]} is too high: the maximum is {OFFSET_MAX}")
             made._starts, made._ends, made.size = borders[::2], borders[1::2], sum(packed[1::2])
         return made
 

@@ -83,7 +83,9 @@ class _ValueScanner:
         if isinstance(schema, list):
             index = self._long()
             if not 0 <= index < len(schema):
-                raise ValueError(f"union index {index} is out of range")
+                raise ValueError(
+                    f"union index {index} is out of range: the Avro union has {len(schema)} branches"
+                )
             self.skip(schema[index])
             return
         about = schema if isinstance(schema, Mapping) else {"type": schema}
@@ -96,7 +98,9 @@ class _ValueScanner:
         elif kind in ("bytes", "string", "fixed"):
             size = about["size"] if kind == "fixed" else self._long()
             if size > DECIMAL_BYTES_MAX and about.get("logicalType") == "decimal":
-                raise ValueError(f"a decimal of {size:,} bytes is too long")
+                raise ValueError(
+                    f"a decimal of {size:,} bytes is too long: the limit is {DECIMAL_BYTES_MAX:,} bytes"
+                )
             self._advance(size)
         elif kind in _WIDTHS:
             self._advance(_WIDTHS[kind])
@@ -111,7 +115,8 @@ class _ValueScanner:
                 self._empty_item_budget -= abs(count) * self._empty[id(schema)]
                 if self._empty_item_budget < 0:
                     raise ValueError(
-                        f"the value's lists have more than {EMPTY_MAX:,} items that take no bytes"
+                        f"the value's lists have more than {EMPTY_MAX:,} items that take no bytes (such "
+                        "as nulls), which is the limit"
                     )
                 continue
             for _ in range(abs(count)):

@@ -153,7 +153,9 @@ class AvroSchema(ValueSchema):
                 writer.limits.check(body)
                 value: Any = fastavro.schemaless_reader(data, written, self._parsed)
                 if data.tell() < len(body):
-                    raise ValueError(f"{len(body) - data.tell()} bytes are left over")
+                    raise ValueError(
+                        f"{len(body) - data.tell()} bytes are left over after decoding the Avro value"
+                    )
                 found.append(value if plain is None else plain(value))
             except Exception as error:  # noqa: BLE001  # of any kind, according to where the bytes are wrong
                 found.append(None)

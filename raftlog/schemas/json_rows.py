@@ -136,7 +136,7 @@ def converter(field: Field) -> _Convert:
     def convert_any(value: Any, where: str) -> Any:
         if value is None:
             if not field.nullable:
-                raise Unfit(f"{where} is null")
+                raise Unfit(f"{where} is null, but the schema requires a value")
             return None
         return convert(value, where)
 

@@ -120,7 +120,7 @@ def _converted(array: pa.Array, field: Field) -> pa.Array:
         return pa.StructArray.from_arrays(parts, fields=names, mask=_mask(array))
     if kinds.is_null(kind):
         if array.null_count < len(array):
-            raise pa.ArrowInvalid("a value is not null")
+            raise pa.ArrowInvalid("a value is not null, but the schema allows only null there")
         return pa.nulls(len(array))
     if is_list(kind):
         item = _converted(array.values, field.children[0])

@@ -106,7 +106,9 @@ class _Columns:
         """
         self._places += 1
         if self._places > EXPANDED_TYPES_MAX:
-            raise ValueError(f"it has more than {EXPANDED_TYPES_MAX} fields and types")
+            raise ValueError(
+                f"the schema has more than {EXPANDED_TYPES_MAX} fields and types, which is the limit"
+            )
         if not isinstance(schema, dict) or id(schema) in within:
             return _ANY
         within += (id(schema),)

@@ -62,7 +62,9 @@ def parse_user(text: str) -> str:
     if not isinstance(text, str) or not text or not text.isprintable():
         raise ConfigError(f"a user name must have 1 to {_NAME_MAX} printable characters, got {text!r}")
     if text.lower().startswith(_USER.lower()):
-        raise ConfigError(f"{text!r} is a principal: the user's name is {text[len(_USER) :]!r}")
+        raise ConfigError(
+            f"expected a user name, but {text!r} is a principal: the user's name is {text[len(_USER) :]!r}"
+        )
     if text == EVERYBODY or _USER + text in (ANYONE, ANONYMOUS, TRUSTED):
         raise ConfigError(f"{text!r} is reserved, and cannot be used as a user name")
     return text
@@ -233,7 +235,10 @@ def parse_selection(
     given = list(words)
     permission = Permission[given.pop(0).upper()] if given and given[0] in ("allow", "deny") else None
     if not 1 <= len(given) <= 4:
-        raise ConfigError("select ACLs with [allow|deny] USER [OPERATION [RESOURCE [NAME]]]")
+        raise ConfigError(
+            f"expected 1 to 4 words after allow or deny, got {len(given)}: select ACLs with "
+            "[allow|deny] USER [OPERATION [RESOURCE [NAME]]]"
+        )
     kind = name = pattern = None
     if len(given) == 4 or (len(given) == 3 and given[2] not in _KEYWORD_BY_RESOURCE.values()):
         kind, name = parse_resource(*given[2:], prefix=prefix)

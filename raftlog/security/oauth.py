@@ -64,12 +64,17 @@ def decode_token(message: bytes) -> tuple[str, str]:
         header, *pairs, last, end = message.decode().split("\1")
         binding, identity, rest = header.split(",")
     except ValueError:  # This includes UnicodeDecodeError.
-        raise AuthenticationFailed("OAUTHBEARER: the message is invalid") from None
+        raise AuthenticationFailed(
+            "OAUTHBEARER: the message is invalid: expected a GS2 header and key=value pairs, as in RFC 7628"
+        ) from None
     values = dict(pair.split("=", 1) for pair in pairs if "=" in pair)
     scheme, _, token = values.get("auth", "").partition(" ")
     is_whole = binding in ("n", "y") and identity[:2] in ("", "a=") and not rest and not last and not end
     if not is_whole or scheme.lower() != "bearer" or not token:
-        raise AuthenticationFailed("OAUTHBEARER: the message is invalid")
+        raise AuthenticationFailed(
+            "OAUTHBEARER: the message is invalid: expected a GS2 header without channel binding, and "
+            "auth=Bearer TOKEN, as in RFC 7628"
+        )
     return token, identity[2:].replace("=2C", ",").replace("=3D", "=")
 
 

@@ -171,7 +171,10 @@ class ScramServer:
         if _bytes(binding) != self._binding.encode() or not hmac.compare_digest(
             nonce.encode(), self._nonce.encode()
         ):
-            raise AuthenticationFailed("SCRAM: this proof is not for this login")
+            raise AuthenticationFailed(
+                "SCRAM: this proof is not for this login: its nonce or channel binding differs from the "
+                "earlier messages"
+            )
         transcript = f"{self._transcript},{begin}".encode()
         stored_key = self.verifier.stored_key
         client_key = _xor(proof, hmac.digest(stored_key, transcript, self._digest))
@@ -211,7 +214,10 @@ class ScramClient:
         nonce, salt, count = _values(text, "r", "s", "i")
         iterations = int(count) if count.isascii() and count.isdigit() and len(count) < 10 else 0
         if not nonce.startswith(self._nonce) or nonce == self._nonce:
-            raise AuthenticationFailed("SCRAM: the broker's challenge is not for this login")
+            raise AuthenticationFailed(
+                "SCRAM: the broker's challenge is not for this login: its nonce does not extend the "
+                "client's nonce"
+            )
         if not ITERATIONS_MIN <= iterations <= ITERATIONS_MAX:
             raise AuthenticationFailed(
                 f"SCRAM: the broker asks for {count} iterations, expected {ITERATIONS_MIN} to "
@@ -235,7 +241,8 @@ class ScramClient:
         (signature,) = _values(_text(answer), "v")
         if not self._signature or not hmac.compare_digest(_bytes(signature), self._signature):
             raise AuthenticationFailed(
-                "the broker does not know this user's credentials, so it does not belong to the cluster"
+                "the broker's SCRAM signature is wrong: the broker does not know this user's credentials, "
+                "so it does not belong to the cluster"
             )
 
 
@@ -266,7 +273,7 @@ def _values(text: str, *names: str) -> list[str]:
     """
     given = text.split(",")
     if len(given) < len(names):
-        raise AuthenticationFailed("SCRAM: a message lacks attributes")
+        raise AuthenticationFailed(f"SCRAM: a message lacks attributes: expected {', '.join(names)}")
     for name, each in zip(names, given, strict=False):
         if not each.startswith(f"{name}=") or len(each) < 3:
             raise AuthenticationFailed(f"SCRAM: a message lacks attribute {name}")

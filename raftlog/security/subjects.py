@@ -69,7 +69,11 @@ class PrincipalRules:
                 int(each) for each, _ in _REPLACEMENT_TOKEN.findall("$0" if default else replacement) if each
             ]
             if max(places, default=0) > compiled.groups:
-                raise ConfigError(f"{pattern!r} has no group {max(places)}")
+                raise ConfigError(
+                    f"the replacement in a principal rule refers to ${max(places)}, but its regular "
+                    f"expression {pattern!r} has no group {max(places)}: add a capturing group, or "
+                    "change the replacement"
+                )
             self._rules.append((compiled, "$0" if default else replacement, case or ""))
             position = found.end()
 

@@ -109,7 +109,10 @@ class CommandCodec(Generic[C]):
             ApplyMismatch, UnknownCommand: The entry cannot be applied, and the replica must halt.
         """
         if entry.index != applied_index + 1:
-            raise ApplyMismatch(f"entry {entry.index} does not follow {applied_index}")
+            raise ApplyMismatch(
+                f"entries must be applied in order, but entry {entry.index} does not follow "
+                f"{applied_index}, the last applied index"
+            )
         if entry.kind == FrameKind.COMMAND:
             return self.decode(entry.payload)
         if entry.kind not in (FrameKind.NOOP, FrameKind.CONF):

@@ -674,20 +674,28 @@ class GroupsState:
     ) -> None:
         known = self.groups.get(change.group_id) or Group(change.group_id, self.epoch_floor)
         if change.epoch < known.epoch:
-            raise ApplyMismatch(f"group {change.group_id!r} is at epoch {known.epoch}, not {change.epoch}")
+            raise ApplyMismatch(
+                f"cannot apply a change with an older epoch: group {change.group_id!r} is at epoch "
+                f"{known.epoch}, not {change.epoch}"
+            )
         for member in change.members:
             before = known.members.get(member.member_id)
             if before is not None and (member.epoch < before.epoch or member.revision < before.revision):
                 raise ApplyMismatch(
-                    f"member {member.member_id} of {change.group_id!r} goes back to an earlier epoch"
+                    f"cannot apply a change in which member {member.member_id} of {change.group_id!r} "
+                    "goes back to an earlier epoch or revision"
                 )
             if member.epoch > change.epoch:
                 raise ApplyMismatch(
-                    f"member {member.member_id} of {change.group_id!r} has a later epoch than the group"
+                    f"cannot apply a change in which member {member.member_id} of {change.group_id!r} has "
+                    "a later epoch than the group"
                 )
         classic = self.classic.get(change.group_id)
         if classic is not None and classic.members and classic_members is None:
-            raise ApplyMismatch(f"group {change.group_id!r} has classic members")
+            raise ApplyMismatch(
+                f"group {change.group_id!r} has classic members, but the change to apply does not "
+                "account for them"
+            )
         self.classic.pop(change.group_id, None)
         group = self.groups[change.group_id] = known.changed(change, time_ms)
         present = {
@@ -712,9 +720,15 @@ class GroupsState:
         group_id, group = command.group_id, command.group
         known = self.groups.get(group_id) or Group(group_id, self.epoch_floor)
         if known.members and not isinstance(command, BecomeClassicGroup):
-            raise ApplyMismatch(f"group {group_id!r} has members that are not classic")
+            raise ApplyMismatch(
+                f"cannot apply a change for Kafka's classic protocol: group {group_id!r} has members "
+                "that are not classic"
+            )
         if command.generation < known.epoch:
-            raise ApplyMismatch(f"group {group_id!r} is at epoch {known.epoch}, not {command.generation}")
+            raise ApplyMismatch(
+                f"cannot apply a change with an older generation: group {group_id!r} is at epoch "
+                f"{known.epoch}, not {command.generation}"
+            )
         empty_since_ms = 0 if group.members else known.empty_since_ms or time_ms
         self.groups[group_id] = Group(group_id, command.generation, empty_since_ms=empty_since_ms)
         self.classic[group_id] = group

@@ -580,7 +580,10 @@ class PartitionState:
             ApplyMismatch, UnknownCommand: The replica must halt. The state is unchanged.
         """
         if entry.index != self.applied_index + 1:
-            raise ApplyMismatch(f"entry {entry.index} does not follow {self.applied_index}")
+            raise ApplyMismatch(
+                f"entries must be applied in order, but entry {entry.index} does not follow "
+                f"{self.applied_index}, the last applied index"
+            )
         result: object = None
         if entry.kind == BATCH:
             result = self._apply_batch(entry)

@@ -174,7 +174,7 @@ def _check_ended(known: ProducerState, header: BatchHeader) -> Duplicate:
         return duplicate
     prefix = f"producer {header.producer_id}: its transaction of epoch {known.epoch} was"
     if known.outcome is Outcome.ABORTED:
-        raise TransactionAborted(f"{prefix} aborted here")
+        raise TransactionAborted(f"{prefix} aborted here, so its batches are rejected")
     raise InvalidTransaction(f"{prefix} committed here, so its batches are rejected")
 
 
@@ -225,7 +225,7 @@ def check_marker(known: ProducerState | None, marker: Marker) -> bool:
     if known.outcome is not _outcome(marker):
         raise InvalidTransaction(
             f"transaction {marker.epoch} of producer {marker.producer_id} is {known.outcome.name.lower()} "
-            "here: the outcome cannot change"
+            "here, but the marker says the opposite: the outcome cannot change"
         )
     return False
 

@@ -315,7 +315,9 @@ class TransactionsState:
     def _apply_command(self, entry: Entry, command: Command) -> Transaction:
         refusal = self.check_command(command)
         if refusal is not None:
-            raise ApplyMismatch(f"transactional id at index {entry.index}: {refusal}") from refusal
+            raise ApplyMismatch(
+                f"cannot apply the change to a transactional id at index {entry.index}: {refusal}"
+            ) from refusal
         if isinstance(command, RemoveTransaction):
             return self.transactions.pop(command.transactional_id)
         transaction = command.transaction

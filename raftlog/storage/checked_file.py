@@ -65,7 +65,9 @@ def decode_checked(magic: bytes, version: int, data: Buffer, path: str, *, exact
     size = checked_section_length(magic, data, path)
     if len(data) < size or (exact and len(data) != size):
         raise DamagedData(
-            f"{path}: {len(data)} bytes long, but its header says {size}", path=path, position=len(data)
+            f"{path}: the file is {len(data)} bytes long, but its header says {size}",
+            path=path,
+            position=len(data),
         )
     view = memoryview(data)
     crc = _CRC.unpack_from(data, _HEAD.size)[0]

@@ -75,6 +75,9 @@ def parse_snapshot(data: Buffer, index: int, path: str) -> LogSnapshot:
     snapshot = decode_checked_as(LogSnapshot, _MAGIC, _VERSION, data, path)
     if snapshot.index != index:
         raise DamagedData(
-            f"{path} unexpectedly holds the snapshot at index {snapshot.index}", path=path, position=0
+            f"{path} unexpectedly holds the snapshot at index {snapshot.index}, instead of the one at "
+            f"index {index}",
+            path=path,
+            position=0,
         )
     return snapshot

@@ -293,7 +293,8 @@ def _next_timeline_term(copies: Iterable[SurvivingReplica]) -> int:
     term = (newest // TERMS_PER_TIMELINE + 1) * TERMS_PER_TIMELINE
     if term + TERMS_PER_TIMELINE > TERM_MAX:
         raise RecoveryRefused(
-            f"a Raft group has reached term {newest}, which leaves too few terms to start a new timeline"
+            f"a Raft group has reached term {newest}, which leaves too few terms to start a new timeline: "
+            f"a forced recovery must raise the term, and the highest possible term is {TERM_MAX}"
         )
     return term
 

@@ -319,7 +319,7 @@ class _AssignmentBuilder:
             if cycle is not None:
                 return cycle
             changed = sorted(again)
-        raise AssertionError("Bellman-Ford ends after as many rounds as there are nodes")
+        raise AssertionError("unreachable: Bellman-Ford must finish within one round per node")
 
 
 def _cycle_of(parent: list[int]) -> list[tuple[int, int]] | None:

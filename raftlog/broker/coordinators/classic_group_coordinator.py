@@ -383,7 +383,11 @@ class ClassicGroupCoordinator:
         if not name.member_id and name.instance_id is None and request.expects_member_id_first:
             group.pending_member_ids[member_id] = now_ms + request.session_timeout_ms
             heappush(self._timers, (group.pending_member_ids[member_id], group.group_id, member_id))
-            raise refusal("member_id_required", f"join again as {member_id!r}", member_id=member_id)
+            raise refusal(
+                "member_id_required",
+                f"a new member needs a member id: join again as {member_id!r}",
+                member_id=member_id,
+            )
         group.pending_member_ids.pop(member_id, None)
         self._add(step, member_id, request, waiter)
         return step.outcome()
@@ -507,7 +511,8 @@ class ClassicGroupCoordinator:
         if generation not in (group.generation, member.mixed_group_epoch):
             raise refusal(
                 "illegal_generation",
-                f"group {group_id!r} is at generation {group.generation}, not {generation}",
+                f"group {group_id!r} is at generation {group.generation}, not {generation} as in the "
+                "request: rejoin the group",
             )
         return group, member
 

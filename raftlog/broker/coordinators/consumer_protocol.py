@@ -37,7 +37,9 @@ class _Reader:
         length = self.number(">h")
         found = self._data[self._position : self._position + length]
         if not 0 <= length == len(found):
-            raise ValueError(f"expected a string of {length} bytes, found {len(found)}")
+            raise ValueError(
+                f"malformed consumer protocol data: expected a string of {length} bytes, found {len(found)}"
+            )
         self._position += length
         return found.decode()
 
@@ -45,7 +47,7 @@ class _Reader:
         length = max(self.number(">i"), 0)
         found = self._data[self._position : self._position + length]
         if length != len(found):
-            raise ValueError(f"expected {length} bytes, found {len(found)}")
+            raise ValueError(f"malformed consumer protocol data: expected {length} bytes, found {len(found)}")
         self._position += length
         return found
 

@@ -554,7 +554,8 @@ def _check_instance(
             reason = "unreleased" if is_joining else "fenced"
             raise refusal(
                 f"{reason}_instance_id",
-                f"instance id {instance_id!r} of group {request.group_id!r} belongs to {static.member_id!r}",
+                f"instance id {instance_id!r} of group {request.group_id!r} belongs to "
+                f"{static.member_id!r}, which is another member: give each consumer its own instance id",
             )
     return static
 
@@ -573,7 +574,7 @@ def _check_heartbeat(request: GroupHeartbeatRequest) -> None:
     if request.assignor not in ASSIGNORS:
         raise ConfigError(f"unknown assignor {request.assignor!r}, expected one of {', '.join(ASSIGNORS)}")
     if list(request.topics) != sorted(set(request.topics)):
-        raise ConfigError("topics must be sorted and unique")
+        raise ConfigError("the subscribed topics must be sorted and unique")
 
 
 def _group_row(group: Group, offsets: list[GroupOffset], pending: list[Key]) -> GroupRow:

@@ -317,8 +317,10 @@ def from_classic(
         subscription = read_subscription(member.subscription) if classic.protocol_type == CONSUMER else None
         if subscription is None or assignor_data(member.assignment) not in (b"", subscription.data):
             raise GroupNotEmpty(
-                f"group {group_id!r} has {len(members)} members that assign more than partitions "
-                f"among themselves (protocol type {classic.protocol_type!r}, assignor {classic.protocol!r})",
+                f"group {group_id!r} cannot switch from Kafka's classic protocol: it has {len(members)} "
+                "members that assign more than partitions among themselves (protocol type "
+                f"{classic.protocol_type!r}, assignor {classic.protocol!r}), and that extra assignment "
+                "data would be lost",
                 members=sorted(members),
             )
         reads = take(subscription.owned)

@@ -92,7 +92,11 @@ class MixedGroupCoordinator:
                 raise fenced(group_id, name.instance_id)
         member_id = name.member_id or f"{name.instance_id or request.client_id}-{self._new_suffix()}"
         if not name.member_id and name.instance_id is None and request.expects_member_id_first:
-            raise refusal("member_id_required", f"join again as {member_id!r}", member_id=member_id)
+            raise refusal(
+                "member_id_required",
+                f"a new member needs a member id: join again as {member_id!r}",
+                member_id=member_id,
+            )
         found = {topic: view.find(topic) for topic in subscription.owned}
         owned = frozenset(
             (topic[0], partition)
@@ -215,7 +219,7 @@ class MixedGroupCoordinator:
             raise refusal(
                 "illegal_generation",
                 f"member {member.member_id!r} of group {group_id!r} is at generation {member.epoch}, not "
-                f"{generation}",
+                f"{generation} as in the request: rejoin the group",
             )
         self._coordinator.renew_session(group_id, member, now_ms)
         return member

@@ -273,7 +273,8 @@ class TransactionCoordinator:
         if is_classic and not begun and self._predates_forced_recovery(old):
             # After a forced recovery, partitions may have seen later transactions of this epoch.
             raise UnknownTransactionalId(
-                f"{transactional_id!r} was opened before data was lost: its producer needs a new id"
+                f"transactional id {transactional_id!r} was opened before data was lost in a forced "
+                "recovery: its producer needs a new id"
             )
         all_partitions = tuple(dict.fromkeys((*old.partitions, *partitions)))
         all_groups = tuple(dict.fromkeys((*old.groups, *groups)))
@@ -608,8 +609,8 @@ class TransactionCoordinator:
         """
         if not (0 <= identity.producer_id < 2**63 and 0 <= identity.epoch <= EPOCH_MAX + 1):
             raise ConfigError(
-                f"no producer has the id {identity.producer_id} with the epoch {identity.epoch}: ids go "
-                f"from 0 to 2**63 - 1, and epochs to {EPOCH_MAX + 1}"
+                f"no producer has the id {identity.producer_id} with the epoch {identity.epoch}: an id "
+                f"must be from 0 to 2**63 - 1, and an epoch from 0 to {EPOCH_MAX + 1}"
             )
         if transactional_id:
             _check_hanging(state.transaction(transactional_id), identity, target)

@@ -168,8 +168,9 @@ class DeletedTopics:
             if self._loop.time() >= deadline:
                 brokers = ", ".join(map(str, sorted(waiting)))
                 raise Busy(
-                    f"topic {name!r} was deleted, but broker {brokers} does not answer: if it is still "
-                    "running, it may acknowledge records that are lost with the topic",
+                    f"topic {name!r} was deleted, but broker {brokers} does not answer: if that broker is "
+                    "still running, it may acknowledge new records for the deleted topic, and those "
+                    "would be lost",
                     indeterminate=True,
                 )
             await asyncio.gather(*map(self._probe, waiting))

@@ -441,7 +441,9 @@ class ReplicaRepair:
     async def serve_log_frames(self, request: LogFramesRequest) -> tuple[LogFramesResponse, bytes]:
         """Return log entries to a broker that is repairing its replica."""
         if not (0 < request.index < 1 << 64 and 0 <= request.prev_crc < 1 << 32):
-            raise ProtocolError(f"index or prev_crc is out of range: {request}")
+            raise ProtocolError(
+                f"invalid request for log entries: index or prev_crc is out of range: {request}"
+            )
         bytes_max = min(request.bytes_max, FRAMES_BYTES_MAX)
         first_index = 0
         for replica_id in self._damage.replicas_of(request.topic_id, request.partition):

@@ -116,7 +116,7 @@ def check_insync(settings: TopicConfig, replicas: int) -> None:
     if promised > majority:
         raise ConfigError(
             f"min.insync.replicas cannot be {promised}: records are acknowledged by a majority, which is "
-            f"{majority} of {replicas} replicas"
+            f"{majority} of {replicas} replicas; use at most {majority}, or add replicas"
         )
 
 

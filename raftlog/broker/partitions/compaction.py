@@ -462,7 +462,10 @@ class PartitionCompaction:
             if _end_of(machine) >= staged.next_offset:
                 break  # SetVolumes is already applied, so a snapshot will list these volumes
             if machine.last_stable_offset < machine.next_offset:
-                raise Busy(f"a transaction is open in {partition.name}, see `raftlog transactions list`")
+                raise Busy(
+                    f"cannot finish archiving while a transaction is open in {partition.name}, see "
+                    "`raftlog transactions list`"
+                )
             async with self.changing:  # wait for any running compaction, which may replace volumes
                 segments = [
                     each for each in log.segments if each.sealed and each.end_offset > volumes.end_offset

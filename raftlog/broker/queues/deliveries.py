@@ -553,7 +553,9 @@ class Deliveries:
                 if position >= picked.end or size >= bytes_max:
                     break
             if position == start:
-                raise Busy(f"{self._replica.name}: the record at offset {start} cannot be read now")
+                raise Busy(
+                    f"{self._replica.name}: the record at offset {start} cannot be read now; try again"
+                )
         return frames
 
     def take_back(self, worker: str, tasks: Runs) -> None:

@@ -247,7 +247,10 @@ class TaskQueue:
         """
         session = self._sessions.get(request.worker)
         if session is None:
-            raise Busy(f"broker {self._host.broker_id} does not know this worker yet")
+            raise Busy(
+                f"broker {self._host.broker_id} does not know this worker yet: the worker must first "
+                "request tasks to open a session"
+            )
         if (
             begun
             and queue.partition in session.unstarted

@@ -148,7 +148,9 @@ class LeaderRouter:
             return known
         members = self._members(log)
         if not members:
-            raise UnknownReplica(f"broker {self._broker_id} does not know the partition")
+            raise UnknownReplica(
+                f"cannot route the request: broker {self._broker_id} does not know the partition"
+            )
         return members[0]
 
     def report_failure(self, log: Target, broker_id: int, error: RaftlogError) -> None:

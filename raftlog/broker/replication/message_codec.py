@@ -116,7 +116,8 @@ def decode_messages(frame: RaftMessages, payload: memoryview) -> list[t.Message]
         raise ProtocolError(f"malformed Raft message: {error!r}") from error
     if appends != len(lengths):
         raise ProtocolError(
-            f"the header has entry lengths for {len(lengths)} append requests, but contains {appends}"
+            f"malformed Raft message: the header has entry lengths for {len(lengths)} append requests, "
+            f"but contains {appends} such requests"
         )
     return messages
 
@@ -141,7 +142,8 @@ def _append_request(head: _AppendRow, frames: memoryview) -> t.AppendRequest:
         entries[0].index != head.prev_index + 1 or entries[-1].index != head.prev_index + len(entries)
     ):
         raise ProtocolError(
-            f"entries {entries[0].index} to {entries[-1].index} do not follow {head.prev_index}"
+            f"malformed append request: entries {entries[0].index} to {entries[-1].index} do not follow "
+            f"{head.prev_index}, its previous index, consecutively"
         )
     return t.AppendRequest(
         head.to,

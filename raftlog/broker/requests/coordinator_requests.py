@@ -68,7 +68,10 @@ class CoordinatorRequests:
     def _find(self, request: Any, replica_type: type[C]) -> C:
         found = self._broker.replicas.find(request.topic_id, request.partition)
         if not isinstance(found, replica_type):
-            raise InvalidTopic(f"{type(request).__name__} does not apply to {found.name}")
+            raise InvalidTopic(
+                f"{type(request).__name__} does not apply to {found.name}, which is not a coordinator "
+                "for this kind of request"
+            )
         return found
 
     def _reply_when_committed(

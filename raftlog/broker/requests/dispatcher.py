@@ -158,7 +158,10 @@ class RequestDispatcher:
         if self._broker.is_saving_for_shutdown and peer.role == "client":
             raise Busy("the cluster is being shut down")
         if not connection.client.is_trusted and peer.role != "client":
-            raise ProtocolError(f"{connection.client.principal} may not connect as a {peer.role}")
+            raise ProtocolError(
+                f"{connection.client.principal} may not connect as a {peer.role}: users can only "
+                "connect as clients"
+            )
         if peer.role == "broker" and peer.address is not None:
             self._broker.check_not_removed(peer.broker_id)
             host, port = peer.address
@@ -173,7 +176,9 @@ class RequestDispatcher:
             return
         roles = ROLES.get(type(request))
         if roles is not None and connection.peer.role not in roles:
-            raise ProtocolError(f"a {connection.peer.role} may not send {type(request).__name__}")
+            raise ProtocolError(
+                f"a peer that is connected as a {connection.peer.role} may not send {type(request).__name__}"
+            )
         self.serve(request, payload, reply)
 
     def _serve_user(
@@ -266,7 +271,9 @@ class RequestDispatcher:
         """Handle a message that only brokers send."""
         broker = self._broker
         if connection.peer.role != "broker" or not connection.client.is_trusted:
-            raise ProtocolError(f"a {connection.peer.role} may not send {type(message).__name__}")
+            raise ProtocolError(
+                f"a peer that is connected as a {connection.peer.role} may not send {type(message).__name__}"
+            )
         if type(message) is rpc.RaftMessages:
             broker.step(decode_messages(message, payload), connection.peer.broker_id)
         elif type(message) is rpc.BrokerHeartbeat:
@@ -448,7 +455,9 @@ class RequestDispatcher:
 
     def _init_producer(self, request: rpc.InitProducerRequest, payload: memoryview, reply: Reply) -> None:
         if request.transactional_id is not None:
-            raise ConfigError("a transactional id is opened with InitTransactions, not InitProducer")
+            raise ConfigError(
+                "an InitProducer request must not have a transactional id: send InitTransactions instead"
+            )
         self._broker.spawn(answer_with(reply, self._allocate_producer_id))
 
     async def _allocate_producer_id(self) -> rpc.InitProducerResponse:

@@ -68,8 +68,8 @@ class QueueRights:
         own = sum(self._allows(Operation.READ, Resource.GROUP, group) for group in groups)
         if own >= HEAVY_USER_THRESHOLD:
             raise ConfigError(
-                f"{replica.name} has {len(groups)} of at most {QUEUES_MAX} queues, and {own} belong to "
-                f"{self.principal}: the remaining ones are reserved for users with fewer than "
-                f"{HEAVY_USER_THRESHOLD}",
+                f"cannot create another queue: {replica.name} has {len(groups)} of at most {QUEUES_MAX} "
+                f"queues, and {own} belong to {self.principal}; the remaining ones are reserved for users "
+                f"with fewer than {HEAVY_USER_THRESHOLD} queues",
                 hint="delete some queues",
             )

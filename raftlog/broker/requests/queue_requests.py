@@ -316,7 +316,8 @@ class QueueRequests:
                 raise ConfigError(f"the producer id and epoch must not be negative, got {request.producer}")
             if lost:
                 raise TaskLost(
-                    f"{replica.name} does not hold these tasks any more", offsets=list(lost.packed())
+                    f"these tasks are no longer held by this worker in {replica.name}",
+                    offsets=list(lost.packed()),
                 )
             queue.stage(request.worker, Identity(*request.producer), request.before, done, answered)
             return
@@ -501,7 +502,9 @@ class QueueRequests:
                 len(staged.queues.by_group), QUEUES_MAX
             ):
                 raise ConfigError(
-                    f"{replica.name} is close to its limit of {QUEUES_MAX} queues", hint="delete some queues"
+                    f"cannot create another queue: {replica.name} is close to its limit of {QUEUES_MAX} "
+                    "queues",
+                    hint="delete some queues",
                 )
         response = AlterQueueResponse(keeps or (known is not None and known.keeps))
         refusal = staged.check_command(command)

@@ -49,7 +49,10 @@ class ScheduleRequests:
 
     def _set(self, request: SetScheduleRequest, payload: memoryview, reply: Reply) -> None:
         if request.partition != PARTITION:
-            raise ConfigError(f"a topic's schedules must be stored in its partition {PARTITION}")
+            raise ConfigError(
+                f"a topic's schedules must be stored in its partition {PARTITION}, but the request "
+                f"names partition {request.partition}"
+            )
         replica, schedule = self._find(request.topic_id, request.partition), request.schedule
         staged, scheduler = replica.check_serving(), self._scheduler_of(replica)
         command = SetSchedule(schedule, replica.host.wall_ms())

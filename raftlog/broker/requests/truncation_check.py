@@ -72,8 +72,8 @@ async def check(replica: PartitionReplica, wanted: FetchPartition) -> None:
         # The log has a different record before this offset, and no entry of the consumer's term is left.
         agreed = offset - 1
     raise LogTruncated(
-        f"{replica.name} no longer holds the record before offset {offset} (term {term}); records before "
-        f"offset {agreed} may be unchanged",
+        f"the log was truncated: {replica.name} no longer holds the record before offset {offset} (term "
+        f"{term}) that the consumer has read; only records before offset {agreed} may be unchanged",
         offset=max(agreed, replica.machine.log_start),
     )
 

@@ -245,7 +245,10 @@ class ClusterClient:
             await self.metadata([name], timeout=timeout)
             view = await self.topic(name, timeout=timeout)
         if view.topic_id != topic_id:
-            raise UnknownTopic(f"topic {name!r} was deleted and created again since it was read")
+            raise UnknownTopic(
+                f"topic {name!r} was deleted and created again since it was read, so the offsets from "
+                "that read no longer apply"
+            )
         return view
 
     async def partition(self, topic: str, index: int, *, timeout: float) -> PartitionView:
@@ -275,7 +278,10 @@ class ClusterClient:
         async def attempt_lookup() -> MetadataResponse:
             answer = await self._ask_one(await self.connections.any(deadline=deadline), topics, timeout)
             if answer.version < self.cache.version:
-                raise Busy(f"the broker has outdated metadata (version {answer.version})")
+                raise Busy(
+                    f"the broker has outdated metadata (version {answer.version}); this client has "
+                    f"already seen version {self.cache.version}"
+                )
             return answer
 
         return await retry(attempt_lookup, random=self.runtime.random, deadline=deadline)

@@ -113,9 +113,11 @@ def check_may_block(loop: asyncio.AbstractEventLoop, pid: int) -> None:
         RuntimeError: The caller is running on the loop, and would block it.
     """
     if pid != os.getpid():
-        raise UseAfterFork(f"this was sent by process {pid} before a fork: wait for it in that process")
+        raise UseAfterFork(
+            f"the data to wait for was sent by process {pid} before a fork: wait for it in that process"
+        )
     if is_running(loop):
-        raise RuntimeError("this would block the event loop that has to complete it: await it instead")
+        raise RuntimeError("this call would block the event loop that has to complete it: await it instead")
 
 
 def is_running(loop: asyncio.AbstractEventLoop) -> bool:

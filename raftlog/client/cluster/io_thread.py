@@ -77,10 +77,13 @@ class IoThread:
         """
         if self.is_current():
             work.close()
-            raise RuntimeError("a callback on raftlog's I/O thread may not block: let another thread do this")
+            raise RuntimeError(
+                "a callback on raftlog's I/O thread may not block: make this blocking call from another "
+                "thread"
+            )
         if self.loop.is_closed():
             work.close()
-            raise Closed("the process is ending")
+            raise Closed("raftlog's I/O thread has stopped, because the process is ending")
         running = _Call(work)
         try:
             self.loop.call_soon_threadsafe(running.start)

@@ -910,7 +910,10 @@ class QueueCore:
         if unknown:
             with suppress(PermissionDenied):  # the workers will open the queue in those partitions
                 await self._open_in(unknown)
-                raise Busy(f"some partitions of {self.topic!r} are new or have changed leader")
+                raise Busy(
+                    f"some partitions of {self.topic!r} are new or have changed leader, and have not "
+                    "reported the queue's state yet: try again"
+                )
         return sum(row.waiting + row.running + row.delayed for row in rows.values())
 
     async def cancel(self, task_id: str) -> bool:

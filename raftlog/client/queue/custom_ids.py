@@ -71,8 +71,8 @@ async def put_once(
     view = topic.partitions[partitioner.partition(task_id.encode() if key is None else key, len(answers))]
     if answers[view.index].is_full:
         raise ConfigError(
-            f"{topic.name}[{view.index}] cannot track another task id without forgetting the id of a "
-            "waiting task",
+            f"too many waiting tasks have custom ids: {topic.name}[{view.index}] cannot track another "
+            "task id without forgetting the id of a waiting task",
             hint="let workers catch up, or add partitions",
         )
     request = ProduceRequest([ProducePartition(topic.topic_id, view.index)], counted=True)

@@ -161,7 +161,10 @@ class RunStore:
             )
         is_first = self._renewed_at is None
         if head is not None and not is_first and head.program != self._head.program:
-            raise ProducerFenced(f"another program has opened run {run!r} in the meantime")
+            raise ProducerFenced(
+                f"another program has opened run {run!r} in the meantime, so this program can no longer "
+                "write to it"
+            )
         if await topics.start_of(cluster, topic) > found.head_offset or (head is not None and head.has_ended):
             await topics.delete(cluster, topic)
             raise UnknownTopic(

@@ -265,7 +265,7 @@ def _fill_from_record_keys(
             column = column.cast(_as_text(keys).type)
         keys = _cast_like(keys, column)
         if pc.any(pc.not_equal(column, keys)).as_py():
-            raise pa.ArrowInvalid("they differ in other records")
+            raise pa.ArrowInvalid("the record key and the column differ in other records")
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
         raise InvalidRecord(
             f"a tombstone has only a record key, but the record keys do not match column {name!r}: {error}",
@@ -338,5 +338,8 @@ def _rows_from_debezium(events: pa.Table, key: Sequence[str]) -> tuple[pa.Table,
     if not pc.any(counts).as_py():
         return pa.table({}), np.zeros(0, bool)
     if not after:
-        raise InvalidRecord(f"these events have no row with {', '.join(key)} in 'before' or 'after'")
+        raise InvalidRecord(
+            f"cannot tell which rows changed: these events have no row with {', '.join(key)} in "
+            "'before' or 'after'"
+        )
     return pa.table(after).filter(counts), deletes.filter(counts).to_numpy()

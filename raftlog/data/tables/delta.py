@@ -284,8 +284,8 @@ class DeltaLog:
                 raise  # Leave these to the retry loop: the store failed, or another writer committed first.
             except Exception as error:  # noqa: BLE001 - deltalake has no class for what it refuses
                 raise ConfigError(
-                    f"{self} cannot have the columns of these rows ({_listed(schema)}): "
-                    f"{redact_error(error)}",
+                    f"{self} cannot have the columns of these rows ({_listed(schema)}), because Delta "
+                    f"rejected the schema: {redact_error(error)}",
                     hint="cast or rename them: in Delta, column names are case-insensitive, there are no "
                     "time-of-day or duration types, and a column's type cannot change",
                 ) from None

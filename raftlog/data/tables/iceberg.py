@@ -336,7 +336,10 @@ class IcebergTable:
                         txn.update_schema().union_by_name(pa.schema(fields), table.format_version).commit()
                         _check_names(txn.table_metadata)
                     except Exception as error:
-                        raise ConfigError(f"{self} cannot have the columns of these rows: {error}") from error
+                        raise ConfigError(
+                            f"{self} cannot have the columns of these rows, because Iceberg rejected "
+                            f"the schema change: {error}"
+                        ) from error
 
         self._with_retries(attempt, f"add columns to {self}", COMMIT_TIMEOUT_S)
 

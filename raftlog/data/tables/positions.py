@@ -117,8 +117,9 @@ class Step:
                 continue
             rows = f"up to {end}" if start is None else f"{start} to {end}"
             raise StaleOffsets(
-                f"{table} is at offset {position} of {self.topics[place.topic_id]}[{place.partition}] with "
-                f"pipeline {self.pipeline!r}, but these are records {rows}",
+                f"writing these rows would repeat or skip records: {table} is at offset {position} of "
+                f"{self.topics[place.topic_id]}[{place.partition}] with pipeline {self.pipeline!r}, but "
+                f"these are records {rows}; the pipeline must resume from the table's offset",
                 indeterminate=in_doubt,
             )
 

@@ -185,8 +185,8 @@ def _add_file(scan: JournalScan, sequence: int, data: bytes, disk_id: bytes | No
     header = decode_file_header(data)
     if header is not None and disk_id is not None and header.disk_id != disk_id:
         raise ForeignDataDir(
-            f"{path} belongs to disk {header.disk_id.hex()}, but this is {disk_id.hex()}: "
-            "give this broker its former directory, or an empty one",
+            f"{path} belongs to disk {header.disk_id.hex()}, but this is disk {disk_id.hex()}: give this "
+            "broker its former directory, or an empty one",
             path=path,
         )
     if header is None or header.sequence != sequence:

@@ -119,7 +119,8 @@ async def recover_directory(
     """
     if manifest.disk_id != disk_id:
         raise ForeignDataDir(
-            f"the manifest belongs to disk {manifest.disk_id.hex()}, but this is {disk_id.hex()}"
+            f"the manifest belongs to disk {manifest.disk_id.hex()}, but this is disk {disk_id.hex()}: "
+            "the data directory mixes files from different disks"
         )
     scan = await scan_journal(disk, disk_id, manifest.journal_sequence, confirmed)
     if scan.damage:

@@ -162,7 +162,8 @@ async def _load_chain(
         raise BrokenLog.at(reached, what, {(checkpoint.index, checkpoint.crc)})
     if reached is not None and reached.last_index == checkpoint.index and reached.last_crc != checkpoint.crc:
         raise DamagedData(
-            f"{reached.path}: entry {checkpoint.index} is not the one in the journal's checkpoint",
+            f"{reached.path}: entry {checkpoint.index} is not the one in the journal's checkpoint: their "
+            "checksums differ",
             path=reached.path,
             position=0,
         )

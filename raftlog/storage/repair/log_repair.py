@@ -81,7 +81,10 @@ class LogRepair:
         """
         run = valid_run(data, self.index, self.prev_crc, len(data))
         if not run:
-            raise CorruptFrame(f"the data has no valid frame that follows entry {self.index - 1}")
+            raise CorruptFrame(
+                "cannot repair the log: the received data has no valid frame that follows entry "
+                f"{self.index - 1}"
+            )
         if self._file is None:
             await self._disk.remove(self._path)
             self._file = await self._disk.open(self._path, create=True)

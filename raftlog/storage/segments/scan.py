@@ -52,7 +52,10 @@ def _take_frames(segment: Segment, data: bytes, position: int, upto_index: int, 
         except CorruptFrame as error:
             raise BrokenLog.at(segment, str(error)) from error
         if (header.index, header.prev_crc) != (segment.last_index + 1, segment.last_crc):
-            raise BrokenLog.at(segment, "the frame does not follow the one before")
+            raise BrokenLog.at(
+                segment,
+                "the frame does not follow the one before: its index or previous checksum does not match",
+            )
         segment.advance(header, data, at)
         at += header.length
     return at

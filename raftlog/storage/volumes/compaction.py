@@ -463,7 +463,11 @@ class _Compaction:
         if free < reserve + writer.unwritten_bytes:
             spec = self._request.spec
             what = f"no room to compact {spec.topic}-{spec.partition}: {free >> 20} MiB are free"
-            raise StorageFull(f"{what}, and {reserve >> 20} MiB are reserved", free=free)
+            raise StorageFull(
+                f"the disk is too full, so there is {what}, and {reserve >> 20} MiB are reserved and "
+                "must stay free; free some disk space",
+                free=free,
+            )
         while writer.unwritten_bytes >= min_bytes:
             await self._throttle.write(writer.next_write_bytes)
             await writer.write()

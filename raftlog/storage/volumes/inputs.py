@@ -189,7 +189,11 @@ def _checked(
     except CorruptFrame as error:
         raise _damaged(segment, position + at, str(error)) from error
     if (header.index, header.prev_crc) != (index, prev_crc):
-        raise _damaged(segment, position + at, "the frame does not follow the one before")
+        raise _damaged(
+            segment,
+            position + at,
+            "the frame does not follow the one before: its index or previous checksum does not match",
+        )
     return header
 
 

@@ -151,7 +151,9 @@ class ArchivedFile:
         try:
             parts = await asyncio.gather(*loads)
         except FileNotFoundError as error:
-            raise DamagedData(f"{error} is missing", path=self.path, position=0) from error
+            raise DamagedData(
+                f"the archive is damaged: its object {error} is missing", path=self.path, position=0
+            ) from error
         self._read_ahead(position + size)
         return _slice_chunks(parts, position, size)
 

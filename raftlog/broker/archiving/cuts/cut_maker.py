@@ -343,7 +343,10 @@ class CutMaker:
                 raise ArchiveUnavailable(f"{bucket.url}: cut {number} was not created: {error}") from error
             if found.token != cut.token:
                 self._check_owner(bucket, found)
-                raise Busy(f"cut {number} already exists") from None
+                raise Busy(
+                    f"cut {number} already exists in the archive: another attempt wrote this cluster "
+                    "snapshot first"
+                ) from None
         self._term, self._newest = term, cut
         return cut
 
@@ -488,7 +491,7 @@ class CutMaker:
             topic = self._host.image.topic_by_id(topic_id)
             if topic is None or topic.internal or now_s - since_s < OMIT_PARTITION_AFTER_S:
                 name = "__metadata" if topic is None else topic.name
-                raise Busy(f"{name}/{partition} {why}")
+                raise Busy(f"cannot take a cut (cluster snapshot) yet: partition {name}/{partition} {why}")
         return lacking
 
     def _plan_uploads(

@@ -168,7 +168,9 @@ class CutParticipant:
         """
         if (request.term, request.attempt) <= self._current_attempt:
             raise NotLeader(
-                "this cut has been superseded by a newer attempt", leader=None, term=self._current_attempt[0]
+                "this cut (cluster snapshot) has been superseded by a newer attempt",
+                leader=None,
+                term=self._current_attempt[0],
             )
         self._release()
         self._current_attempt = request.term, request.attempt
@@ -185,7 +187,7 @@ class CutParticipant:
         """
         self._check_held(request.term, request.attempt)
         if self._host.metadata.replica.machine.applied_index > request.metadata_index:
-            raise Busy("the metadata changed while the cut was being taken")
+            raise Busy("the metadata changed while the cut (cluster snapshot) was being taken")
         self._marked_s = self._loop.time()
         for replica in self._replicas:
             if replica.staged is not None and replica.node.role is Role.LEADER:
@@ -224,7 +226,10 @@ class CutParticipant:
         for wanted in request.wanted:
             mark = marks.get((wanted.topic_id, wanted.partition))
             if mark is None:
-                raise Busy("a requested partition was not marked for the cut on this broker")
+                raise Busy(
+                    "a requested partition was not marked for the cut (cluster snapshot): this broker "
+                    "did not record its log position when the cut began"
+                )
             try:
                 async for part in _read_parts(mark, wanted):
                     parts.append(part)
@@ -233,7 +238,7 @@ class CutParticipant:
                         written.append(await self._write(archive, parts))
                         parts, size = [], 0
                         if (request.term, request.attempt) != self._current_attempt or not self._marks:
-                            raise Busy("the cut has been aborted")
+                            raise Busy("the cut (cluster snapshot) has been aborted")
             except DamagedData as error:
                 logger.warning("%s cannot be archived completely: %s", mark.replica.name, error)
                 unreadable.append((wanted.topic_id, wanted.partition))
@@ -282,7 +287,10 @@ class CutParticipant:
 
     def _check_held(self, term: int, attempt: int) -> None:
         if not self.is_held or (term, attempt) != self._current_attempt:
-            raise Busy(f"broker {self._host.broker_id} has already resumed its coordinators")
+            raise Busy(
+                f"the cut (cluster snapshot) cannot continue: broker {self._host.broker_id} has already "
+                "resumed its coordinators, which must stay paused for this step"
+            )
 
     # -- requesting cuts -------------------------------------------------------------------------------------
 
@@ -327,7 +335,9 @@ async def _confirm(mark: _Mark) -> None:
     await replica.confirm_leadership()
     if replica.node.term != mark.term:
         raise NotLeader(
-            f"the leader of {replica.name} changed during the cut", leader=None, term=replica.node.term
+            f"the leader of {replica.name} changed during the cut (cluster snapshot)",
+            leader=None,
+            term=replica.node.term,
         )
 
 
@@ -409,11 +419,17 @@ async def _has_entry(replica: Replica[Any], index: int, crc: int) -> bool:
 
 async def _read_entries(replica: Replica[Any], start: int, end: int) -> list[Entry]:
     if start < replica.log.first_index:
-        raise Busy(f"{replica.name} dropped entries from its log during the cut")
+        raise Busy(
+            f"{replica.name} dropped entries from its log during the cut (cluster snapshot), before "
+            "they could be archived"
+        )
     try:
         return await replica.log.entries(start, end, _READ_BYTES)
     except FileNotFoundError:
-        raise Busy(f"{replica.name} dropped entries from its log during the cut") from None
+        raise Busy(
+            f"{replica.name} dropped entries from its log during the cut (cluster snapshot), before "
+            "they could be archived"
+        ) from None
 
 
 async def _read_snapshot(replica: Replica[Any], index: int) -> LogSnapshot:

@@ -50,6 +50,9 @@ async def _snapshot(replica: Replica[Any]) -> LogSnapshot:
     """Wait until the replica's last entry is applied, and return a snapshot at that entry."""
     while replica.machine.applied_index < replica.node.last_index:
         if replica.staged is None:
-            raise NotLeader(f"{replica.name} has another leader now")
+            raise NotLeader(
+                f"cannot save {replica.name} to the archive from this broker, because it has another "
+                "leader now"
+            )
         await asyncio.sleep(_POLL_S)
     return replica.snapshot_at_log_end()

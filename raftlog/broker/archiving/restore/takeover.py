@@ -99,7 +99,9 @@ class Takeover:
             found = await self._create(verified, newest, now_ms)
             is_previous_alive = found.kind == RUNNING and found.cluster_id == newest.cluster_id
             if found.cluster_id != self._cluster_id and not (take_over and is_previous_alive):
-                raise ArchiveInUse(f"cluster {found.cluster_id} uses the archive {self._bucket.url}")
+                raise ArchiveInUse(
+                    f"cannot restore, because cluster {found.cluster_id} uses the archive {self._bucket.url}"
+                )
             if is_previous_alive and self._number is None:
                 self._newest = found
             newest = found
@@ -109,7 +111,9 @@ class Takeover:
         # there is time to verify its last cut and restore from that one.
         last = await self._create(await check_cut(self._bucket, self._newest, repair=True), newest, now_ms)
         if last.cluster_id != self._cluster_id:
-            raise ArchiveInUse(f"cluster {last.cluster_id} uses the archive {self._bucket.url}")
+            raise ArchiveInUse(
+                f"cannot restore, because cluster {last.cluster_id} uses the archive {self._bucket.url}"
+            )
         return last
 
     async def _create(self, verified: Cut, newest: Cut, now_ms: int) -> Cut:

@@ -242,7 +242,10 @@ class PartitionArchiving:
                 await self.upkeep.store_copies(machine.volumes)
                 return
             if machine.last_stable_offset < machine.next_offset:
-                raise Busy(f"a transaction is open in {partition.name}, see `raftlog transactions list`")
+                raise Busy(
+                    f"cannot finish archiving while a transaction is open in {partition.name}, see "
+                    "`raftlog transactions list`"
+                )
             if not await self._archive_segments(archive):
                 partition.end_segment()
                 await self._host.store.seal(log)
