@@ -106,7 +106,7 @@ class Notes:
         digest = hashlib.sha256()
         for package in PACKAGES:
             for path in sorted((NOTES.parent / package).rglob("*.py")):
-                if not path.name.startswith("mutations"):
+                if not path.name.startswith(("bugs_", "catalogue")):
                     digest.update(str(path.relative_to(NOTES.parent)).encode() + path.read_bytes())
         return digest.hexdigest()
 
