@@ -57,6 +57,7 @@ _ROCKSDB: Final = """\
 _HEAD_OWNS_CLAIM: Final = """\
         securityContext:
           fsGroup: 100 # of the image's user: the claim is writable for it
+          fsGroupChangePolicy: OnRootMismatch
 """
 
 

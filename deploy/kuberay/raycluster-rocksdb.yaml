@@ -35,8 +35,12 @@ spec:
               - { name: gcs-server, containerPort: 6379 }
               - { name: dashboard, containerPort: 8265 }
               - { name: client, containerPort: 10001 }
+        # On SIGTERM, Ray drains the node for up to 30 seconds, and then stops its processes. During the drain a broker
+        # hands over its leaderships and stops cleanly. Kubernetes' default of 30 seconds would cut that short.
+        terminationGracePeriodSeconds: &grace 120
         securityContext:
           fsGroup: 100 # of the image's user: the claim is writable for it
+          fsGroupChangePolicy: OnRootMismatch
   workerGroupSpecs:
     - groupName: broker-0
       replicas: 1
@@ -51,6 +55,10 @@ spec:
             - name: ray-worker
               image: *image
               envFrom: *archive
+              env:
+                # A worker exits, with its broker, when it cannot reach the head for this long: seven days. KubeRay's
+                # default is ten minutes, and it can take longer than that to replace the head's machine.
+                - { name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "604800" }
               resources:
                 requests: { cpu: "4", memory: 8Gi }
                 limits: { cpu: "4", memory: 8Gi }
@@ -66,15 +74,22 @@ spec:
                 periodSeconds: 30
                 timeoutSeconds: 30
                 failureThreshold: 1
-          terminationGracePeriodSeconds: &grace 120
+          terminationGracePeriodSeconds: *grace
           securityContext: &security
             fsGroup: 100 # of the image's user: the claim is writable for it
+            fsGroupChangePolicy: OnRootMismatch # otherwise every mount makes the cluster's secret readable by the group
           affinity: &affinity # two brokers never on one machine: it takes only one with it
             podAntiAffinity:
               requiredDuringSchedulingIgnoredDuringExecution:
                 - topologyKey: kubernetes.io/hostname
                   labelSelector:
                     matchLabels: { app: raftlog-broker }
+          topologySpreadConstraints: &spread # a claim keeps its pod in the zone where the pod first ran
+            - topologyKey: topology.kubernetes.io/zone
+              maxSkew: 1
+              whenUnsatisfiable: ScheduleAnyway # so that machines without a zone label can be used too
+              labelSelector:
+                matchLabels: { app: raftlog-broker }
           volumes:
             - name: data
               persistentVolumeClaim: { claimName: raftlog-data-0 }
@@ -90,6 +105,7 @@ spec:
           terminationGracePeriodSeconds: *grace
           securityContext: *security
           affinity: *affinity
+          topologySpreadConstraints: *spread
           volumes:
             - name: data
               persistentVolumeClaim: { claimName: raftlog-data-1 }
@@ -105,6 +121,7 @@ spec:
           terminationGracePeriodSeconds: *grace
           securityContext: *security
           affinity: *affinity
+          topologySpreadConstraints: *spread
           volumes:
             - name: data
               persistentVolumeClaim: { claimName: raftlog-data-2 }

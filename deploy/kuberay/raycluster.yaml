@@ -3,10 +3,14 @@
 #     docker build -f deploy/kuberay/Dockerfile -t raftlog:1.0.0 .       # and push it where your nodes find it
 #     kubectl create secret generic raftlog-redis --from-literal=password=$(openssl rand -hex 16)
 #     kubectl apply -f deploy/kuberay/raycluster.yaml
-#     kubectl apply -f deploy/kuberay/rayjob.yaml                        # starts raftlog, and a pipeline on it
+#     kubectl get pod -l ray.io/cluster=raftlog                          # repeat until all four pods are ready
 #     HEAD=$(kubectl get pod -l ray.io/cluster=raftlog,ray.io/node-type=head -o name)
-#     kubectl exec $HEAD -c ray-head -- raftlog start --data-dir /data/raftlog       # the same without a pipeline
+#     kubectl exec $HEAD -c ray-head -- raftlog start --data-dir /data/raftlog --replace-after 10m
 #     kubectl exec $HEAD -c ray-head -- raftlog status
+#     kubectl apply -f deploy/kuberay/rayjob.yaml                        # optional: runs an example pipeline
+#
+# Replacing a pod can take minutes, so `--replace-after 10m` keeps raftlog from copying its replicas elsewhere meanwhile.
+# These files have never run on a real Kubernetes cluster; docs/DEPLOY.md says what has been tested.
 #
 # With an archive, topics outlive these claims. Before the first `kubectl apply`, with a key that may use the bucket
 # (docs/ARCHIVE.md):
@@ -20,10 +24,17 @@
 #     kubectl exec -it $HEAD -c ray-head -- raftlog users add ann
 #     kubectl exec $HEAD -c ray-head -- raftlog security --login required --yes
 #     kubectl exec $HEAD -c ray-head -- raftlog shutdown
-#     kubectl exec $HEAD -c ray-head -- raftlog start --data-dir /data/raftlog --kafka-port 9092 --kafka-host 0.0.0.0
+#     kubectl exec $HEAD -c ray-head -- raftlog start --data-dir /data/raftlog --replace-after 10m \
+#         --kafka-port 9092 --kafka-host 0.0.0.0
 #
 # monitoring.yaml has the alerts, raycluster-rocksdb.yaml is this file without Redis, and docs/CHANGE.md says how to
 # upgrade: KubeRay leaves the pods as they are when the image changes.
+#
+# To delete everything, including the data, delete the RayCluster first. KubeRay needs Redis to finish that deletion.
+#
+#     kubectl delete raycluster raftlog
+#     kubectl delete --ignore-not-found -f deploy/kuberay/raycluster.yaml
+#     kubectl delete pvc data-raftlog-redis-0
 #
 # KubeRay has no volumes of a worker's own. So each broker is a worker group of one pod with a claim of its own: a pod
 # that is made anew gets the same data back. For one more broker copy a group and a claim, with the next number.
@@ -59,6 +70,9 @@ spec:
               - { name: gcs-server, containerPort: 6379 }
               - { name: dashboard, containerPort: 8265 }
               - { name: client, containerPort: 10001 }
+        # On SIGTERM, Ray drains the node for up to 30 seconds, and then stops its processes. During the drain a broker
+        # hands over its leaderships and stops cleanly. Kubernetes' default of 30 seconds would cut that short.
+        terminationGracePeriodSeconds: &grace 120
   workerGroupSpecs:
     - groupName: broker-0
       replicas: 1
@@ -73,6 +87,10 @@ spec:
             - name: ray-worker
               image: *image
               envFrom: *archive
+              env:
+                # A worker exits, with its broker, when it cannot reach the head for this long: seven days. KubeRay's
+                # default is ten minutes, and it can take longer than that to replace the head's machine.
+                - { name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "604800" }
               resources:
                 requests: { cpu: "4", memory: 8Gi }
                 limits: { cpu: "4", memory: 8Gi }
@@ -88,15 +106,22 @@ spec:
                 periodSeconds: 30
                 timeoutSeconds: 30
                 failureThreshold: 1
-          terminationGracePeriodSeconds: &grace 120
+          terminationGracePeriodSeconds: *grace
           securityContext: &security
             fsGroup: 100 # of the image's user: the claim is writable for it
+            fsGroupChangePolicy: OnRootMismatch # otherwise every mount makes the cluster's secret readable by the group
           affinity: &affinity # two brokers never on one machine: it takes only one with it
             podAntiAffinity:
               requiredDuringSchedulingIgnoredDuringExecution:
                 - topologyKey: kubernetes.io/hostname
                   labelSelector:
                     matchLabels: { app: raftlog-broker }
+          topologySpreadConstraints: &spread # a claim keeps its pod in the zone where the pod first ran
+            - topologyKey: topology.kubernetes.io/zone
+              maxSkew: 1
+              whenUnsatisfiable: ScheduleAnyway # so that machines without a zone label can be used too
+              labelSelector:
+                matchLabels: { app: raftlog-broker }
           volumes:
             - name: data
               persistentVolumeClaim: { claimName: raftlog-data-0 }
@@ -112,6 +137,7 @@ spec:
           terminationGracePeriodSeconds: *grace
           securityContext: *security
           affinity: *affinity
+          topologySpreadConstraints: *spread
           volumes:
             - name: data
               persistentVolumeClaim: { claimName: raftlog-data-1 }
@@ -127,6 +153,7 @@ spec:
           terminationGracePeriodSeconds: *grace
           securityContext: *security
           affinity: *affinity
+          topologySpreadConstraints: *spread
           volumes:
             - name: data
               persistentVolumeClaim: { claimName: raftlog-data-2 }

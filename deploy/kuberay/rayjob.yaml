@@ -1,5 +1,7 @@
-# Starts raftlog on the cluster of raycluster.yaml, or attaches to it if it runs, and runs a pipeline there:
+# Runs an example pipeline on the cluster of raycluster.yaml. If raftlog is not running there, the job starts it with
+# default settings. Applying a RayJob that already exists does nothing, so delete the previous one first:
 #
+#     kubectl delete --ignore-not-found -f deploy/kuberay/rayjob.yaml
 #     kubectl apply -f deploy/kuberay/rayjob.yaml
 #     kubectl logs -f job/raftlog-pipeline
 #

@@ -18,6 +18,7 @@ from pydantic.alias_generators import to_camel
 from tools import make_kuberay
 
 KUBERAY = Path(__file__).parents[2] / "deploy/kuberay"
+SECURITY_CONTEXT = {"fsGroup": 100, "fsGroupChangePolicy": "OnRootMismatch"}
 
 
 class Strict(BaseModel):
@@ -39,16 +40,25 @@ class Container(Strict):
     name: str
     image: str
     resources: dict[Literal["requests", "limits"], dict[str, str]]
+    env: list[dict[Literal["name", "value"], str]] = []
     env_from: list[dict[Literal["secretRef"], dict[str, str | bool]]] = []
     ports: list[dict[str, str | int]] = []
     volume_mounts: list[dict[str, str]] = []
     readiness_probe: Probe | None = None
 
 
+class SpreadConstraint(Strict):
+    topology_key: str
+    max_skew: int
+    when_unsatisfiable: Literal["DoNotSchedule", "ScheduleAnyway"]
+    label_selector: dict[Literal["matchLabels"], dict[str, str]]
+
+
 class PodSpec(Strict):
     containers: list[Container]
-    security_context: dict[str, int] = {}
+    security_context: dict[Literal["fsGroup", "fsGroupChangePolicy"], int | str] = {}
     affinity: dict[str, Any] = {}
+    topology_spread_constraints: list[SpreadConstraint] = []
     volumes: list[dict[str, Any]] = []
     termination_grace_period_seconds: int = 30
 
@@ -176,7 +186,7 @@ def test_each_broker_has_a_claim_that_stays_its_own() -> None:
         used.append(volume["persistentVolumeClaim"]["claimName"])
         (container,) = spec.containers
         assert container.volume_mounts == [{"name": volume["name"], "mountPath": "/data"}]
-        assert spec.security_context["fsGroup"] == 100
+        assert spec.security_context == SECURITY_CONTEXT
         (rule,) = spec.affinity["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
         assert rule["labelSelector"]["matchLabels"].items() <= group.template.metadata["labels"].items()
     assert sorted(used) == sorted(each["metadata"]["name"] for each in of_kind("PersistentVolumeClaim"))
@@ -197,6 +207,40 @@ def test_the_head_holds_no_data_and_its_state_outlives_it() -> None:
     assert container["env"][0]["valueFrom"]["secretKeyRef"] == secret
     assert f"secret generic {secret['name']} " in (KUBERAY / "raycluster.yaml").read_text()
     assert "--appendonly" in container["args"]
+
+
+def test_brokers_wait_days_for_a_lost_head() -> None:
+    for group in ray_cluster().spec.worker_group_specs:
+        (container,) = group.template.spec.containers
+        environment = {each["name"]: each["value"] for each in container.env}
+        assert int(environment["RAY_gcs_rpc_server_reconnect_timeout_s"]) >= 3 * 24 * 3600
+
+
+def test_every_pod_has_time_for_rays_drain() -> None:
+    """Ray drains a node for 30 seconds after SIGTERM, and needs more time to stop its processes."""
+    spec = ray_cluster().spec
+    for group in (spec.head_group_spec, *spec.worker_group_specs):
+        assert group.template.spec.termination_grace_period_seconds >= 60
+        (container,) = group.template.spec.containers
+        assert "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S" not in [each["name"] for each in container.env]
+
+
+def test_brokers_are_spread_over_zones() -> None:
+    for group in ray_cluster().spec.worker_group_specs:
+        (constraint,) = group.template.spec.topology_spread_constraints
+        assert constraint.topology_key == "topology.kubernetes.io/zone"
+        assert constraint.label_selector["matchLabels"] == group.template.metadata["labels"]
+
+
+def test_the_instructions_delete_things_in_an_order_that_works() -> None:
+    text = (KUBERAY / "raycluster.yaml").read_text()
+    cluster = text.index(f"kubectl delete raycluster {ray_cluster().metadata.name}\n")
+    assert cluster < text.index("kubectl delete --ignore-not-found -f"), "KubeRay's finalizer needs Redis"
+    (redis,) = of_kind("StatefulSet")
+    (claim,) = redis["spec"]["volumeClaimTemplates"]
+    assert f"kubectl delete pvc {claim['metadata']['name']}-{redis['metadata']['name']}-0" in text
+    job = (KUBERAY / "rayjob.yaml").read_text()
+    assert job.index("kubectl delete") < job.index("kubectl apply"), "an existing RayJob does not run again"
 
 
 def test_all_pods_have_the_image_with_raftlog() -> None:
@@ -283,5 +327,5 @@ def test_without_redis_only_the_storage_of_the_head_differs() -> None:
     usual, *all_others = documents()
     assert others == [each for each in all_others if each["metadata"]["name"] != "raftlog-redis"]
     usual["spec"]["gcsFaultToleranceOptions"] = {"backend": "rocksdb", "storage": {"size": "8Gi"}}
-    usual["spec"]["headGroupSpec"]["template"]["spec"]["securityContext"] = {"fsGroup": 100}
+    usual["spec"]["headGroupSpec"]["template"]["spec"]["securityContext"] = SECURITY_CONTEXT
     assert cluster == usual
