@@ -1,22 +1,32 @@
 # A Ray cluster on three machines of your own, with raftlog on it:
 #
-#     ray get-auth-token --generate             # once: who has this token may use the cluster
+#     ray get-auth-token --generate             # once; anyone who has this token can use the cluster
 #     ray up cluster.yaml
-#     ray exec cluster.yaml '~/raftlog-venv/bin/ray status'                                 # until it shows three nodes
-#     ray exec cluster.yaml '~/raftlog-venv/bin/raftlog start --data-dir ~/raftlog-data'    # found it, or recover it
-#     ray exec cluster.yaml '~/raftlog-venv/bin/raftlog status'
-#     ray exec cluster.yaml '~/raftlog-venv/bin/ray job submit -- ~/raftlog-venv/bin/python ~/raftlog/deploy/pipeline.py'
-#     ray down cluster.yaml                     # stops Ray; the data stays, and the same `raftlog start` recovers it
+#     ssh ray@192.0.2.10                        # run the next four commands on the head
+#     ray status                                # repeat until it shows three nodes
+#     raftlog start --data-dir ~/raftlog-data   # bootstraps the cluster, or recovers it
+#     raftlog status
+#     ray job submit -- python ~/raftlog/deploy/pipeline.py
+#
+# Use ssh for daily work, not `ray exec`. Ray's launcher keeps its state in your computer's temporary directory. When that
+# is cleaned, `ray exec` and `ray down` no longer find the head, and `ray up` restarts Ray, which stops all brokers.
+#
+# To stop everything (the data stays, and the same `raftlog start` recovers it):
+#
+#     raftlog shutdown                          # on the head
+#     ray down cluster.yaml                     # on your computer; stops Ray on the head, and the workers exit a minute later
+#
+# To add a machine to a running cluster, do not run `ray up`. Follow "Add a node" in docs/CHANGE.md.
 #
 # Change: the addresses, the ssh user, and where the data lives. All machines need the same Python, 3.11 or newer, every
 # TCP port open between them, and behind the data directory a disk that keeps its promise when it is told to sync.
 #
 # To let in Kafka clients, require logins first, and only then open the port. docs/SECURITY.md has TLS and permissions.
 #
-#     ray exec cluster.yaml '~/raftlog-venv/bin/raftlog users add ann'
-#     ray exec cluster.yaml '~/raftlog-venv/bin/raftlog security --login required --yes'
-#     ray exec cluster.yaml '~/raftlog-venv/bin/raftlog shutdown'
-#     ray exec cluster.yaml '~/raftlog-venv/bin/raftlog start --data-dir ~/raftlog-data --kafka-port 9092 --kafka-host 0.0.0.0'
+#     raftlog users add ann
+#     raftlog security --login required --yes
+#     raftlog shutdown
+#     raftlog start --data-dir ~/raftlog-data --kafka-port 9092 --kafka-host 0.0.0.0
 #
 # deploy/aws.yaml is the same on AWS, deploy/kuberay on Kubernetes; docs/DEPLOY.md says how to go on from here.
 
@@ -30,8 +40,6 @@ provider:
 auth:
   ssh_user: ray
 
-max_workers: 2
-
 # Brokers outlive the job that started them. So raftlog is installed on the machines, and not shipped with a job.
 file_mounts:
   ~/raftlog: .
@@ -40,17 +48,19 @@ file_mounts:
 rsync_exclude: [.venv, .git, "**/__pycache__"]
 
 setup_commands:
+  # `ray down` runs a plain `ray stop`, so the virtual environment has to be on the PATH.
+  - grep -q raftlog-venv/bin ~/.bashrc || echo 'export PATH=~/raftlog-venv/bin:$PATH' >> ~/.bashrc
   - grep -q RAY_AUTH_MODE ~/.bashrc || echo 'export RAY_AUTH_MODE=token' >> ~/.bashrc
   # With an archive, topics outlive these machines. Keys for it belong into ~/.bashrc, too. See docs/ARCHIVE.md.
-  # - grep -q RAFTLOG_ARCHIVE ~/.bashrc || echo 'export RAFTLOG_ARCHIVE=s3://bucket/folder' >> ~/.bashrc
+  # - grep -q RAFTLOG_ARCHIVE ~/.bashrc || echo 'export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2' >> ~/.bashrc
   - test -d ~/raftlog-venv || python3.11 -m venv ~/raftlog-venv
   - ~/raftlog-venv/bin/pip install --quiet 'ray[default]==2.60.0' ~/raftlog'[data,kafka,archive]'
   - mkdir -p ~/raftlog-data
 
 head_start_ray_commands:
-  - ~/raftlog-venv/bin/ray stop
-  - ulimit -n 65536; ~/raftlog-venv/bin/ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
+  - ray stop
+  - ulimit -n 65536; ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
 
 worker_start_ray_commands:
-  - ~/raftlog-venv/bin/ray stop
-  - ulimit -n 65536; ~/raftlog-venv/bin/ray start --address=$RAY_HEAD_IP:6379
+  - ray stop
+  - ulimit -n 65536; ray start --address=$RAY_HEAD_IP:6379

@@ -3,18 +3,31 @@
 #     pip install boto3; ray get-auth-token --generate
 #     aws ssm get-parameter --region us-west-2 --query Parameter.Value --output text \
 #         --name /aws/service/canonical/ubuntu/server/24.04/stable/current/amd64/hvm/ebs-gp3/ami-id  # goes below: ImageId
+#     (umask 077; set -C; aws ec2 create-key-pair --region us-west-2 --key-name raftlog-key \
+#         --query KeyMaterial --output text > ~/.ssh/raftlog-key.pem)
 #     ray up deploy/aws.yaml
-#     ray exec deploy/aws.yaml '~/raftlog-venv/bin/ray status'                               # until it shows three nodes
-#     ray exec deploy/aws.yaml '~/raftlog-venv/bin/raftlog start --data-dir /data/raftlog'
-#     ray exec deploy/aws.yaml '~/raftlog-venv/bin/raftlog status'
-#     ray down deploy/aws.yaml                  # stops the instances; the disks stay with them
+#     ray exec deploy/aws.yaml 'ray status'     # repeat until it shows three nodes
+#     ray exec deploy/aws.yaml 'raftlog start --data-dir /data/raftlog'
+#     ray exec deploy/aws.yaml 'raftlog status'
+#
+# To stop the instances, which keep their disks:
+#
+#     ray exec deploy/aws.yaml 'raftlog shutdown'
+#     ray down deploy/aws.yaml
+#
+# WARNING: After the first `ray up`, keep this file and the key, and do not change `auth` or any `node_config`. Ray reuses
+# an instance only while these are exactly the same. After a change of ImageId, InstanceType, VolumeSize or the key, it
+# creates new instances with EMPTY disks, and your data stays on the old volumes. "Change an instance or its disk on AWS"
+# in docs/CHANGE.md says what to do instead.
+#
+# This file has never run on AWS; docs/DEPLOY.md says what has been tested.
 #
 # To let in Kafka clients, require logins first, and only then open the port. docs/SECURITY.md has TLS and permissions.
 #
-#     ray exec deploy/aws.yaml '~/raftlog-venv/bin/raftlog users add ann'
-#     ray exec deploy/aws.yaml '~/raftlog-venv/bin/raftlog security --login required --yes'
-#     ray exec deploy/aws.yaml '~/raftlog-venv/bin/raftlog shutdown'
-#     ray exec deploy/aws.yaml '~/raftlog-venv/bin/raftlog start --data-dir /data/raftlog --kafka-port 9092 --kafka-host 0.0.0.0'
+#     ray exec deploy/aws.yaml 'raftlog users add ann'
+#     ray exec deploy/aws.yaml 'raftlog security --login required --yes'
+#     ray exec deploy/aws.yaml 'raftlog shutdown'
+#     ray exec deploy/aws.yaml 'raftlog start --data-dir /data/raftlog --kafka-port 9092 --kafka-host 0.0.0.0'
 #
 # Ray's security group opens all ports among its own instances, and only ssh to others: for clients elsewhere in the VPC,
 # add a rule for port 9092.
@@ -32,9 +45,10 @@ provider:
 
 auth:
   ssh_user: ubuntu
+  ssh_private_key: ~/.ssh/raftlog-key.pem # everyone who runs `ray up` needs this same key
 
-# As many as there are brokers: Ray's autoscaler neither adds any nor takes one away for being idle. What is to scale
-# with the load is another node type; see docs/DEPLOY.md before brokers get onto nodes that come and go.
+# The minimum and the maximum are equal, so Ray's autoscaler neither adds nor removes an instance. For work that scales with
+# the load, add another node type with `min_workers: 0`, raise max_workers, and lower the idle timeout. Its nodes get no brokers.
 max_workers: 2
 idle_timeout_minutes: 525600
 
@@ -45,6 +59,7 @@ available_node_types:
     resources: {}
     node_config: &instance
       InstanceType: m6i.xlarge
+      KeyName: raftlog-key
       ImageId: ami-XXXXXXXXXXXXXXXXX # Ubuntu 24.04 in your region; the Python of Ray's default image is too old
       BlockDeviceMappings:
         - DeviceName: /dev/sda1
@@ -57,7 +72,11 @@ available_node_types:
     resources: {}
     node_config: # no InstanceMarketOptions: on demand, and not spot, which is Ray's default for workers
       <<: *instance
-      # With an archive, the role that Ray gives to the head, which may use all buckets, or one of your own:
+      # For an archive, the brokers need a role. Enable the last line below before the first `ray up`, to give them the role
+      # that Ray creates for the head, which may use all buckets and all of EC2; or name a narrower role of your own. The head
+      # launches no workers until it may pass that role on, so run this once, right after the first `ray up`:
+      #     aws iam put-role-policy --role-name ray-autoscaler-v1 --policy-name pass-role --policy-document \
+      #       '{"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "iam:PassRole", "Resource": "arn:aws:iam::*:role/ray-autoscaler-v1"}]}'
       # IamInstanceProfile: { Name: ray-autoscaler-v1 }
 
 file_mounts:
@@ -78,6 +97,8 @@ initialization_commands:
   - sudo chown $USER /data
 
 setup_commands:
+  # `ray down` runs a plain `ray stop`, so the virtual environment has to be on the PATH.
+  - grep -q raftlog-venv/bin ~/.bashrc || echo 'export PATH=~/raftlog-venv/bin:$PATH' >> ~/.bashrc
   - grep -q RAY_AUTH_MODE ~/.bashrc || echo 'export RAY_AUTH_MODE=token' >> ~/.bashrc
   # With an archive, topics outlive these instances, which need its region and a role that may use it (above). See
   # docs/ARCHIVE.md.
@@ -89,9 +110,9 @@ setup_commands:
 head_setup_commands: []
 
 head_start_ray_commands:
-  - ~/raftlog-venv/bin/ray stop
-  - ulimit -n 65536; ~/raftlog-venv/bin/ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
+  - ray stop
+  - ulimit -n 65536; ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
 
 worker_start_ray_commands:
-  - ~/raftlog-venv/bin/ray stop
-  - ulimit -n 65536; ~/raftlog-venv/bin/ray start --address=$RAY_HEAD_IP:6379
+  - ray stop
+  - ulimit -n 65536; ray start --address=$RAY_HEAD_IP:6379

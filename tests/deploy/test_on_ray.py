@@ -31,7 +31,7 @@ def ray_start(kind: str, port: int) -> list[str]:
     command = config[f"{kind}_start_ray_commands"][-1].split("; ")[-1]
     command = command.replace("$RAY_HEAD_IP", "127.0.0.1").replace("6379", str(port))
     program, *arguments = shlex.split(command)
-    assert program == "~/raftlog-venv/bin/ray"
+    assert program == "ray"
     return [each for each in arguments if not each.startswith("--autoscaling-config")]
 
 

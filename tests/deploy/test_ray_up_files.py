@@ -56,6 +56,56 @@ def test_ray_accepts_it_with_its_defaults(path: Path) -> None:
     assert workers == config["max_workers"] == 2, "the autoscaler may take nodes away"
 
 
+@pytest.mark.ray
+@pytest.mark.filterwarnings("ignore")
+def test_another_machine_needs_only_its_address() -> None:
+    from ray.autoscaler._private.util import prepare_config, validate_config
+
+    config = load(PATHS[0])
+    config["provider"]["worker_ips"].append("192.0.2.13")
+    config = prepare_config(config)
+    validate_config(config)
+    (node_type,) = config["available_node_types"].values()
+    assert node_type["min_workers"] == config["max_workers"] == 3
+
+
+@each_file
+def test_the_plain_ray_stop_of_ray_down_finds_ray(path: Path, tmp_path: Path) -> None:
+    """The launcher runs every command in a new shell, after ``source ~/.bashrc``."""
+    ray = tmp_path / "raftlog-venv/bin/ray"
+    ray.parent.mkdir(parents=True)
+    ray.touch(mode=0o755)
+    (tmp_path / ".bashrc").touch()
+
+    def run(command: str) -> str:
+        shell = ["bash", "-c", f"source ~/.bashrc; {command}"]
+        return subprocess.check_output(shell, env={"HOME": str(tmp_path)}, text=True)
+
+    for command in load(path)["setup_commands"] * 2:  # each `ray up` runs them again
+        if command.endswith(">> ~/.bashrc"):
+            run(command)
+    assert run("command -v ray") == f"{ray}\n"
+    assert run("echo $PATH").count("raftlog-venv") == 1
+
+
+def test_on_aws_the_key_does_not_depend_on_the_operators_computer() -> None:
+    """Ray reuses an instance only with the same key, and creates a new key where it finds none."""
+    config, text = load(PATHS[1]), PATHS[1].read_text()
+    (name,) = {each["node_config"]["KeyName"] for each in config["available_node_types"].values()}
+    assert re.search(
+        rf"create-key-pair .*--key-name {name} .*\n.*> {config['auth']['ssh_private_key']}", text
+    )
+
+
+def test_on_aws_the_head_may_pass_the_role_of_the_brokers() -> None:
+    text = PATHS[1].read_text()
+    (role,) = re.findall(r"# IamInstanceProfile: \{ Name: (\S+) \}", text)
+    (document,) = re.findall(r"put-role-policy .*--policy-document \\\n *# *'(.*)'", text)
+    (statement,) = json.loads(document)["Statement"]
+    resource = f"arn:aws:iam::*:role/{role}"
+    assert statement == {"Effect": "Allow", "Action": "iam:PassRole", "Resource": resource}
+
+
 @each_file
 def test_it_installs_what_it_starts(path: Path) -> None:
     config = load(path)
@@ -66,8 +116,8 @@ def test_it_installs_what_it_starts(path: Path) -> None:
     )
     for kind in ("head", "worker"):
         stop, start = config[f"{kind}_start_ray_commands"]
-        assert stop == "~/raftlog-venv/bin/ray stop"
-        assert "~/raftlog-venv/bin/ray start" in start
+        assert stop == "ray stop"
+        assert "; ray start" in start
     assert "RAY_AUTH_MODE=token" in setup, "whoever reaches the cluster may run what he likes on it"
     assert "~/.ray/auth_token" in config["file_mounts"]
 
@@ -108,7 +158,7 @@ def test_an_archive_is_a_line_that_needs_only_be_uncommented(path: Path, tmp_pat
     for _ in range(2):  # each `ray up` runs it
         subprocess.run(["bash", "-c", f"touch ~/.bashrc; {command}"], check=True, env={"HOME": str(tmp_path)})
     (line,) = (tmp_path / ".bashrc").read_text().splitlines()
-    assert line.startswith("export RAFTLOG_ARCHIVE=s3://bucket/folder")
+    assert line == "export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2"
     if path.name == "aws.yaml":
         node = config["available_node_types"]["broker"]["node_config"]
         assert node["IamInstanceProfile"]["Name"] == "ray-autoscaler-v1"
