@@ -3,6 +3,7 @@
 # PYTHON: the interpreter to build .venv from (3.11 or newer).
 # SEEDS:  how many `make simulate` runs.
 # SEED, MINUTES: of `make world`.
+# PLATFORM_SEEDS: which sequences `make platform` runs, such as "17 18".
 # INPUTS: how many more `make fuzz` gives each parser.
 # RAY:    `make test RAY=no` leaves out the tests that start a real Ray cluster.
 # JARS:   a folder with Jepsen's jars, where Maven does not reach Clojars. `make test-all JEPSEN=no` leaves Jepsen out.
@@ -39,7 +40,7 @@ WORKERS := -n $(shell n=$$(($$(nproc) * 3 / 2)); echo $$((n < 8 ? n : 8)))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all lowest fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world jepsen surface packages installs release-needs release format bench bench-full bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all lowest fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world platform jepsen surface packages installs release-needs release format bench bench-full bench-check screenshots constraints clean
 
 help:  ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -75,12 +76,13 @@ test: $(READY)  ## What must pass before a change lands: all checks, all quick t
 	@$(MAKE) --no-print-directory quick
 	@$(MAKE) --no-print-directory on-ray
 
-test-all: $(READY)  ## Everything: `make test`, the slow tests, all tests on Ray, and `make fuzz lowest world jepsen simulate`
+test-all: $(READY)  ## Everything: `make test`, the slow tests, all tests on Ray, and `make fuzz lowest world platform jepsen simulate`
 	@$(MAKE) --no-print-directory static
 	@$(MAKE) --no-print-directory unit
 	@$(MAKE) --no-print-directory fuzz
 	@$(MAKE) --no-print-directory lowest
 	@$(MAKE) --no-print-directory world
+	@$(MAKE) --no-print-directory platform
 ifeq ($(JEPSEN),yes)
 	@$(MAKE) --no-print-directory jepsen
 endif
@@ -138,10 +140,16 @@ fuzz: $(READY)  ## Parsers of what others send, each with 5,000 new inputs (INPU
 	@ulimit -d 4000000; INPUTS=$(or $(INPUTS),5000) $(NO_RAY) $(PYTEST) $(WORKERS) -m parser --hypothesis-profile=new \
 	  $$(grep -rl --include='test_*.py' mark.parser tests)
 
-ray-tests: $(READY)  ## All tests on a real Ray cluster
+ray-tests: $(READY)  ## All tests on a real Ray cluster, except those of `make platform`
 ifeq ($(RAY),yes)
 	$(SAY) "pytest: on a real Ray cluster"
-	@$(PYTEST) -m ray
+	@$(PYTEST) -m ray --ignore=tests/platform
+endif
+
+platform: $(READY)  ## Node maintenance as Kubernetes does it, in seeded sequences (PLATFORM_SEEDS=), and Ray's autoscaler
+ifeq ($(RAY),yes)
+	$(SAY) "pytest: maintenance as platforms do it"
+	@PLATFORM_SEEDS="$(PLATFORM_SEEDS)" $(PYTEST) -s -m ray tests/platform
 endif
 
 # Two environments, because the extra `tables` needs a newer Ray than the others.

@@ -133,7 +133,7 @@ def ray_of_all() -> contextlib.AbstractContextManager[object]:
 
 
 def start_node(
-    arguments: Sequence[str], output: Path, environment: Mapping[str, str]
+    arguments: Sequence[str], output: Path, environment: Mapping[str, str], wrapper: Sequence[str] = ()
 ) -> tuple[subprocess.Popen[bytes], dict[str, int]]:
     """Run ``ray start`` at the loopback interface, until the node's processes run.
 
@@ -141,6 +141,7 @@ def start_node(
         arguments: of ``ray``, with all that the node needs but the ports of its agents.
         output: file for what it prints.
         environment: of its processes.
+        wrapper: a command that runs ``ray`` in its turn, for example in a container.
 
     Returns:
         The process, in a session of its own, and the agents' ports by name.
@@ -156,7 +157,7 @@ def start_node(
         options = [*(f"--{name}={port}" for name, port in ports.items()), "--block", "--disable-usage-stats"]
         with output.open("wb") as said:
             node = subprocess.Popen(
-                [sys.executable, "-c", _RAY_WITH_WORKERS, *arguments, *options],
+                [*wrapper, sys.executable, "-c", _RAY_WITH_WORKERS, *arguments, *options],
                 stdout=said,
                 stderr=said,
                 env={**environment, **LOOPBACK},
