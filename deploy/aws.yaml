@@ -15,6 +15,11 @@
 #     ray exec deploy/aws.yaml 'raftlog shutdown'
 #     ray down deploy/aws.yaml
 #
+# To start them again, run `ray up`, wait for the three nodes, and then run this. The `ls` keeps you from bootstrapping
+# an empty cluster if Ray has created new instances:
+#
+#     ray exec deploy/aws.yaml 'ls -d /data/raftlog/broker-* && raftlog start --data-dir /data/raftlog'
+#
 # WARNING: After the first `ray up`, keep this file and the key, and do not change `auth` or any `node_config`. Ray reuses
 # an instance only while these are exactly the same. After a change of ImageId, InstanceType, VolumeSize or the key, it
 # creates new instances with EMPTY disks, and your data stays on the old volumes. "Change an instance or its disk on AWS"
