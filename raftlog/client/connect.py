@@ -44,8 +44,9 @@ _returned_logs: WeakSet[Log] = WeakSet()
 _logs: dict[tuple[int, str], Log] = {}
 """The shared Logs that ``log_of`` returns, keyed by (process id, cluster name)."""
 _keepers: dict[tuple[int, str], Log] = {}
-"""Template Logs, keyed by (process id, cluster name). ``connect`` derives new Logs from a template without
-querying Ray, until one of those Logs is closed.
+"""One cached Log per cluster, which serves as a template for the Logs that users get. The key is (process id,
+cluster name). ``connect`` derives new Logs from a template without querying Ray, until one of those Logs is
+closed.
 """
 _ray_addresses: dict[tuple[int, str], str | None] = {}
 """The address of the Ray cluster on which each cluster was found, keyed by (process id, cluster name). The
@@ -90,8 +91,11 @@ def _check_options(options: StartOptions) -> None:
 
 
 def _check_environment(call: str, name: str) -> None:
-    """Warn or fail if the environment makes ``connect`` use a different cluster from the one ``call`` acts
-    on.
+    """Check that ``start`` or ``shutdown`` (named by ``call``) acts on the cluster that ``connect`` would
+    use.
+
+    Environment variables can point ``connect`` to another cluster. For RAFTLOG_CLUSTER, only a warning is
+    logged.
 
     Raises:
         ConfigError: RAFTLOG_SERVERS is set.
@@ -228,7 +232,7 @@ def warn_of_unused_name(name: str | None, environment: Environment) -> None:
 
 
 def _hashable(token: Any) -> Any:
-    """Return the token in a form that can be part of a dict key.
+    """Return a login token, or a callable that provides tokens, in a form that can be part of a dict key.
 
     A callable object that provides tokens may be unhashable, but its bound ``__call__`` method is hashable.
     """
@@ -314,7 +318,7 @@ def shutdown(name: str = "default", force: bool = False) -> None:
 
 
 def _cache_and_open(bootstrap: Bootstrap) -> Log:
-    """Cache a cluster that was just found on the current Ray cluster, and return a new Log for it."""
+    """Remember how to reach a cluster that was just found through Ray, and return a new Log for it."""
     from raftlog.actors import launch
 
     key, address = (os.getpid(), bootstrap.name), launch.ray_address()

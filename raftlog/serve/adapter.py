@@ -31,8 +31,8 @@ from raftlog.util.names import validate_topic_name
 T = TypeVar("T")
 
 LOST_WORKERS_MAX: Final = 3
-"""A task is redelivered at least this many times after losing its replica, even if ``max_retries`` is
-lower.
+"""A task is redelivered at least this many times if the Serve replica that runs it dies, even if
+``max_retries`` is lower.
 """
 RETRIES_MAX: Final = 1000
 """The retry limit that is used for ``max_retries=None``, and the highest value allowed."""
@@ -293,8 +293,8 @@ def _connected(kind: type[TaskQueue], config: TaskProcessorConfig, concurrency: 
 def _grace_s() -> float:
     """Return how long tasks may keep running, so that they are released before Serve kills this replica.
 
-    Being killed would count as a failed attempt. By this point Serve has already spent at least one wait loop
-    on draining requests.
+    Being killed would count as a failed attempt. Before this function is called, Serve has already used part
+    of its shutdown timeout: it has waited at least one polling interval for requests to drain.
     """
     try:
         config = get_replica_context()._deployment_config  # Ray has no public API for this

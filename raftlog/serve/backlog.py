@@ -34,7 +34,8 @@ class Backlog:
         AutoscalingPolicy(policy_function=Backlog, policy_kwargs={"queue": "videos"})
 
     The number of replicas is the number of waiting and running tasks, plus the deployment's other requests,
-    divided by ``target_ongoing_requests``. Delayed tasks are not counted once a replica has seen them.
+    divided by ``target_ongoing_requests``. A delayed task may be counted at first, until one of the replicas
+    has seen that it is not due yet.
 
     Args:
         queue: the task processor's ``queue_name``.
@@ -81,7 +82,8 @@ class Backlog:
         try:
             import raftlog
 
-            # Without a login, connecting again is cheap because it reuses the existing connections.
+            # A Log with login arguments is kept. Without them, connect() is called every time, which is cheap
+            # because it reuses the existing connections.
             if self._log is None or not self._login:
                 self._log = raftlog.connect(self._cluster, **self._login)
             try:

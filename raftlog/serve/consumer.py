@@ -104,7 +104,10 @@ class Consumer:
 
 
 def _result(name: str, returned: Any) -> bytes | None:
-    """Encode a handler's return value. For None, nothing is written, and callers still receive None."""
+    """Encode a task handler's return value as JSON.
+
+    A return value of None is not stored at all. Callers that ask for the result still get None.
+    """
     return None if returned is None else encode(returned, f"the return value of task {name!r}")
 
 

@@ -50,7 +50,8 @@ class TaskQueueConfig(Settings):
     """
     stop_timeout: Annotated[float, Field(ge=0)] = 10.0
     """Seconds that running tasks get to finish when Serve stops their replica, before other replicas restart
-    them. They get less unless the deployment's ``graceful_shutdown_timeout_s`` is at least 4 s longer.
+    them. For tasks to get the full time, the deployment's ``graceful_shutdown_timeout_s`` must be at least 4
+    s longer than this setting.
     """
     track_started: bool = False
     """Whether a running task has the status STARTED. Otherwise its status is PENDING, which is also Celery's

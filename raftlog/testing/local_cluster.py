@@ -350,8 +350,9 @@ class LocalCluster:
 
 
 class _LocalProcesses:
-    """The controller's view of the local brokers. Each broker counts as its own node, and killed brokers are
-    not restarted.
+    """Lets the controller observe and add the brokers of a LocalCluster, in place of Ray.
+
+    Each broker counts as its own node, and killed brokers are not restarted.
     """
 
     def __init__(self, data_dir: Path, brokers: Mapping[int, Broker]) -> None:

@@ -29,7 +29,7 @@ from raftlog.net.rpc import READ_UNCOMMITTED
 from raftlog.record.gap import offsets_between
 
 RATE_S: Final = 60
-"""The write rate is averaged over this many seconds."""
+"""A topic's write rate is averaged over this many seconds."""
 
 
 class TopicActivity(msgspec.Struct, frozen=True):
@@ -39,7 +39,7 @@ class TopicActivity(msgspec.Struct, frozen=True):
     records_per_s: float | None
     """The average write rate over the last minute, according to the records' timestamps."""
     readers: list[Reader] | None
-    """The groups that read the topic, sorted by descending lag."""
+    """The consumer groups that read the topic, sorted by descending lag."""
 
 
 def activity_of(log: HasProcessClient, timeout: float) -> list[TopicActivity]:

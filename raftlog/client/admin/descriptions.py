@@ -54,12 +54,14 @@ class PartitionDescription(Description, frozen=True):
     faults: dict[int, str] = {}
     """Maps a broker id to the reason why its replica is out of service or does not vote."""
     missing: list[tuple[int, int]] = []
-    """The offset ranges whose records are damaged or lost on all replicas, as (start, exclusive end)
-    pairs.
+    """The ranges of offsets that cannot be read, because every replica has lost or damaged their records.
+    Each range is (first offset, offset after the last).
     """
     replica_states: list[ReplicaDescription] = []
-    """The state and lag of each replica in ``replicas``, with the reason for any lag. Lagging replicas that
-    are being added or removed follow at the end.
+    """The state and lag of each replica, and the reason for any lag.
+
+    The list first covers the brokers in ``replicas``. It ends with any lagging replicas that are being added
+    to the partition or removed from it.
     """
 
     _first_fields = 14
@@ -88,9 +90,9 @@ class BrokerDescription(Description, frozen=True):
     replicas: int
     """The number of replicas on the broker. A broker can safely be stopped once this number is 0.
 
-    The number counts replicas of topics. The broker's replica of the metadata group, which every broker has,
-    is added only if it is a voter and the broker is draining or lost. If the broker does not respond, the
-    number comes from the cluster's metadata.
+    The number counts the replicas of topic partitions. Every broker also has a replica of the metadata Raft
+    group. That replica is counted only while it is a voter on a draining or lost broker. For a broker that
+    does not respond, the number is taken from the cluster's metadata.
     """
     leaders: int
     """The number of partitions that the broker leads."""
@@ -119,12 +121,14 @@ class BrokerDescription(Description, frozen=True):
     leader.
     """
     archive_taken_by: str = ""
-    """The id of the cluster that has taken over the archive, or an empty string if none has."""
+    """The id of another cluster that has replaced this one as the owner of the archive, or an empty string if
+    that has not happened.
+    """
     archive_missing: list[str] = []
-    """Descriptions of the data that the broker has found to be missing from the archive."""
+    """Messages for the operator that say which data the broker has found to be missing from the archive."""
     archive_rewritten: list[str] = []
-    """Descriptions of the data that was missing from the archive and was uploaded again within the last
-    hour.
+    """Messages for the operator that say which data was missing from the archive and has been uploaded again
+    within the last hour.
     """
     archive_unremoved: str = ""
     """The reason why obsolete objects cannot be deleted from the archive, or an empty string if deletion
@@ -133,13 +137,15 @@ class BrokerDescription(Description, frozen=True):
     archive: str = ""
     """The URL of the cluster's folder in the archive, or an empty string if the broker has no archive."""
     archive_claimed_s: int | None = None
-    """Seconds since the cluster last recorded in the archive that it is running. Another cluster may have
-    taken over the archive since then.
+    """Seconds since this cluster last wrote to the archive that it is still running and owns the archive.
+    Another cluster may have taken over the archive since then.
     """
     knows_no_cut: bool = False
-    """True if the broker has not taken part in an archive cut (cluster snapshot) since it started. In that
-    case ``unsaved_s``, the archive's lag, is measured from the broker's start, and the real lag may be
-    larger.
+    """True if the broker has not yet helped to save a cut (a snapshot of the cluster) to the archive since it
+    started.
+
+    In that case ``unsaved_s``, the archive's lag, is measured from the broker's start, and the real lag may
+    be larger.
     """
     settings: dict[str, Any] | None = None
     """The BrokerConfig settings that were set explicitly. The value is None if the broker does not respond,
@@ -159,8 +165,11 @@ class MemberDescription(Description, frozen=True):
     """The host from which the member is connected."""
     epoch: int
     state: str
-    """The member's state: "stable", "unrevoked" (it still has to give up partitions) or "unreleased" (it
-    waits for other members to release partitions).
+    """The member's progress in a rebalance.
+
+    - "stable": the member has all of its partitions.
+    - "unrevoked": the member still has to give up some partitions.
+    - "unreleased": the member is waiting for other members to give up partitions.
     """
     topics: list[str]
     partitions: list[TopicPartition]
@@ -226,14 +235,14 @@ class GroupDescription(Description, frozen=True):
 
 
 class Reader(msgspec.Struct, frozen=True):
-    """A group that reads a topic."""
+    """A consumer group that reads a topic, with its lag in that topic."""
 
     group: str
     lag: int
     """The group's lag in this topic, in offsets."""
     doubt: str
-    """A note that warns when ``lag`` includes partitions without a committed offset. See
-    :attr:`GroupDescription.doubt`.
+    """A caveat to display next to ``lag``, if the consumer group has no committed offset in some partitions.
+    See :attr:`GroupDescription.doubt`.
     """
 
 
@@ -246,13 +255,15 @@ class ClusterDescription(Description, frozen=True):
     metadata: PartitionDescription | None = None
     """The Raft group that holds the cluster's metadata, or None if no broker has described it."""
     internal: list[TopicDescription] = []
-    """The internal topics that store groups and transactions, if they exist."""
+    """The internal topics that store the state of consumer groups and transactions, if they exist yet."""
     controller_silent_s: int | None = None
     """Seconds since the controller last contacted any broker, or None if no broker reports this. The
     controller runs in the metadata actor, and normally polls the brokers every few seconds.
     """
     nodes_without_brokers: dict[str, list[str]] = {}
-    """The Ray nodes that have no broker, grouped by the reason. Node ids are shortened to 12 characters."""
+    """Maps each reason why a Ray node runs no broker to the ids of the affected nodes. The ids are shortened
+    to 12 characters.
+    """
 
     _first_fields = 5
 
@@ -353,7 +364,8 @@ def _describe_partition(
 def _count_records(row: ReplicaRow) -> int:
     missing = sum(end - first for first, end in row.missing)
     records = (row.committed_offset - row.start_offset - row.markers - missing) % GAP_OFFSETS
-    # If a few too many markers were subtracted, the negative count has wrapped around to a huge value.
+    # The count is an offset difference minus the transaction markers. If too many markers were subtracted,
+    # the negative result has wrapped around to a huge value, so report 0.
     return records if records < GAP_OFFSETS // 2 else 0
 
 

@@ -76,8 +76,8 @@ ResetTo: TypeAlias = Literal["earliest", "latest"] | datetime | int | Mapping[Pa
 
 
 MARKERS_MAX = 100
-"""The largest lag, in offsets, that the client inspects to see whether it consists only of transaction
-markers. Markers do not count as lag.
+"""If a consumer group lags by at most this many offsets, the client reads them to check whether they hold
+only transaction markers. Markers do not count as lag.
 """
 
 
@@ -87,7 +87,7 @@ Span: TypeAlias = tuple[TopicPartition, int, int]
 
 @dataclass(frozen=True, slots=True)
 class EmptyGroupCommitter:
-    """Commits offsets of a group that has no members."""
+    """Commits offsets on behalf of a consumer group that has no members, for example to reset the group."""
 
     cluster: ClusterClient
     group: str
@@ -117,7 +117,9 @@ class GroupMethods(ClusterMethods):
         """Return the sorted names of all consumer groups that have members or committed offsets."""
         answer = await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)
         if all(row.name != GROUPS_TOPIC for row in answer.topics):
-            return []  # no group has ever existed, and a coordinator lookup would create the topic
+            # No consumer group has ever existed. Looking up a coordinator would needlessly create the
+            # internal topic that stores groups.
+            return []
         topic = await self._cluster.topic(GROUPS_TOPIC, timeout=CALL_TIMEOUT_S)
         rows = await asyncio.gather(*(self._groups_of(view) for view in topic.partitions))
         return sorted(name for names in rows for name in names)
@@ -164,8 +166,9 @@ class GroupMethods(ClusterMethods):
         return _described(row, members, describe_offsets(places, members, spans, read))
 
     async def _is_fully_read(self, name: TopicPartition, start: int, end: int) -> bool:
-        """Return whether the offset range holds no readable record, or False if the partition has been
-        deleted.
+        """Return whether the offsets from ``start`` to ``end`` hold no record that a consumer could read.
+
+        If the partition has been deleted, return False.
         """
         try:
             view = await self._partition(name)
@@ -174,7 +177,10 @@ class GroupMethods(ClusterMethods):
         return await self._has_no_readable_records(view, start, end)
 
     async def _groups_with_offsets(self, view: PartitionView) -> list[GroupRow]:
-        """Return a coordinator's groups with their offsets, or an empty list if it does not respond."""
+        """Return the consumer groups that this partition's leader coordinates, with their committed offsets.
+
+        Return an empty list if the leader does not respond.
+        """
         try:
             names = await self._groups_of(view)
             if not names:
@@ -306,7 +312,9 @@ class GroupMethods(ClusterMethods):
         return not answer.groups
 
     async def _similar_name_hint(self, group: str) -> str:
-        """Return a suffix for a message that suggests a similar group name, or an empty string."""
+        """Return a "did you mean" hint to append to a message, or an empty string if no group has a similar
+        name.
+        """
         suggestions = self._cluster.suggestions
         return "" if suggestions is None else await suggestions.for_group(group, self.groups)
 
@@ -373,8 +381,9 @@ class GroupMethods(ClusterMethods):
 
 
 class GroupAdmin(GroupMethods, OfCluster):
-    """The group administration methods bound to one cluster client, plus methods for raftlog's internal
-    use.
+    """Administers consumer groups through one given cluster client.
+
+    raftlog uses this class internally, so it has a few methods that a Log does not offer.
     """
 
     async def describe_all(

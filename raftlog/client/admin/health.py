@@ -45,8 +45,8 @@ ROOM_MIN_BYTES: Final = 256 * 1024 * 1024
 CERTIFICATE_MIN_MS: Final = 14 * 86_400_000
 """A broker's certificate is reported as a problem if it expires within this time."""
 IDLE_S_MAX: Final = 600
-"""A queue is reported as a problem if it has waiting tasks, has no workers, and has been idle for this
-time.
+"""The health check reports a task queue that has waiting tasks but has had no worker for this many
+seconds.
 """
 UNSAVED_MAX_S: Final = 60
 """The archive is reported as a problem if it lags behind the acknowledged writes by more than this time."""
@@ -164,7 +164,7 @@ def _summary(
 
 
 _UNRESPONSIVE_BROKER_KINDS: Final = ("metadata", "unwritable", "lost", "behind")
-"""The kinds of problems that unresponsive brokers cause."""
+"""The values of ``Problem.kind`` that can be caused by brokers that do not respond."""
 
 
 def _missing_brokers(
@@ -194,7 +194,8 @@ def _count_partitions(
     """Count the partitions for which ``matches`` returns True, and return (a phrase for a message, the
     count).
 
-    The phrase mentions internal partitions separately, because they do not appear in topic listings.
+    The phrase counts the partitions of internal topics separately, because they do not appear in topic
+    listings.
     """
     total = sum(matches(each) for topic in topics for each in topic.partitions)
     internal = sum(matches(each) for topic in cluster.internal for each in topic.partitions)
@@ -292,7 +293,7 @@ def _damaged(cluster: ClusterDescription, topics: Sequence[TopicDescription]) ->
 
 
 def _missing(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Problem]:
-    """Report records that all replicas have lost, unless the topic's settings accept data loss."""
+    """Report records that all replicas have lost. Topics whose settings accept data loss are skipped."""
     for topic in topics:
         for each in topic.partitions:
             if each.missing and not topic.config.get("unclean_leader_election"):
@@ -408,7 +409,7 @@ def unsaved_s(cluster: ClusterDescription) -> int | None:
 
 
 def knows_cut(cluster: ClusterDescription) -> bool:
-    """Return whether any broker knows when the last archive cut (cluster snapshot) was saved.
+    """Return whether any broker knows when the last cut (a snapshot of the cluster) was saved to the archive.
 
     After all brokers have restarted, this is False until the next cut completes.
     """
@@ -635,7 +636,9 @@ def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Ite
     """
     for each in queues:
         if each.group.endswith(DEAD_LETTER_GROUP_SUFFIX):
-            continue  # dead letters are handled by operators, so this group needs no workers
+            # This group only tracks which dead letters an operator has retried or removed, so it needs no
+            # workers.
+            continue
         name = f"{visible(each.topic)} of group {visible(each.group)}"
         inspect_command = shell_command(
             "raftlog queues describe", each.topic, group=each.group, cluster=_cluster_option(cluster)
@@ -661,7 +664,10 @@ def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Ite
 
 
 def _dead_letters(queues: Iterable[QueueDescription], cluster: str) -> Iterator[Problem]:
-    """Report dead letters once per topic, because all groups of a topic share them."""
+    """Report topics that have dead letters (tasks that failed permanently).
+
+    Each topic is reported once, because all of its worker groups share one dead-letter topic.
+    """
     for topic, count in {each.topic: each.dead for each in queues if each.dead}.items():
         inspect_command = shell_command("raftlog dead-letters list", topic, cluster=_cluster_option(cluster))
         yield Problem(
@@ -763,8 +769,8 @@ def look_at(log: HasProcessClient, timeout: float) -> tuple[ClusterDescription, 
 def groups_of(log: HasProcessClient, cluster: ClusterDescription, timeout: float) -> list[GroupDescription]:
     """Describe the consumer groups of the cluster, given its current description.
 
-    Groups whose coordinators do not respond in time are omitted. The coordinators' partitions are then
-    leaderless, which is reported as a separate problem.
+    A group is omitted if its coordinator does not respond in time. In that case the internal partition that
+    stores the group has no leader, which the health check reports separately.
     """
     if any(each.leader is None for topic in cluster.internal for each in topic.partitions):
         return []

@@ -24,7 +24,8 @@ class ClusterMethods(ABC):
 
 
 class OfCluster(ClusterMethods):
-    """Binds the administrative mixins to one fixed cluster client.
+    """Base class that lets the administrative methods be used without a Log, through one given cluster
+    client.
 
     Args:
         cluster: The client through which all requests are sent.

@@ -64,12 +64,13 @@ class QueueDescription(Description, frozen=True):
     idle_s: float
     """Seconds since the queue last had a worker, or 0 if it has workers now."""
     is_full: bool
-    """True if the queue delivers only its oldest tasks and holds back new ones. This happens when too many
-    unfinished tasks are scattered among the finished ones.
+    """True if the queue has stopped delivering new tasks until some of its oldest tasks are finished.
+
+    This happens when too many unfinished tasks are scattered among the finished ones.
     """
     partitions: list[QueuePartitionDescription]
     keeps: bool = True
-    """True if retention keeps the queue's unfinished tasks."""
+    """True if the queue's unfinished tasks are protected from deletion by the topic's retention settings."""
     dead: int | None = None
     """The number of tasks that failed permanently and were neither retried nor removed.
 
@@ -185,7 +186,7 @@ class QueueMethods(ClusterMethods):
 
 
 class QueueAdmin(QueueMethods, OfCluster):
-    """The queue administration methods bound to one cluster client.
+    """Administers task queues through one given cluster client, for raftlog's internal use.
 
     Dead letters are not counted by default, because workers that inspect their own queue do not need the
     count.

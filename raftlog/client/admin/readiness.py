@@ -1,4 +1,5 @@
-"""Checks whether the brokers on this machine are ready to take over if another machine is removed.
+"""Checks whether this machine's brokers are responsive and in sync, so that another machine can safely be
+stopped.
 
 A Kubernetes readiness probe needs this check when it is combined with a disruption budget, and so does a
 rolling restart. The check ignores everything that an eviction would not make worse: groups, queues,
@@ -45,8 +46,9 @@ def why_not_ready(
     here = {broker.id: broker for broker in cluster.brokers if is_here(broker.address)}
     for broker in here.values() or cluster.brokers:
         if broker.state == "lost" and broker.replicas:
-            # If this machine came back with a new address, no broker matches it until its broker has
-            # restarted. Any lost broker may then belong to this machine.
+            # If this machine has restarted with a new address, the metadata lists no broker at that address
+            # until the local broker has restarted too. In the meantime, any lost broker could be the local
+            # one.
             whose = "" if here else ", and may belong to this machine"
             return f"broker {broker.id} does not answer{whose}"
     for broker in here.values():

@@ -52,10 +52,14 @@ class ScheduleDescription(Description, frozen=True):
     timezone: str
     every_s: float | None
     missed_max: int
-    """The maximum number of missed tasks that are enqueued late: 0 with ``missed="skip"``, 1 with "once"."""
+    """The maximum number of tasks that are enqueued late, after the brokers were down at their due times.
+
+    The number is 0 with ``missed="skip"``, and 1 with ``missed="once"``.
+    """
     value: bytes | None
-    """The value of the tasks. If the user may not read the topic, the value is None and ``headers`` is
-    empty.
+    """The record value of each task that the schedule enqueues.
+
+    If the user may not read the topic, this field is None and ``headers`` is empty.
     """
     headers: Headers
     next_ms: int | None
@@ -128,7 +132,8 @@ class ScheduleMethods(ClusterMethods):
         view = await self._schedule_partition(topic)
         request = SetScheduleRequest(view.topic_id, view.index, schedule)
         check_request(request)
-        schedule.check_size()  # checked here because brokers close the connection on a far oversized request
+        # Check the size in the client, because a broker closes the connection if a request is far too large.
+        schedule.check_size()
         try:
             answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
         except IncompatibleVersion as error:
@@ -183,7 +188,8 @@ class ScheduleMethods(ClusterMethods):
         request = DescribeSchedulesRequest(view.topic_id, view.index)
         try:
             answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
-        except IncompatibleVersion:  # the cluster cannot have schedules while a broker does not support them
+        # This broker is too old to support schedules, so none can have been created.
+        except IncompatibleVersion:
             return []
         return [_describe(topic, row) for row in answer.schedules]
 

@@ -39,7 +39,8 @@ from raftlog.util.units import number_in
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig
 else:
-    # ``inspect.signature`` evaluates the annotations of a Struct. The real class would import pydantic.
+    # A placeholder for run time, because ``inspect.signature`` evaluates the annotations of a Struct.
+    # Importing the real SecurityConfig would also import pydantic, which is slow.
     SecurityConfig = Any
 
 logger = logging.getLogger("raftlog.client")
@@ -171,8 +172,8 @@ class SecurityMethods(ClusterMethods):
         return changed
 
     async def add_user(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Create a user who logs in with a password. Only a verifier is sent to the cluster, never the
-        password.
+        """Create a user who logs in with a password. Only a verifier (a salted hash of the password) is sent
+        to the cluster, never the password itself.
 
         Raises:
             UserExists: The user already exists. Use :meth:`set_password` to change the password.
@@ -323,7 +324,7 @@ def is_byte_rate(limit: object) -> bool:
 
 
 class SecurityAdmin(SecurityMethods, OfCluster):
-    """The security administration methods, bound to one cluster client."""
+    """Administers users and permissions through one given cluster client, for raftlog's internal use."""
 
 
 async def _verifiers(cluster: ClusterClient, name: str, password: str) -> Any:

@@ -77,8 +77,8 @@ _POLL_INTERVAL_S: Final = 0.05
 STATUS_TIMEOUT_S: Final = 2.0
 """A broker that does not answer a status request within this time is described as lost."""
 STATUS_TIMEOUT_PER_PARTITION_S: Final = 0.001
-"""The status timeout grows by this much per partition to describe, because a busy broker needs the extra
-time.
+"""The timeout of a broker status request grows by this much for each partition that the broker has to
+describe, because a busy broker needs the extra time.
 """
 AUTO_REPLICATION: Final = 0
 log = logging.getLogger("raftlog.client")
@@ -301,7 +301,8 @@ class TopicMethods(ClusterMethods):
                 )
             topic = await self._cluster.topic(validate_topic_name(name), timeout=timeout)
             await self._cluster.metadata([name], timeout=timeout)
-            count = len(topic.partitions) + more_partitions  # send the total, so that retries are idempotent
+            # Send the new total number of partitions, so that a retry does not add them twice.
+            count = len(topic.partitions) + more_partitions
         request = AlterTopicRequest(validate_topic_name(name), count, factor, allow_key_reorder)
         async with self._cluster.suggesting_topic(name):
             answer, _ = await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
@@ -531,10 +532,14 @@ class TopicMethods(ClusterMethods):
 
 
 class Admin(TopicMethods, OfCluster):
-    """The topic administration methods bound to one cluster client, for the client's internal use."""
+    """Administers topics through one given cluster client, for raftlog's internal use."""
 
     def _warn_of_differences(self, asked: CreateTopicRequest, found: TopicRow) -> None:
-        """Do not warn, because users may pre-create dead-letter and result topics with their own settings."""
+        """Skip the warning that an existing topic differs from the requested one.
+
+        Users may deliberately create a queue's dead-letter and result topics in advance, with their own
+        settings.
+        """
 
     async def survey(self, timeout: float) -> tuple[ClusterDescription, list[TopicDescription]]:
         """Describe the cluster and all of its topics, using the status responses of all brokers."""

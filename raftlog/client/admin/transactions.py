@@ -44,7 +44,9 @@ class TransactionDescription(Description, frozen=True):
     coordinator: int | None
     """The broker id of the transaction coordinator."""
     ending: tuple[int, int] | None = None
-    """The (producer id, epoch) of a finished transaction whose marker has not yet reached all partitions."""
+    """The (producer id, epoch) of a transaction whose commit or abort marker has not yet reached all of its
+    partitions, or None if there is no such transaction.
+    """
 
 
 class OpenTransaction(Description, frozen=True):
@@ -116,8 +118,9 @@ class TransactionMethods(ClusterMethods):
         known = {
             identity: each.transactional_id
             for each in await self.transactions()
-            # Match the previous epoch and the ending identity too. While a transaction is ending, its
-            # transactional id has already moved on to the next epoch or to another producer id.
+            # While a transaction's commit or abort markers are being written, its transactional id already
+            # has the next epoch or a new producer id. Therefore also match the previous epoch, and the
+            # (producer id, epoch) in ``ending``.
             for identity in ((each.producer_id, each.epoch), (each.producer_id, each.epoch - 1), each.ending)
             if identity is not None
         }
@@ -188,7 +191,7 @@ class TransactionMethods(ClusterMethods):
 
 
 class TransactionAdmin(TransactionMethods, OfCluster):
-    """The transaction administration methods, bound to one cluster client."""
+    """Administers transactions through one given cluster client, for raftlog's internal use."""
 
 
 def _producer_ids(transaction: TransactionDescription) -> set[int]:

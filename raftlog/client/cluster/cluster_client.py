@@ -51,10 +51,10 @@ R = TypeVar("R", bound=msgspec.Struct)
 
 REQUEST_TIMEOUT_S: Final = 10.0
 LOOKUP_ROUND_S: Final = 0.25
-"""How long one round of leader lookups waits for responses."""
+"""How long the client waits for responses each time that it asks several brokers who leads a partition."""
 _QUERY_ALL_HOSTS_MAX: Final = 8
-"""The maximum number of brokers to query all at once for unknown partition leaders. If more brokers host such
-partitions, each lookup round queries only some of them.
+"""If at most this many brokers host partitions whose leader is unknown, the client asks all of them at once.
+If more brokers host such partitions, each lookup round queries only some of them.
 """
 UNKNOWN_TOPIC_GRACE_S: Final = 0.3
 """How long the client keeps retrying the lookup of an unknown topic, which may just have been created through
@@ -67,7 +67,7 @@ OVERDUE_RESPONSE_S: Final = 0.5
 (:meth:`ClusterClient.refresh_soon`).
 """
 WATCH_S: Final = 0.25
-"""The interval at which callers check for overdue responses."""
+"""The interval at which users of the cluster client check whether a leader's response is overdue."""
 
 _REFRESH_WAIT_S: Final = 1.0
 """The longest time that a metadata refresh waits for a response before the next refresh may start. The
@@ -76,8 +76,8 @@ queried brokers may be down.
 _REFRESH_FANOUT: Final = 3
 """The number of brokers that a metadata refresh queries concurrently."""
 LEAVE_S: Final = 30.0
-"""How long ``close`` waits for the producers that the user left open. It waits equally long for the other
-open handles, such as consumers.
+"""How long :meth:`ClusterClient.close` waits for producers that are still open to deliver their records. It
+waits equally long for the other open handles, such as consumers.
 """
 
 LeadersChanged = Callable[[list[PartitionView]], None]
@@ -97,7 +97,7 @@ class ClusterClient:
         runtime: The network, random number generator and wall clock.
         bootstrap: The cluster's id and secret, and the initial broker addresses.
         client_id: The name of this client in the brokers' logs and in ``ClusterInUse``.
-        refresh: Returns a new bootstrap. It is called when no known address responds.
+        refresh: Looks up the brokers' current addresses. It is called when no known address responds.
         identities: The pool of reusable producer ids. By default the client has its own pool.
         role: "client" or "controller".
     """
@@ -119,7 +119,9 @@ class ClusterClient:
         self.cache = MetadataCache()
         self.connections = Connections(runtime, bootstrap, client_id, refresh, self._wake_seek, role)
         self.metadata_view = PartitionView("metadata", b"", 0, PartitionRow(replicas=[]))
-        """The metadata group, treated as a partition, because its leader is found in the same way."""
+        """Represents the Raft group that stores the cluster's metadata as if it were a partition, so that the
+        same code can find its leader.
+        """
         self.commit_orders: Final = itertools.count(1)
         """Generates sequence numbers for offset commits. See ``OffsetCommitRequest.order``."""
         self.fetch_sessions: Final = itertools.count(1)
@@ -127,8 +129,9 @@ class ClusterClient:
         connections.
         """
         self.leaders_changed: dict[LeadersChanged, None] = {}
-        """Callbacks that receive the partitions whose leader changed, that were added to a known topic, or
-        whose topic was deleted. This is a dict rather than a set so that the call order is deterministic.
+        """Callbacks that are notified of changes to partitions. Each is called with a list of the affected
+        partitions. A partition is affected if its leader changed, if it was newly added, or if its topic was
+        deleted. This is a dict rather than a set so that the call order is deterministic.
         """
         self.producers: dict[OpenProducer, None] = {}
         """The producers that are not closed."""
@@ -143,7 +146,9 @@ class ClusterClient:
         self.full_disk: Final = FullDiskTracker(runtime.wall_ms)
         self.leaderless = LeaderlessDiagnosis(bootstrap.name)
         self._unanswered: set[int] = set()
-        """The brokers with a leader lookup in flight. This is tracked only in large clusters."""
+        """The ids of the brokers that were asked for partition leaders and have not responded yet. Used only
+        in large clusters, to avoid asking the same broker again.
+        """
         self._leader_waiters: dict[PartitionView, list[asyncio.Future[RpcConnection]]] = {}
         self._seek_wakeup = asyncio.Event()
         self._reset_seek_backoff = False
@@ -152,7 +157,8 @@ class ClusterClient:
         self._last_refreshes: dict[int, tuple[RpcConnection, list[str], int]] = {}
         """Remembers each broker's last metadata refresh, so that the next one can request only the changes.
 
-        Maps a broker id to (the connection, the requested topics, the state token in the response).
+        Maps a broker id to (connection, requested topics, token). The token comes from the broker's response
+        and identifies the metadata that the client has already seen.
         """
         self._is_refreshing = False
         self._age_timer: asyncio.TimerHandle | None = None
@@ -224,8 +230,9 @@ class ClusterClient:
         return stack
 
     async def _list_topics(self) -> list[str]:
-        """List all topic names without caching the topics, because cached topics are refreshed forever
-        after.
+        """Return the names of all topics except internal ones.
+
+        The topics are not added to the cache, because the client would then keep refreshing their metadata.
         """
         connection = await self.connections.any()
         answer, _ = await connection.call(MetadataRequest(None, 0, True), (), timeout=REQUEST_TIMEOUT_S)
@@ -289,8 +296,10 @@ class ClusterClient:
     async def _ask_all(
         self, first: RpcConnection, topics: list[str] | None, timeout: float
     ) -> MetadataResponse:
-        """Request metadata from ``first`` and then from all connected brokers, and return the newest response
-        that arrives within LOOKUP_ROUND_S.
+        """Request metadata from several brokers, and return the most up-to-date response.
+
+        The connection ``first`` is asked first. All connected brokers are asked next, and get LOOKUP_ROUND_S
+        to respond.
         """
         answers = [await self._ask_one(first, topics, timeout)]
         for broker in self.connections.links:
@@ -395,8 +404,8 @@ class ClusterClient:
                 if not connections:
                     asked.append(self.spawn(self._connect_and_ask(names)))
                 await asyncio.sleep(WATCH_S)
-                # A busy broker takes a while to describe thousands of partitions, so the pause grows with the
-                # response time.
+                # A busy broker takes a while to describe thousands of partitions. The slower the response,
+                # the longer the client therefore waits before the next refresh.
                 await asyncio.wait(asked, timeout=_REFRESH_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
                 await asyncio.sleep(loop.time() - begin - WATCH_S)
         finally:
@@ -578,9 +587,9 @@ class ClusterClient:
         self._seek_task = None
         is_loop_stopping = task.cancelled() and not self._closed  # the event loop is shutting down
         if self._leader_waiters and (is_loop_stopping or (not task.cancelled() and task.exception() is None)):
-            # Restart the leader search, which is still needed in two cases. Producers may still be delivering
-            # records while the loop shuts down. Or a new caller began to wait just after the search task had
-            # ended.
+            # Callers are still waiting for partition leaders, so restart the task that looks for them. This
+            # happens if producers are delivering records while the loop shuts down, or if a caller began to
+            # wait just after the task had ended.
             self._seek_task = self.spawn(self._seek())
             self._seek_task.add_done_callback(self._seek_ended)
             return
@@ -592,12 +601,16 @@ class ClusterClient:
                     future.set_exception(error or Closed("this client is closed"))
 
     def _wake_seek(self) -> None:
-        """Check all waiting partitions again, because a connection was opened or closed."""
+        """Check whether the leaders that callers are waiting for are now reachable. Called when a connection
+        opens or closes.
+        """
         self._resolve_leader_waiters()
 
     def _resolve_leader_waiters(self) -> None:
-        """Resolve the futures of partitions with a connected leader, and connect to the known leaders of
-        others."""
+        """Wake the callers that are waiting for a partition's leader, if that leader is now connected.
+
+        If the leader is known but not connected, start connecting to it.
+        """
         for view in list(self._leader_waiters):
             connection = self.route(view)
             if connection is None and not view.deleted:
@@ -637,7 +650,8 @@ class ClusterClient:
         await asyncio.wait(waiting, timeout=LOOKUP_ROUND_S)
 
     async def _ask_some(self, hosts: dict[int, RpcConnection], topics: list[str]) -> None:
-        """Query only one host of each partition whose leader is unknown, as needed in a large cluster.
+        """For each partition whose leader is unknown, ask just one of the brokers that host it. Used in large
+        clusters.
 
         Every response covers all partitions of the topics, so querying all hosts would be wasteful. The hosts
         are chosen randomly in each round, skipping those whose previous response is still outstanding.
@@ -675,7 +689,7 @@ class ClusterClient:
         return task
 
     def keep_running(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run a background coroutine that deliveries depend on, and restart it if it is cancelled.
+        """Run a background coroutine that is needed to deliver records, and restart it if it is cancelled.
 
         When an event loop shuts down, it cancels all of its tasks before producers have delivered their last
         records.
@@ -687,8 +701,10 @@ class ClusterClient:
         task.add_done_callback(lambda _: again() if task.cancelled() and not self._closed else None)
 
     async def close(self) -> None:
-        """Close the client, in this order: dependent handles, open producers (which deliver their records),
-        connections.
+        """Close the client's handles, and then its connections.
+
+        Queues, runs and consumers are closed first. Open producers follow, and deliver their buffered
+        records.
 
         Callers that are waiting for a leader fail with Closed.
         """

@@ -1,7 +1,8 @@
 """Tracks the brokers' addresses and keeps one connection per broker, which all handles of a Log share.
 
 Addresses can change. The client starts with the bootstrap addresses and learns newer ones from the metadata,
-where a broker's highest incarnation (epoch) wins. Only the handshake proves which broker is at an address.
+where the address with the highest incarnation (the broker's epoch, which increases when it restarts) is the
+valid one. Only the handshake proves which broker is at an address.
 """
 
 from __future__ import annotations
@@ -64,8 +65,9 @@ class Bootstrap(msgspec.Struct, frozen=True):
     """The user's login credentials. A client with credentials does not need the cluster's secret."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle without the trailing TLS and credential fields if they are unset, so that older releases can
-        unpickle the result.
+        """Leave the TLS and credential fields out of the pickle if they are unset.
+
+        Older releases do not have these fields, and can then still unpickle the object.
         """
         fields = msgspec.structs.astuple(self)
         if self.credentials is None:
@@ -101,7 +103,7 @@ class Connections:
         runtime: The network and the random number generator.
         bootstrap: The cluster's id and secret, and the initial broker addresses.
         client_id: The name of this client in the brokers' logs.
-        refresh: Returns a new bootstrap. It is called when no known address responds.
+        refresh: Looks up the brokers' current addresses. It is called when no known address responds.
         changed: Called when a connection is opened or lost.
         role: "client" or "controller".
     """
@@ -244,7 +246,8 @@ class Connections:
             self._search.add_done_callback(ignore_exception)
         search = self._search
         try:
-            # If this caller times out, the search must continue for other callers.
+            # All callers share one task that looks for a reachable broker. It must continue even if this
+            # caller times out.
             return await asyncio.shield(search)
         except asyncio.CancelledError:
             task = asyncio.current_task()
@@ -342,8 +345,8 @@ class Connections:
     def _dialed(self, address: Address, task: asyncio.Task[RpcConnection]) -> None:
         """Forget a finished connection attempt.
 
-        A failure does not call ``changed``, because the leader search would then redial immediately, without
-        backoff.
+        A failure does not call the ``changed`` callback. The cluster client would react to it by reconnecting
+        immediately, without backoff.
         """
         self._dials.pop(address, None)
         if not task.cancelled() and (error := task.exception()) is not None:

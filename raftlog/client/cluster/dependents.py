@@ -37,7 +37,9 @@ class Dependents:
         """
 
     def add(self, core: Core) -> None:
-        """Register a core to be closed before the connections. Thread-safe."""
+        """Register a core (the object behind a queue, run or consumer) to be closed before the connections.
+        Thread-safe.
+        """
         self._cores[core] = None
 
     def close_soon(self, core: Core) -> asyncio.Task[None] | None:
@@ -58,13 +60,18 @@ class Dependents:
         ignore_exception(closing)  # callers of close() still receive the exception
 
     async def close(self, core: Core) -> None:
-        """Close a core, and propagate its errors. Closing continues if the caller is cancelled."""
+        """Close a core (the object behind a queue, run or consumer), and raise any error from closing it.
+
+        Closing continues even if the caller is cancelled.
+        """
         closing = self.close_soon(core)
         if closing is not None:
             await asyncio.shield(closing)
 
     async def close_all(self, timeout: float) -> None:
-        """Close all cores, and cancel those that take longer than ``timeout`` seconds."""
+        """Close all registered queues, runs and consumers. Stop waiting for them, and cancel the closing,
+        after ``timeout`` seconds.
+        """
         closings = [closing for core in list(self._cores) if (closing := self.close_soon(core))]
         if not closings:
             return

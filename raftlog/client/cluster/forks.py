@@ -47,6 +47,6 @@ def _after_fork_in_child() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    # Count both before and after the fork, because other threads can run between either hook and the fork
-    # itself.
+    # Increment the fork counter both before and after the fork. Other threads can run between either hook and
+    # the fork itself, and must still notice it.
     os.register_at_fork(before=_count, after_in_parent=_count, after_in_child=_after_fork_in_child)

@@ -22,7 +22,7 @@ _client_ids: dict[int, str] = {}
 
 
 def process_client_id() -> str:
-    """Return the name of this process in the brokers' logs: ``host:pid:random``."""
+    """Return the client id that identifies this process in the brokers' logs: ``host:pid:random``."""
     pid = os.getpid()
     found = _client_ids.get(pid)
     if found is None:
@@ -102,13 +102,15 @@ def not_picklable(what: str, instead: str) -> NotPicklable | TiedToProcess:
     """Build the error that a handle's ``__reduce__`` raises. It says what to pass to the other process
     instead.
     """
-    pickler = sys._getframe(1).f_back  # the caller of __reduce__; the C pickler has no frame
+    # Find the Python code that started the pickling. It is the frame above __reduce__, because the C pickler
+    # has no frame of its own.
+    pickler = sys._getframe(1).f_back
     is_ray = pickler is not None and pickler.f_globals.get("__name__", "").startswith("ray.")
     return (TiedToProcess if is_ray else NotPicklable)(f"{what} is tied to its process: pass {instead}")
 
 
 def listed(names: Sequence[str]) -> str:
-    """Join the first few names for a ``repr``, and count the rest."""
+    """Format a list of names for a ``repr``, such as "a, b, c, d, e and 3 more"."""
     more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
     return ", ".join(names[:_NAMES_MAX]) + more
 

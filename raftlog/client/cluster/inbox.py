@@ -37,7 +37,8 @@ class Inbox:
         turn: The number of the current turn, which the loop increments at the start of each turn.
         asked: The turn during which the loop was last woken. It is written *after* the wakeup, so if a thread
             is interrupted in between, the next thread wakes the loop again.
-        due: The turn after which another turn is already scheduled, within the producer's ``linger_ms``.
+        due: The latest turn that has already scheduled a further turn, which will start within the producer's
+            ``linger_ms``.
     """
 
     __slots__ = ("_pid", "_take_in", "_wake", "arrivals", "asked", "done", "due", "error", "loop", "turn")
@@ -53,8 +54,10 @@ class Inbox:
         self.turn = 0
         self.asked = self.due = -1
         self.done = False
-        """Always False. The attribute lets the inbox act as a pending :class:`Completion` for the records
-        that are still waiting in it.
+        """Always False, because records that are still in the inbox have not been delivered yet.
+
+        With this attribute, the inbox has the interface of an unfinished :class:`Completion` (the outcome of
+        a send), and can stand in for one.
         """
         self.error: BaseException | None = None
 

@@ -13,7 +13,8 @@ CoreT = TypeVar("CoreT", bound=Core)
 
 
 class IoHandle(Handle, Generic[CoreT]):
-    """A blocking handle whose core runs on the I/O thread.
+    """Base class of blocking handles, such as queues, that delegate their work to an asynchronous object (the
+    *core*) on the I/O thread.
 
     A subclass creates the core in its constructor and passes it to :meth:`_own`.
 
@@ -48,7 +49,7 @@ class IoHandle(Handle, Generic[CoreT]):
         """Mark the handle as closed at process exit. See
         :class:`raftlog.client.cluster.process_client.Closable`.
         """
-        self._begin_close()  # the ProcessClient closes the core afterwards
+        self._begin_close()  # the ProcessClient then closes the underlying object, self._core
 
     def __enter__(self) -> Self:
         self._check_open()

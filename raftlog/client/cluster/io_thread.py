@@ -173,8 +173,9 @@ class _Call(Generic[T]):
         self.ended.release()
 
     def drop(self) -> None:
-        """Abandon the call: discard the coroutine if it has not started, or else let it continue. Runs on the
-        loop.
+        """Handle a caller that has stopped waiting. Runs on the event loop.
+
+        A coroutine that has not started yet is discarded. One that has started keeps running.
         """
         if self._task is None:
             self._work.close()
@@ -205,7 +206,9 @@ class _Call(Generic[T]):
 
 
 _threads: dict[int, IoThread] = {}
-"""The I/O thread, keyed by process id. The dict holds at most the entry of the current process."""
+"""Holds this process's I/O thread, if it has one. The key is the process id, so that a forked child does not
+use its parent's thread.
+"""
 _inherited: list[IoThread] = []
 """The I/O threads inherited from parent processes. They are never freed, because freeing their loops would
 unregister the parent's sockets from the shared epoll instance.

@@ -27,7 +27,9 @@ class PartitionView:
         self.topic_id = topic_id
         self.index = index
         self.replicas: list[int] = [*row.replicas, *row.leaving]
-        """Ids of the brokers that may know the leader."""
+        """The ids of the brokers to ask who leads the partition: those that hold a replica, including one
+        that is being removed.
+        """
         self.leader = NO_LEADER
         """The leader's broker id, or NO_LEADER."""
         self.term = 0
@@ -51,7 +53,9 @@ class PartitionView:
         return changed
 
     def deny(self, broker: int, term: int) -> None:
-        """Forget the cached leader if it is ``broker``, which has reported in ``term`` that it does not lead.
+        """Record that ``broker`` has reported, in Raft term ``term``, that it does not lead the partition.
+
+        If that broker is the cached leader, the leader becomes unknown.
 
         If ``term`` is newer than the cached term, the cached term is over. The cache then advances its term
         by one, so that it rejects stale reports about the old term. It does not jump to ``term``, for two
@@ -136,8 +140,10 @@ class MetadataCache:
         return changed + self.forget(response.unknown_topics, response.version)
 
     def learn(self, row: TopicRow, version: int) -> list[PartitionView]:
-        """Merge a topic as the metadata leader described it at ``version``. Older responses are ignored from
-        now on.
+        """Update the cache with a topic's description from the metadata leader.
+
+        ``version`` is the metadata version of that description. Responses with an older version are ignored
+        from now on.
         """
         changed = self._merge_row(row, version)
         self.version = max(self.version, version)

@@ -46,7 +46,11 @@ _leaving: set[ProcessClient] = set()
 records.
 """
 _inherited: list[ProcessClient] = []
-"""Clients of the parent process after a fork: never used, and never freed."""
+"""The clients that a forked child has inherited from its parent. The child never uses them.
+
+They are kept alive, because freeing them would unregister the parent's sockets from the shared epoll
+instance.
+"""
 
 
 class HasProcessClient(Protocol):
@@ -67,7 +71,11 @@ class Closable(Protocol):
 
 
 class ProcessClient:
-    """A Log's client in this process, on the I/O thread, and the handles that use it."""
+    """Holds the cluster client that a Log uses in this process, and the handles (such as producers) that
+    share it.
+
+    The cluster client runs on the process's I/O thread.
+    """
 
     def __init__(self, bootstrap: Bootstrap) -> None:
         self.pid = os.getpid()
@@ -79,8 +87,8 @@ class ProcessClient:
         _clients.add(self)
         # Once the main thread has ended, atexit may already be running.
         if threading.main_thread().is_alive():
-            # Re-register so that this runs before Ray's atexit function, which is registered by now if the
-            # cluster runs on Ray.
+            # atexit functions run newest first, and ours must run before Ray's. If the cluster runs on Ray,
+            # Ray has registered its function by now, so register ours again.
             atexit.unregister(_at_exit)
             atexit.register(_at_exit)
 
@@ -227,8 +235,8 @@ def _before_exit(pid: int) -> None:
 def _before_exit_of_child() -> None:
     """Arrange for buffered records to be delivered when a forked ``multiprocessing`` child exits.
 
-    Such a child waits for its threads but skips ``atexit``, so an extra thread waits for all others and then
-    delivers.
+    Such a child does not run ``atexit`` functions, but it does wait for its threads. An extra thread
+    therefore waits until all other threads have ended, and then delivers the records.
     """
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing is None or multiprocessing.parent_process() is None:
@@ -246,7 +254,7 @@ def _after_other_threads() -> None:
 
 
 atexit.register(_at_exit)
-if hasattr(threading, "_register_atexit"):  # as concurrent.futures does
+if hasattr(threading, "_register_atexit"):  # a private hook, which concurrent.futures also uses
     with contextlib.suppress(RuntimeError):  # the main thread has ended already
         threading._register_atexit(_before_exit_of_child)
         if sys.version_info >= (3, 12):

@@ -20,7 +20,9 @@ PartitionKey: TypeAlias = tuple[bytes, int]
 
 
 class Identity(NamedTuple):
-    """The producer id and epoch by which partitions recognise a producer's repeated batches."""
+    """The producer id and epoch of an idempotent producer, which partitions use to detect duplicate
+    batches.
+    """
 
     producer_id: int
     epoch: int
@@ -49,7 +51,9 @@ class ProducerIdPool:
         self._free: list[Lease] = []
 
     def take(self) -> Lease | None:
-        """Take the identity that was returned last, if there is any."""
+        """Remove and return the producer id that was most recently put into the pool, or None if the pool is
+        empty.
+        """
         try:
             return self._free.pop()
         except IndexError:
@@ -61,7 +65,7 @@ class ProducerIdPool:
             self._free.append(lease)
 
     def clear(self) -> None:
-        """Drop all identities."""
+        """Discard all producer ids in the pool."""
         self._free.clear()
 
 

@@ -23,9 +23,9 @@ T = TypeVar("T")
 class Backoff:
     """Exponential backoff with jitter.
 
-    The default grows slowly (20, 26, 34 ms …), because an election takes 100 to 150 ms. Each wait is about a
-    third of the time since the first failure, so finding a new leader takes at most a third longer than the
-    election.
+    By default the delay grows slowly (20, 26, 34 ms …), because a leader election takes only 100 to 150 ms.
+    Each delay is about a third of the time since the first failure. Finding the new leader therefore takes at
+    most a third longer than the election itself.
     """
 
     first_s: float = 0.020
@@ -64,7 +64,10 @@ class UncertainAttempts:
         self.reason = ""
 
     def retriable(self, error: BaseException) -> bool:
-        """Record whether the attempt's outcome is unknown, and return :func:`is_retriable` for its error."""
+        """Return whether a request that failed with this error should be retried.
+
+        Also remember if the request may have taken effect despite the error.
+        """
         if isinstance(error, RaftlogError) and error.indeterminate:
             self.has_any = True
             if isinstance(error, Busy):

@@ -37,8 +37,8 @@ class Tunnels(Protocol):
 class ChosenNetwork:
     """A Network that uses the transport which the user has chosen.
 
-    With "auto" it uses TCP streams, unless the brokers' actors respond while none of their ports does. In
-    that case it uses actor calls for the rest of the client's lifetime.
+    With "auto" it normally uses TCP streams. If no broker's port is reachable but the brokers' Ray actors
+    respond, it uses actor calls instead, for the rest of the client's lifetime.
 
     Args:
         wanted: The requested transport, "actor" or "auto".
@@ -95,7 +95,8 @@ class ChosenNetwork:
         if self._choice is None or self._choice.done():
             self._choice = asyncio.get_running_loop().create_task(self._probe_transports())
             self._choice.add_done_callback(ignore_exception)
-        await asyncio.shield(self._choice)  # this caller's timeout must not cancel it for other waiters
+        # All callers share the task that chooses the transport, so one caller's timeout must not cancel it.
+        await asyncio.shield(self._choice)
 
     async def _probe_transports(self) -> None:
         addresses = await self._tunnels.addresses()

@@ -128,7 +128,10 @@ class Queue(Handle, Generic[ValueT]):
         return await AioWork(self, fn, threads).run(stop_s)
 
     async def _iteration(self) -> tuple[AsyncIterator[Task], TaskReceiver] | None:
-        """Return a new task iterator and its receiver, or None if the queue is stopped."""
+        """Return a new task iterator, together with the TaskReceiver through which it gets tasks.
+
+        Return None if the queue is stopped.
+        """
         self._check_open()
         worker = await self._core.worker_within(None)
         if worker is None:
@@ -218,7 +221,8 @@ class Queue(Handle, Generic[ValueT]):
 
     async def __aenter__(self) -> Self:
         self._check_open()
-        # Unreachable brokers are not an error yet: workers wait for them, and other calls raise on their own.
+        # Ignore unreachable brokers here. A worker waits for them to return, and any other call raises its
+        # own error.
         with suppress(TimeoutError, ConnectionLost):
             async with asyncio.timeout(MIN_OPEN_TIMEOUT_S):
                 await self._core.open()

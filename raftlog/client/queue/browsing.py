@@ -117,8 +117,8 @@ class QueuePartition:
         self._group = group
 
     async def open(self) -> None:
-        """Create the queue in this partition if it does not exist. A queue created here does not hold back
-        retention.
+        """Create the queue in this partition if it does not exist. A queue that this method creates does not
+        protect its unfinished tasks from the topic's retention.
         """
         request = AlterQueueRequest(self.view.topic_id, self.view.index, self._group, OPEN, keeps=False)
         await self._cluster.call_leader(self.view, request, timeout=CALL_TIMEOUT_S)
@@ -135,8 +135,8 @@ class QueuePartition:
             if answer.queues:
                 return answer
             asked = view.leader, view.term
-            # A broker that is no longer the leader also reports no queue. To detect that, send a request that
-            # it rejects with the name of the current leader.
+            # The response says that the queue does not exist, but a former leader would say the same. Check
+            # with an offset lookup, which a former leader rejects with the id of the current leader.
             await OffsetFinder(self._cluster).find(view, OFFSET_LATEST)
             if (view.leader, view.term) == asked:
                 return (await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S))[0]

@@ -87,7 +87,9 @@ from raftlog.util.units import Span, seconds_of
 log = logging.getLogger("raftlog.client")
 
 PUT_SETTINGS: Final = ProducerConfig(batch_bytes=16 * KIB)
-"""Batches are kept small, because a worker that receives any task in a batch is sent the whole batch."""
+"""The settings of the producer that writes tasks. Batches are kept small, because a worker that receives one
+task of a batch has to download the whole batch.
+"""
 Header: TypeAlias = tuple[str, bytes | None]
 DELAY_MAX_S: Final = 3600.0
 """Maximum backoff before a task is retried. An explicit delay passed to ``retry`` is not capped."""
@@ -98,8 +100,8 @@ MIN_OPEN_TIMEOUT_S: Final = 5.0
 is very short.
 """
 RESULT_BYTES_MAX: Final = 64 << 20
-"""The limit on the bytes of task results that are waiting to be written. Above it, the process starts no new
-tasks.
+"""The process starts no new tasks while more than this many bytes of task results are waiting to be
+written.
 """
 _DELAY_LIMIT_S: Final = 10 * 365 * 86_400
 _offset_of: Final = attrgetter("offset")
@@ -108,7 +110,7 @@ _TRACEBACKS_MAX: Final = 20
 
 
 class QueueCore:
-    """The state of one queue handle, bound to the running event loop.
+    """Implements a task queue on the running event loop, for one blocking or asyncio queue handle.
 
     Args:
         cluster: the cluster client.
@@ -126,13 +128,16 @@ class QueueCore:
         self._cluster = cluster
         self._call_soon = call_soon
         self._pending_outcomes: deque[tuple[Task, Callable[[Task], None] | None]] = deque()
-        """The settled tasks that the event loop has not processed yet.
+        """Tasks that user code has settled (finished, retried, released or failed), and that the event loop
+        has yet to process.
 
         Each item pairs a task with the function that applies its outcome. The function is None for a task
         that is done and has no result.
         """
         self._collect_count = 0
-        """The number of times that :meth:`collect` has run."""
+        """The number of times that :meth:`collect` has processed the pending task outcomes. Threads use it to
+        tell whether they must schedule another call.
+        """
         self._collect_scheduled_at = -1
         """The value of ``_collect_count`` when :meth:`collect` was last scheduled. It prevents duplicate
         scheduling.
@@ -165,7 +170,9 @@ class QueueCore:
         self._tracebacks = itertools.count(1)
         self._has_warned = False
         self._permission_error: PermissionDenied | None = None
-        """The permission error that prevented a task from being settled. The next flush raises it."""
+        """The PermissionDenied error that prevented a task's outcome from being written. The next
+        :meth:`flush` raises it.
+        """
         self.is_stopped = False
         """True once :meth:`stop` has been called. The process then starts no new tasks."""
         self._awaiting_worker: set[asyncio.Timeout] = set()
@@ -191,7 +198,8 @@ class QueueCore:
         if not opening.done():
             # Unlike a plain await, this does not cancel the shared task if this caller times out.
             await asyncio.wait([opening])
-        # Closed while waiting: the caller must not start anything, because it would never be cleaned up.
+        # The queue was closed during the wait. Raise, because anything that the caller started now would
+        # never be cleaned up.
         if self._is_closed:
             raise Closed("the queue is closed")
         return opening.result()
@@ -216,7 +224,8 @@ class QueueCore:
         is_new, count = view is not self._view, len(view.partitions)
         try:
             await self._open_in(view.partitions[0 if is_new else self._opened_partitions :])
-        except PermissionDenied:  # A user who may only add tasks leaves creating the queue to the workers.
+        # This user may add tasks but may not create the queue. The workers will create it instead.
+        except PermissionDenied:
             pass
         except UnknownTopic:  # the metadata cache held a topic that has since been deleted
             return await self._open()
@@ -521,16 +530,17 @@ class QueueCore:
     # -- settling tasks, on the event loop -------------------------------------------------------------------
 
     def ask(self, receiver: TaskReceiver, arrived: Callable[[], object]) -> None:
-        """Request tasks for a receiver, and call ``arrived`` when it has tasks or an error.
+        """Request tasks for a receiver (a thread or asyncio task that processes tasks). Call ``arrived`` when
+        the receiver has tasks or an error.
 
-        Also collect pending outcomes, since an interrupted thread may have left some without scheduling a
-        collection.
+        This method also processes the pending task outcomes. A thread may have been interrupted after it
+        added an outcome, but before it scheduled :meth:`collect`.
         """
         assert self._worker is not None, "a receiver cannot exist without a worker"
         receiver.arrived = arrived
         try:
-            # Ask for tasks before collecting outcomes. If the receiver has to wait for new tasks, the
-            # outcomes of its previous tasks are then sent immediately.
+            # The order matters. Outcomes of finished tasks are sent without delay only if a receiver is
+            # waiting for tasks, so register this receiver as waiting before collecting them.
             self._worker.ask(receiver)
             self.collect()
             self._acknowledgements.send_if_receiver_waits()
@@ -549,7 +559,8 @@ class QueueCore:
 
     def collect(self) -> None:
         """Process the pending task outcomes, and queue them for sending to the brokers."""
-        # Increment first, so that a thread that adds an outcome from now on schedules another collection.
+        # Increment before draining the outcomes, so that a thread that adds one from now on schedules another
+        # call of this method.
         self._collect_count += 1
         outcomes = self._pending_outcomes
         done: dict[int, list[Task]] = {}
@@ -604,7 +615,9 @@ class QueueCore:
             self.result_rejected(task, value)
 
     def result_acknowledged(self, task: Task) -> None:
-        """Stop counting a task's result as unwritten, because its leader has responded."""
+        """Subtract a task's result from the bytes that are waiting to be written, because the partition
+        leader has responded to it.
+        """
         self._add_unwritten_bytes(-self._unwritten.pop(task, 0))
 
     def result_rejected(self, task: Task, value: bytes) -> None:
@@ -618,8 +631,9 @@ class QueueCore:
         self._write(task, outputs, partial(self._replace_rejected_result, task, outputs))
 
     def _add_unwritten_bytes(self, size: int) -> None:
-        """Add ``size``, which may be negative, to the bytes of unwritten results. Pause new tasks while the
-        total is above the limit.
+        """Adjust the total size of the task results that are waiting to be written. ``size`` may be negative.
+
+        No new tasks are started while the total exceeds :data:`RESULT_BYTES_MAX`.
         """
         assert self._worker is not None, "a task cannot exist without a worker"
         self._unwritten_bytes += size
@@ -701,9 +715,10 @@ class QueueCore:
         return outputs
 
     def _write(self, task: Task, outputs: Sequence[Output], fix_rejected: Any) -> None:
-        """Finish a task and write its outputs in one transaction."""
-        # The worker may have lost the task while its output records were being prepared. Write nothing in
-        # that case, because the current worker may already belong to a recreated topic.
+        """Finish a task and write its output records (a result or a dead letter) in one transaction."""
+        # While the output records were being prepared, the task may have been taken away from this worker.
+        # Write nothing in that case: if the topic was recreated meanwhile, the offset now refers to a
+        # different task.
         if task.is_lost:
             self._add_unwritten_bytes(-self._unwritten.pop(task, 0))
             return
@@ -753,7 +768,7 @@ class QueueCore:
         return TaskOwner(self.topic, self._worker.topic_id, self.config.group, self._worker.id)
 
     def in_transaction(self, tasks: Sequence[Task]) -> dict[int, FinishedTasks]:
-        """Group the tasks that a transaction will finish by partition.
+        """Prepare tasks to be finished by a transaction, and return their offsets by partition.
 
         Raises:
             TaskLost: one of the tasks is already settled, or is no longer held by this worker.
@@ -969,8 +984,9 @@ class QueueCore:
 
     async def _flush(self) -> None:
         self.collect()
-        # Flush twice, because the first round can cause more work. A rejected result is written again in a
-        # transaction, and a failed transaction sends an acknowledgement that returns its task to the queue.
+        # Flush twice, because each step can create work for the other. A result that a leader rejects is
+        # written again in a transaction. A transaction that fails leads to an acknowledgement, which returns
+        # the task to the queue.
         for _ in range(2):
             while self._background_tasks:
                 await asyncio.wait(self._background_tasks)

@@ -1,8 +1,9 @@
 """Tasks with caller-supplied ids. Each such task is written once, no matter how many times it is put.
 
-The task is written as the only batch of an idempotent producer whose id is a hash of the task id, so its
-partition deduplicates it. However, an earlier copy may be in a different partition, if partitions were added
-or the key has changed. All partitions are therefore checked first.
+The task id is hashed into a producer id, and the task is written as the only batch of that idempotent
+producer. The partition therefore drops a second copy as a duplicate. However, an earlier copy may be in a
+different partition, if partitions were added or the key has changed. All partitions are therefore checked
+first.
 """
 
 from __future__ import annotations

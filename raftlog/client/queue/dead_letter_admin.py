@@ -65,7 +65,9 @@ transaction times out.
 """
 _CLOSE_TIMEOUT_S: Final = 5.0
 _CLOCK_SKEW_MS: Final = 5_000
-"""Allowed clock skew. The time in a task id may come from a broker's clock rather than from the record."""
+"""The clock skew that is tolerated when matching a dead letter to a task by timestamp. The time in a task id
+may come from a broker's clock rather than from the task's record.
+"""
 _NOT_FOUND_MESSAGE: Final = "the dead letter does not exist, or was already retried or removed"
 
 
@@ -144,7 +146,8 @@ class DeadLetterAdmin:
         return _describe(found)
 
     async def of_task(self, task: TaskId, group: str, record: Record | None) -> DeadLetter | None:
-        """Return the dead letter of a task, or None if it has none or it was retried or removed.
+        """Return the dead letter of a task. Return None if there is none, which includes a dead letter that
+        was already retried or removed.
 
         ``record`` is the task's record, or None if that no longer exists.
         """
@@ -225,9 +228,12 @@ class DeadLetterAdmin:
         return outcomes
 
     async def _open(self, partitions: Sequence[QueuePartition]) -> None:
-        """Make sure that the dead-letter topic has a queue, which does not hold back retention.
+        """Create the queue that tracks which dead letters have been retried or removed, if it does not exist.
 
-        Also copy the progress of the legacy consumer group into that queue, because committed offsets expire.
+        That queue does not protect dead letters from retention.
+
+        Earlier versions tracked handled dead letters with a consumer group. Its committed offsets will
+        expire, so the dead letters below them are marked as finished in the queue.
         """
         for partition in partitions:
             view = partition.view

@@ -19,7 +19,9 @@ from raftlog.client.queue.task import Task
 
 BACKLOG_MIN: Final = 16
 BACKLOG_CHECK_INTERVAL_S: Final = 0.02
-"""How often to check whether a loop that reached its backlog limit may receive tasks again."""
+"""How often to check whether a ``for task in queue`` loop may receive tasks again, after it was paused for
+holding too many unstarted tasks.
+"""
 _SHRINK_AFTER_S: Final = 0.2
 """If a ``for task in queue`` loop has waited this long for its backlog of unstarted tasks to shrink, the
 limit on that backlog is halved.
@@ -47,7 +49,9 @@ class OpenTasks:
         self._waits_since: float | None = None
 
     def add(self, tasks: Iterable[Task]) -> None:
-        """Record the tasks that the loop has not settled by the time it asks for more."""
+        """Remember which of these tasks are still unfinished. Called when the ``for task in queue`` loop asks
+        for more tasks.
+        """
         self._tasks += [ref(task) for task in tasks if not (task.is_over or task.is_lost)]
         self.is_used |= bool(self._tasks)
 
@@ -62,10 +66,11 @@ class OpenTasks:
         running = sum(task._entered_by not in (0, loop) for task in tasks)
         backlog, since = len(tasks) - running, self._waits_since
         if since is not None and now - since >= BACKLOG_CHECK_INTERVAL_S / 2 and not (running and backlog):
-            # Either the program is collecting tasks, or the pool has run out of work.
+            # Raise the limit. Either no task is running, so the program is gathering tasks before it
+            # processes them, or none is waiting, so the thread pool needs more.
             self.limit = 2 * max(self.limit, backlog)
-        # Only one task is running. Thread pools with one thread are rare, so the program is probably
-        # collecting tasks and has passed just one of them to another thread.
+        # Only one task is running. A thread pool rarely has just one thread, so the program is probably
+        # gathering many tasks before it processes them, and has passed one of them to another thread.
         elif running == 1:
             if since is not None and now - since >= _SINGLE_TASK_GROW_AFTER_S:
                 self.limit = 2 * max(self.limit, backlog)

@@ -50,8 +50,11 @@ as dozens of tasks.
 ORDERED_ACK_LINGER_S: Final = 0.005
 """The shorter batching interval for queues ordered by key, where later tasks wait for the acknowledgement."""
 RANGES_MAX: Final = 5_000
-"""Maximum number of offset ranges, and of returned tasks, that one request carries per partition. The
-leader's event loop is blocked while it processes them.
+"""Limits the task outcomes that one request carries per partition, because the leader's event loop is blocked
+while it processes them.
+
+The limit applies separately to the offset ranges of finished tasks and to the tasks that are returned to the
+queue.
 """
 SMALL_RESULT_BYTES: Final = 64 << 10
 """Task results up to this size are sent with the task's acknowledgement.
@@ -73,15 +76,20 @@ class _PendingOutcomes:
 
     done: Runs = field(default_factory=Runs)
     returned: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """Maps each returned task's offset to (failed attempts, milliseconds until it may be redelivered)."""
+    """The tasks to return to the queue for redelivery. Maps each task's offset to (failed attempts,
+    milliseconds until it may be redelivered).
+    """
     held_entry: dict[int, object] = field(default_factory=dict)
-    """Maps the offset of each returned task to the entry that it had in ``Worker.held`` when it was returned.
+    """Identifies which delivery of a task is being returned to the queue. Maps the task's offset to its entry
+    in ``Worker.held`` at the time of the return.
 
     The entry tells two deliveries of the same task apart. This is needed because the task may be redelivered
     to this worker before the leader confirms the return.
     """
     newest: tuple[int, int] = (-1, -1)
-    """The (offset, term) of the task with the highest offset."""
+    """The (offset, Raft term) of the task with the highest offset. The leader uses the term to verify that
+    its log still has the record that the worker processed.
+    """
     results: dict[Task, bytes] = field(default_factory=dict)
     """Tasks that finished with a result, mapped to that result. They are not included in ``done``."""
 
@@ -142,7 +150,9 @@ class AcknowledgementCallbacks(Protocol):
         """Called when the leader has responded to an acknowledgement that carried this task's result."""
 
     def result_rejected(self, task: Task, value: bytes) -> None:
-        """Called when the leader has rejected this task's result, which leaves the task unfinished."""
+        """Called when the partition leader has rejected an acknowledgement that carried this task's result.
+        The task is still unfinished.
+        """
 
 
 class Acknowledgements:
@@ -177,7 +187,9 @@ class Acknowledgements:
         self._in_flight: set[int] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._is_urgent = False
-        """Whether the send timer was set to fire immediately, because a receiver is waiting for tasks."""
+        """True if the pending outcomes are scheduled to be sent without the usual batching delay, because a
+        thread or asyncio task is waiting for new tasks.
+        """
         self._failures = 0
         self._flush_waiters: list[asyncio.Future[None]] = []
 
@@ -207,7 +219,10 @@ class Acknowledgements:
         self.send_soon()
 
     def send_soon(self) -> None:
-        """Schedule a send after the batching interval, or immediately if a receiver is waiting for tasks."""
+        """Schedule sending the pending task outcomes after the batching interval.
+
+        If a thread or asyncio task is waiting for new tasks, they are sent immediately.
+        """
         is_urgent = self._worker.has_waiters
         if self._timer is not None:
             if self._is_urgent or not is_urgent:
@@ -353,7 +368,8 @@ class Acknowledgements:
         """
         if isinstance(error, NotLeader | UnknownReplica):
             self._cluster.note_not_leader(self._topic.partitions[partition], connection, error)
-        # Retry the results in a transaction, which finds out which one is invalid and why.
+        # The error does not say which task result caused it. Write the results in a transaction instead,
+        # which reports the invalid one and the reason.
         if not error.retriable and ended.results:
             results, ended.results = ended.results, {}
             for task, result in results.items():
@@ -487,7 +503,8 @@ class TransactionalFinisher:
                 batch = self._next_batch()
                 try:
                     await self._write(batch)
-                # the event loop is shutting down; the next run writes this batch
+                # The event loop is shutting down. Keep the batch, so that it is written when this coroutine
+                # is restarted.
                 except asyncio.CancelledError:
                     self._waiting = batch + self._waiting
                     raise
@@ -523,8 +540,10 @@ class TransactionalFinisher:
         return batch
 
     async def _write(self, batch: list[TaskCompletion]) -> None:
-        """Commit the batch in one transaction. Drop lost tasks from it, and replace outputs that are
-        permanently rejected.
+        """Finish the tasks of this batch and write their output records, in one transaction.
+
+        Tasks that this worker no longer holds are left out. Output records that the brokers reject
+        permanently are replaced, by calling ``fix_rejected``.
         """
         producer = self._producer
         if producer is None:
@@ -622,7 +641,11 @@ def _find_lost_tasks(error: BaseException | None) -> tuple[int, Runs] | None:
 
 
 def _drop_lost(batch: list[TaskCompletion], lost: tuple[int, Runs]) -> list[TaskCompletion]:
-    """Return the entries that contain none of the lost tasks, and fail the other entries with TaskLost."""
+    """Remove from a transaction's batch the completions that include a task which this worker no longer
+    holds.
+
+    Each removed completion fails with TaskLost. Return the remaining ones.
+    """
     partition, tasks = lost
     left = []
     for each in batch:

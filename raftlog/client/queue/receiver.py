@@ -16,7 +16,9 @@ from raftlog.client.queue.task import Task, current_execution_id
 from raftlog.errors import RaftlogError
 
 PREFETCH_S: Final = 0.05
-"""The worker prefetches as many tasks as a receiver is expected to start within this time."""
+"""For each thread or asyncio task that processes tasks, the worker prefetches about this many seconds of
+work.
+"""
 CHUNK_S: Final = 0.01
 """The amount of work, in seconds, that a receiver (a thread or asyncio task) is handed at once."""
 CHUNK_MAX: Final = 1_000
@@ -28,8 +30,8 @@ Each is then redelivered alone, which is slow.
 
 
 Mark = Callable[[Task], bool]
-"""Notifies the leader that a task is starting. See
-:meth:`raftlog.client.queue.start_marks.MarkSender.begin`.
+"""A function that notifies the partition leader that a task is starting, and returns False if the task must
+not start. See :meth:`raftlog.client.queue.start_marks.MarkSender.begin`.
 """
 
 
@@ -48,8 +50,10 @@ class TaskChunk:
         self.tasks = tasks
         self.at = 0
         self.needs_confirmation = False
-        """True if the leaders must confirm that this worker still holds the remaining tasks before any of
-        them starts.
+        """True if the start of a task could not be reported to its partition leader in time.
+
+        The remaining tasks may have been redelivered to other workers. None of them may start until the
+        leaders confirm that this worker still holds them.
         """
         self._mark = mark
 
@@ -83,7 +87,7 @@ class TaskChunk:
 
 
 class TaskSupplier(Protocol):
-    """The part of the worker's interface that a receiver uses."""
+    """The methods of :class:`Worker` that a :class:`TaskReceiver` calls."""
 
     @property
     def chunk_max(self) -> int: ...
@@ -130,7 +134,7 @@ class TaskReceiver:
     ) -> None:
         self.chunk = TaskChunk([])
         self.error: RaftlogError | None = None
-        """The error to raise in the receiver instead of returning more tasks."""
+        """An error that the thread or asyncio task must raise the next time it asks for tasks."""
         self.arrived: Callable[[], object] | None = None
         """The callback that wakes the receiver when tasks or an error arrive. It is called once.
 
@@ -140,7 +144,9 @@ class TaskReceiver:
         self.room = room or 1
         self.open = OpenTasks()
         self.allowed = sys.maxsize
-        """The maximum number of additional tasks that the backlog limit currently allows."""
+        """How many more tasks this receiver may be given now. The limit keeps a ``for task in queue`` loop
+        from piling up tasks that it has not started.
+        """
         self._execution_id = 0
         self._chunk_s = chunk_s
         self._worker = worker
@@ -148,10 +154,10 @@ class TaskReceiver:
         self._seconds_per_task = PREFETCH_S if room is None else -1.0
         """Estimated seconds per task, or -1 if the caller has fixed the number of tasks to receive."""
         self.began_at = 0.0
-        """When the receiver started the first of the tasks that it was last handed.
+        """When the receiver started to process its current list of tasks.
 
-        Task durations are measured from this time. Time spent waiting for a CPU beforehand is thus excluded,
-        since it is no reason to prefetch fewer tasks.
+        Task durations are measured from this time. Any earlier wait for a CPU is deliberately not measured.
+        It would make the tasks look slow, and fewer would be prefetched.
         """
         self.last_position: tuple[TaskChunk, int] = self.chunk, 0
         """The receiver's task list (chunk) and its position in that list at the last :meth:`is_stuck` check.
@@ -159,8 +165,10 @@ class TaskReceiver:
         """
 
     def measure(self, now: float) -> None:
-        """Update the time-per-task estimate from the chunk just processed. Call this from the thread or
-        asyncio task that processes the tasks, before it asks for the next chunk.
+        """Update the estimated time per task, from the list of tasks (chunk) that the receiver has just
+        processed.
+
+        Call this from the thread or asyncio task that processes the tasks, before it asks for the next chunk.
         """
         count, self._execution_id = len(self.chunk.tasks), current_execution_id()
         if self._seconds_per_task < 0 or not count:
@@ -197,13 +205,17 @@ class TaskReceiver:
 
     @property
     def chunk_size(self) -> int:
-        """The number of tasks to put in the receiver's next chunk."""
+        """The number of tasks to hand to the receiver at once the next time."""
         if self._seconds_per_task < 0:
             return self.room
         return min(max(int(self._chunk_s / self._seconds_per_task), 1), self.wanted)
 
     def finish_chunk(self, now: float) -> None:
-        """Clear the used chunk and update the backlog limit, when the receiver asks for more tasks."""
+        """Drop the list of tasks that the receiver has gone through, and recompute how many more it may be
+        given.
+
+        Called when the receiver asks for more tasks.
+        """
         # Keep no references, so that a task dropped by user code is garbage-collected and retried.
         tasks, self.chunk.tasks = self.chunk.tasks, []
         if self._seconds_per_task >= 0:
@@ -213,7 +225,8 @@ class TaskReceiver:
 
     @property
     def marks(self) -> bool:
-        """Whether the receiver notifies the leader before each task, with :meth:`TaskChunk.announce_start`.
+        """Whether the receiver reports the start of each task to the partition leader itself, with
+        :meth:`TaskChunk.announce_start`.
 
         If False, all tasks that the receiver gets together (a chunk) count as started at once.
         """

@@ -2,8 +2,8 @@
 
 Results are kept for a day in the topic ``<queue>.results``, in the partition with the same number as the
 task's. A process reads each partition once for all its lookups, starting shortly before the timestamp of the
-oldest requested task. A task that ends without a result writes no record. The reader concludes this when the
-queue reports the task as finished and all results written until then have been read.
+oldest requested task. No record is written for a task that ends without a result. A lookup concludes that
+there is no result once the task is finished and all results written until then have been read.
 """
 
 from __future__ import annotations
@@ -60,7 +60,9 @@ fraction of the time waited so far.
 """
 _POLL_S: Final = 0.1
 _POLL_S_MAX: Final = 0.5
-"""Longest poll timeout of a result reader. The timeout grows to this value while no new lookups arrive."""
+"""The longest poll timeout of the consumer that reads task results. The timeout grows to this value while no
+caller asks for a new result.
+"""
 
 
 class Result(NamedTuple):
@@ -180,7 +182,9 @@ class _Reader:
         self._offsets: OrderedDict[bytes, int] = OrderedDict()
         """The offset of each result by key, including results that were evicted from memory."""
         self._covered_from_ms: int | None = None
-        """All results with this timestamp or later have been read or will be read."""
+        """The earliest timestamp from which this reader reads the result topic. To find an older result, it
+        has to seek back.
+        """
         self._seek_to_ms: int | None = None
         """The timestamp to seek to before the next poll, or None if no seek is pending."""
         self._position = -1
@@ -206,9 +210,11 @@ class _Reader:
         return found
 
     def _begin(self, begin_ms: int, *, again: bool = False) -> None:
-        """Make the reader read the results from timestamp ``begin_ms`` on, and start the reader if necessary.
+        """Make sure that all task results from timestamp ``begin_ms`` on will be read, and start reading if
+        necessary.
 
-        The reader seeks back only if it has not covered that timestamp yet, or if ``again`` is true.
+        The consumer seeks back if ``begin_ms`` is earlier than any timestamp that it has started from before.
+        ``again`` forces the seek.
         """
         begin_ms = max(begin_ms, 0)
         if again or self._covered_from_ms is None or begin_ms < self._covered_from_ms:

@@ -45,9 +45,13 @@ RUN_ALONE_AFTER_FAILURES: Final = 2
 failed this many times.
 """
 RUN_ALONE_WAIT_S: Final = 60.0
-"""How long a task that must run alone waits for the other running tasks to finish."""
+"""A task that is suspected of crashing workers runs alone in its process. It waits at most this long for the
+other running tasks to finish.
+"""
 LOST_CHECK_INTERVAL_S: Final = 0.5
-"""How often to check whether a running coroutine's task was lost or cancelled."""
+"""How often to check, while an ``async`` function processes a task, whether the task was cancelled or taken
+away from this worker.
+"""
 
 Function: TypeAlias = Callable[[Task], Any]
 FailureHandler: TypeAlias = Callable[[Task, Any], None]
@@ -98,7 +102,7 @@ class RunningTasks:
         failed: FailureHandler | None,
     ) -> None:
         self.receivers: set[TaskReceiver] = set()
-        """The receivers of the active iterators."""
+        """One TaskReceiver for each thread or asyncio task that is currently iterating over the queue."""
         self.has_paused = False
         """True if task processing has been paused at least once so that one task could run alone."""
         self._core = core
@@ -125,14 +129,17 @@ class RunningTasks:
         return self._core.is_stopped
 
     def may_start_tasks(self) -> bool:
-        """Return True if no task is running alone, or if the queue is stopped and there is no point in
-        waiting.
+        """Return whether a thread can stop waiting for its turn to take tasks.
+
+        Threads wait while a task that may crash the process runs alone. The wait also ends when the queue is
+        stopped.
         """
         return self._alone is None or self._core.is_stopped
 
     def is_alone(self) -> bool:
-        """Return True if at most one task is running, or if the queue is stopped and there is no point in
-        waiting.
+        """Return whether a task that must run alone can stop waiting for the other tasks.
+
+        The wait ends when no other task is running, or when the queue is stopped.
         """
         return len(self._tasks) <= 1 or self._core.is_stopped
 
@@ -159,8 +166,9 @@ class RunningTasks:
         return is_admitted
 
     def must_run_alone(self, task: Task) -> bool:
-        """Return whether this task must wait until all other tasks have ended and their outcomes are
-        committed.
+        """Return whether this task is suspected of crashing workers, and must therefore run alone.
+
+        Such a task waits until all other tasks have ended and their outcomes are committed.
         """
         return task is self._alone
 
@@ -190,7 +198,9 @@ class RunningTasks:
         return None
 
     async def watch(self, task: Task, work: Awaitable[Any]) -> None:
-        """Await ``work`` and settle the task. Cancel ``work`` if the task is lost."""
+        """Await ``work``, and then report the task's outcome. Cancel ``work`` if this worker no longer holds
+        the task.
+        """
         awaiting = asyncio.ensure_future(self._await(task, work))
         try:
             while not (awaiting.done() or task.is_lost):
@@ -264,9 +274,11 @@ class RunningTasks:
 
 @contextmanager
 def final_flush(cut_off: list[Task]) -> Iterator[None]:
-    """Wrap the final flush, and mark the abandoned tasks as lost afterwards.
+    """Wrap the last flush of a stopping queue, and afterwards set ``is_lost`` on the tasks in ``cut_off``.
 
-    They must not be marked earlier, because the release of a lost task is not sent to the brokers.
+    These are the tasks that did not finish within the stop timeout, and were released to other workers.
+
+    Setting ``is_lost`` before the flush would keep their release from being sent to the brokers.
 
     Raises:
         RequestTimeout: the flush timed out.
@@ -296,7 +308,10 @@ def _release(task: Task, delay: float = 0.0) -> None:
 
 
 def _end_iterators(receivers: list[TaskReceiver]) -> None:
-    """End these receivers' iterators and take back their prefetched tasks. Runs on the queue's event loop."""
+    """Make the task iterators that use these receivers end, and take back their prefetched tasks.
+
+    Runs on the queue's event loop.
+    """
     for receiver in receivers:
         receiver.error = Closed("paused while a task runs alone")
         receiver._worker.cancel_wait(receiver)

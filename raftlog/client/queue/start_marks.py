@@ -28,8 +28,9 @@ from raftlog.net.rpc_queues import NO_TASK, TaskMarks
 log = logging.getLogger("raftlog.client")
 
 _REPORT_INTERVAL_S: Final = 0.2
-"""Interval at which the event loop also reports started tasks that are still running, because a start
-notification (mark) is lost if its connection breaks.
+"""The interval at which the event loop tells the partition leaders which tasks are running.
+
+Threads announce each start themselves, but that message is lost if its connection breaks.
 """
 _REDIAL_S: Final = 10.0
 
@@ -76,8 +77,9 @@ class MarkSender:
         self._timer: asyncio.TimerHandle | None = None
 
     def can_mark(self, partition: int) -> bool | None:
-        """Return whether start notifications (marks) can be sent to this partition's leader now, or None if
-        the connection is still being opened.
+        """Return whether threads can currently report task starts directly to this partition's leader.
+
+        Return None if that is not known yet, because the connection for these reports is still being opened.
         """
         can_dial = self._cluster.connections.can_dial_directly
         leader = self._cluster.route(self._topic.partitions[partition]) if can_dial else None
@@ -128,7 +130,9 @@ class MarkSender:
                 return False
         done: dict[RpcConnection | None, list[tuple[int, int]]] = {}
         for each in _drain(self.done):
-            if not each.is_lost:  # the offset of a lost task may belong to another task by now
+            # Skip a task that this worker no longer holds, because its offset may belong to another task by
+            # now.
+            if not each.is_lost:
                 done.setdefault(connections.get(each.partition), []).append((each.partition, each.offset))
         for connection, tasks in done.items():
             if connection is not None and connection is not own:
@@ -139,8 +143,11 @@ class MarkSender:
         return own.send_directly(self._message(task.partition, task.offset, done.get(own, ())))
 
     def _report_running(self) -> None:
-        """Report the started tasks that are still running, and drop the completion marks of tasks whose
-        outcome is already committed. Runs periodically on the event loop.
+        """Tell the partition leaders which of the started tasks are still running. Runs periodically on the
+        event loop.
+
+        Also remove from :attr:`done` the tasks whose outcome is already committed, because the leaders need
+        no notification about them.
         """
         running = [task for task in _drain(self._begun) if not (task.is_over or task.is_lost)]
         self._report(running)

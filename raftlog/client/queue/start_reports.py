@@ -28,8 +28,9 @@ _PROGRESS_INTERVAL_S: Final = 0.2
 """Minimum interval between progress reports."""
 
 ReportCallback = Callable[[list[Task], Runs | None], None]
-"""Callback for the response to a start report. It receives the reported tasks of one partition, and the
-offsets that the worker no longer holds, or None if the report failed.
+"""A callback that handles a leader's response to the report that tasks have started. The first argument lists
+the reported tasks, all from one partition. The second holds the offsets of the tasks that the worker no
+longer holds. It is None if the report failed.
 """
 
 

@@ -31,8 +31,9 @@ _original_handlers: dict[signal.Signals, Any] = {}
 
 @contextmanager
 def stopped_by_signals(queue: Stoppable) -> Iterator[None]:
-    """Make SIGTERM and Ctrl-C stop the queue within the ``with`` block. Once it is stopped, Ctrl-C raises
-    KeyboardInterrupt.
+    """Make SIGTERM and Ctrl-C stop the queue while the ``with`` block runs.
+
+    If the queue is already stopped, Ctrl-C raises KeyboardInterrupt.
 
     This does nothing outside the main thread, the only one that can handle signals. Ignored signals stay
     ignored.

@@ -177,10 +177,11 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
                 self._core.prepare(task)
             taken = [task for task in tasks if not task.is_lost and not task.is_over]
             chunk.at = at + len(tasks)
-            if chunk.tasks is not all_tasks:  # the I/O loop took tasks back meanwhile; see Chunk
+            if chunk.tasks is not all_tasks:  # the I/O thread has taken tasks back; see TaskChunk
                 chunk.at = at
                 continue
-            # No calls between advancing chunk.at and returning, so an interrupt cannot lose the tasks.
+            # Call no function between advancing chunk.at and returning. A Ctrl-C could be raised there, and
+            # the tasks would be lost.
             if taken:
                 return taken
             if deadline.over():
@@ -227,7 +228,10 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         return WorkThreads(self, fn, threads).run(stop_s)
 
     def _iteration(self) -> tuple[Iterator[Task], TaskReceiver] | None:
-        """Return a new task iterator and its receiver, or None if the queue is stopped."""
+        """Return a new task iterator, together with the TaskReceiver through which it gets tasks.
+
+        Return None if the queue is stopped.
+        """
         self._check_open()
         worker = self._get_worker()
         if worker is None:
@@ -262,7 +266,10 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         return self._worker
 
     def _wait(self, receiver: TaskReceiver, timeout: float | None) -> None:
-        """Wait until the receiver has tasks. If the thread is interrupted, its next call finds them."""
+        """Block until tasks have been handed to this receiver.
+
+        If the thread is interrupted, the tasks stay with the receiver for the thread's next call.
+        """
         worker, io, core = self._get_worker(timeout), self._io, self._core
         if worker is None:
             return
@@ -412,11 +419,12 @@ class Tasks(Iterator[Task]):
                     continue
                 if chunk.announce_start(task):
                     if chunk.at == at:  # otherwise a signal handler has taken this task meanwhile
-                        # No calls from here to the return, so an interrupt cannot lose the task.
+                        # Call no function between here and the return. A Ctrl-C could be raised there, and
+                        # the task would be lost.
                         chunk.at = at + 1
                         if chunk.tasks is tasks:
                             return task
-                        chunk.at = at  # the I/O loop took tasks back meanwhile; see Chunk
+                        chunk.at = at  # the I/O thread has taken tasks back; see TaskChunk
                     continue
             receiver.measure(monotonic())
             try:

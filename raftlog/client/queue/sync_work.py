@@ -158,7 +158,10 @@ class WorkThreads:
             self._queue.stop()
 
     def _iterate(self, *, logs_start: bool) -> None:
-        """Process tasks until the queue is stopped or closed, or a task has to run alone."""
+        """Process tasks one at a time, until the queue is stopped or closed.
+
+        Also return early if a task that may crash the process has to run with no other task alongside it.
+        """
         running, iteration = self._running, self._queue._iteration()
         if iteration is None:
             return

@@ -85,7 +85,9 @@ class HeldTask(NamedTuple):
     partition: int
     offset: int
     term: int
-    """The Raft term of the task's record."""
+    """The Raft term in which the task's record was written. The leader uses it to verify that its log still
+    has that record.
+    """
     failed: int
 
 
@@ -229,7 +231,7 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
                 InvalidRecord,
                 SerializationError,
                 RecordTooLarge,
-            ) as refusal:  # the result cannot be written
+            ) as refusal:  # the task's result cannot be written
                 self._owner.raised(self, refusal)
             return False
         if is_exit_request(error):

@@ -63,7 +63,10 @@ class TaskDetails(msgspec.Struct, frozen=True):
 
 
 class _InspectionQueue(QueueCore):
-    """A queue handle for inspection. Opening it does not create the queue or make it hold back retention."""
+    """A queue that is opened only to inspect its tasks.
+
+    Opening it neither creates the queue on the brokers nor protects any task from retention.
+    """
 
     async def _open_in(self, partitions: Iterable[PartitionView]) -> None:
         """Do nothing, because creating the queue is left to the workers."""
@@ -134,8 +137,8 @@ class TaskAdmin:
         return found
 
     def _unfinished(self, record: Record, row: TaskRow | None) -> TaskDetails:
-        """Describe an unfinished task. Also check its due-time header, because the leader only learns that a
-        task is delayed once it has scanned that far.
+        """Describe an unfinished task. The task's due-time header is checked too. The leader reports a
+        delayed task as waiting until it has read that task's record.
         """
         row = row or TaskRow(record.partition, record.offset, WAITING, 0)
         now_ms = self._cluster.runtime.wall_ms()

@@ -33,12 +33,15 @@ class TaskIds:
         self._topic = topic
         self._since_ms = since_ms
         self._reading = asyncio.Lock()
-        """Allows one read at a time. Thousands of checks may run concurrently, and the first read usually
-        decides most of them.
+        """Lets only one id check at a time read a record from the topic. Thousands of checks may run
+        concurrently, and after the first read, most of them no longer need one.
         """
 
     async def check(self, task: TaskId) -> None:
-        """Raise UnknownTask if the record at the task's offset is newer than the timestamp in the id."""
+        """Raise UnknownTask if the id belongs to a deleted topic with the same name.
+
+        That is the case if the record at the task's offset is newer than the timestamp in the id.
+        """
         if task.time_ms >= self._since_ms:
             return
         if self._topic.config.get("message_timestamp_type") == "LogAppendTime":

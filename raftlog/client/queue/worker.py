@@ -66,21 +66,28 @@ _EMPTY_LEADER_SKIP_S: Final = 0.05
 still have tasks.
 """
 STUCK_CHECK_INTERVAL_S: Final = 0.1
-"""Interval between checks for unusually slow tasks. Tasks queued behind one wait at most twice this long."""
+"""The interval between checks for threads that are stuck on a slow task.
+
+The tasks that were prefetched for such a thread are taken back after at most two intervals.
+"""
 _REFRESH_S: Final = 0.05
 """Interval between metadata refreshes after receiving tasks from a partition that this process does not know
 yet.
 """
 _SURPLUS_FACTOR: Final = 10
-"""How many surplus tasks a worker may keep, as a multiple of the number that it wants to prefetch. This
-allowance applies only while the brokers have enough tasks for all workers.
+"""A worker releases the tasks that it does not need once they exceed this multiple of the number that it
+wants to prefetch.
+
+The factor applies only while the brokers have enough tasks for all workers. Otherwise it is 1.
 """
 _UNSETTLED_WARN: Final = 10_000
 _start_deadline: Final = attrgetter("_start_deadline")
 
 
 class UnstartedTaskHandler(Protocol):
-    """The callbacks through which the worker disposes of tasks that it will not start."""
+    """The callbacks that the worker calls for tasks that it will not start, for example to release or
+    dead-letter them.
+    """
 
     def release_unstarted(self, task: Task, delay_ms: int) -> None:
         """Release a task without counting an attempt."""
@@ -123,8 +130,8 @@ class _BrokerLink:
         self.room = 0
         """The number of tasks that the latest request asked for."""
         self.waits = False
-        """True if the latest request is a long poll or is overdue. The worker may then ask other brokers for
-        tasks without waiting for this one.
+        """True if no prompt response is expected from this broker, because the latest request is a long poll
+        or is overdue. The worker may then ask other brokers for tasks in the meantime.
         """
         self.claimed_partitions: set[int] = set()
         """The partitions for which the worker has already told this broker which tasks it holds."""
@@ -179,7 +186,9 @@ class Worker:
         start as soon as they are delivered.
         """
         self.takes_results = False
-        """Whether the leaders accept results together with acknowledgements."""
+        """Whether the partition leaders can store a task's result as part of its acknowledgement. If they
+        cannot, results are written in transactions.
+        """
         self.topic_id: Final = topic.topic_id
         self._cluster = cluster
         self._topic = topic
@@ -194,7 +203,9 @@ class Worker:
         confirms that this worker still holds them.
         """
         self._backlog_timer: asyncio.TimerHandle | None = None
-        """Timer that checks whether receivers blocked by their backlog limit may get tasks again."""
+        """Timer that checks whether threads that were paused for holding too many unstarted tasks may get
+        tasks again.
+        """
         self._expects_priorities = config.order == "priority"
         self._returns = returns
         self._owner = owner
@@ -209,7 +220,9 @@ class Worker:
         self._links: dict[RpcConnection, _BrokerLink] = {}
         self._seeking: set[PartitionView] = set()
         self._failed_held_count = 0
-        """The number of held tasks that have failed before."""
+        """The number of tasks that this worker holds and that have failed before. While there are any,
+        nothing is prefetched.
+        """
         self._last_request_number = 0
         self._round_robin_index = 0
         self._failures = 0
@@ -220,19 +233,27 @@ class Worker:
         self._backoff_timer: asyncio.TimerHandle | None = None
         """Backoff timer after an error. No tasks are requested until it fires."""
         self._stuck_timer: asyncio.TimerHandle | None = None
-        """Timer that checks for tasks stuck behind a slow one."""
+        """Timer that checks for threads that are stuck on a slow task, in order to take back their prefetched
+        tasks.
+        """
         self._update_timer: asyncio.TimerHandle | None = None
-        """Timer that calls :meth:`update` shortly after all receivers have been given tasks."""
+        """Timer that delays the next request for tasks (:meth:`update`) briefly, so that the threads that
+        have just received tasks can start them first.
+        """
         cluster.leaders_changed[self._leaders_changed] = None
 
     # -- receivers -------------------------------------------------------------------------------------------
 
     def ask(self, receiver: TaskReceiver) -> None:
-        """Register a receiver as waiting, and hand it tasks as soon as there are any."""
+        """Register that a receiver (a thread or asyncio task) is waiting for tasks, and hand it some as soon
+        as there are any.
+        """
         if receiver.chunk.needs_confirmation:
             self._requeue_front(receiver.chunk.take_back())
         if receiver.chunk.at < len(receiver.chunk.tasks) or receiver.error is not None:
-            receiver.wake()  # the receiver's previous wait was interrupted before it saw the response
+            # The receiver already has tasks or an error, because its previous wait was interrupted before it
+            # saw them.
+            receiver.wake()
             return
         if self._is_closed:
             receiver.error = Closed("the queue is closed")
@@ -288,7 +309,9 @@ class Worker:
         self._give_back_surplus()
 
     def hold(self, *, is_full: bool) -> None:
-        """Pause or resume taking tasks, depending on whether unwritten results are using too much memory."""
+        """Pause or resume taking tasks. ``is_full`` is True while the task results that are waiting to be
+        written use too much memory.
+        """
         if is_full != self._is_full:
             self._is_full = is_full
             for receiver in filter(None, (each() for each in list(self._receivers))) if is_full else ():
@@ -339,8 +362,8 @@ class Worker:
     def _give(self, receiver: TaskReceiver, tasks: list[Task]) -> None:
         """Hand a list of tasks (a chunk) to a receiver, and report the first task to its leader as started.
 
-        If the receiver has direct connections to the leaders, it reports each further task itself. Otherwise
-        all tasks are reported as started now.
+        If this process has dedicated connections for start notifications, the receiver's thread reports each
+        further task as it starts it. Otherwise all tasks are reported as started now.
         """
         partitions = {task.partition for task in tasks if task._start_deadline < math.inf}
         able = [self.marks.can_mark(each) for each in partitions] if receiver.marks and len(tasks) > 1 else []
@@ -358,7 +381,9 @@ class Worker:
         return held is not None and held[2]() is task
 
     def _on_start_reported(self, tasks: list[Task], refused: Runs | None) -> None:
-        if refused is None:  # The report failed, so claim all held tasks at the partition's current leader.
+        # The report that these tasks have started failed. Tell the partition's current leader again which
+        # tasks this worker holds.
+        if refused is None:
             for link in self._links.values():
                 link.claimed_partitions.discard(tasks[0].partition)
             self.update()
@@ -369,7 +394,10 @@ class Worker:
             self.lose(tasks[0].partition, Runs.of(lost))
 
     def _on_leases_confirmed(self, tasks: list[Task], refused: Runs | None) -> None:
-        """Handle a leader's response about which of these unconfirmed tasks this worker still holds."""
+        """Handle a partition leader's confirmation that this worker still holds these tasks.
+
+        ``refused`` holds the offsets of the tasks that it no longer holds, or is None if the request failed.
+        """
         self._unconfirmed.difference_update(tasks)
         if self._is_closed:
             return
@@ -586,8 +614,10 @@ class Worker:
                 self.reports.progress(task)
 
     def _on_response_overdue(self, link: _BrokerLink, ends_at: float) -> None:
-        """Handle an overdue response. Let other brokers be asked, refresh the metadata in case leadership has
-        moved, and close the connection at ``ends_at``.
+        """Handle a broker that has not responded to a request for tasks in time.
+
+        The worker may now ask other brokers, and refreshes the metadata in case the leader has changed. If
+        there is still no response at ``ends_at``, the connection is closed.
         """
         if self._loop.time() >= ends_at:
             link.connection.close()
@@ -741,7 +771,9 @@ class Worker:
                     _owner=self._owner,
                     _start_deadline=start_deadline,
                 )
-                if offset in found:  # an earlier attempt, whose outcome the leader has not confirmed yet
+                # The task was redelivered before the leader confirmed the outcome of this worker's previous
+                # attempt.
+                if offset in found:
                     self.lose(row.partition, Runs.of((offset,)))
                 found[offset] = term, times, ref(task)
                 self._failed_held_count += times > 0
@@ -764,9 +796,11 @@ class Worker:
             )
 
     def _read_headers(self, task: Task) -> int:
-        """Return the time at which the task is due, and warn once if it has a priority that will be ignored.
+        """Return the time at which the task is due, according to its headers.
 
-        The leader has already waited for the due time, but by its own clock.
+        Also warn, once, if the task has a priority although the queue ignores priorities.
+
+        The leader delivers a task only when it is due, but the leader's clock may be ahead of this worker's.
         """
         if not self._expects_priorities and priority_of(task.headers):
             self._expects_priorities = True

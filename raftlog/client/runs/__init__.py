@@ -11,4 +11,6 @@ call the step functions. ``shared_topic`` migrates results from the topic that e
 from typing import Final
 
 RETENTION_MS: Final = 30 * 24 * 60 * 60 * 1000
-"""Default time for which a run's results are kept after the run was last used."""
+"""How long the step results of a run (a resumable multi-step program) are kept after its last use, by
+default.
+"""

@@ -41,13 +41,16 @@ step may have taken hours.
 _RESULTS_PER_TRANSACTION_MAX: Final = 1_000
 """Maximum number of concurrently finished steps whose results are committed in one transaction."""
 _BATCHED_RESULT_BYTES_MAX: Final = 64 * 1024
-"""A result larger than this is not added to another step's transaction."""
+"""A step's result is committed in a transaction that another step started only if it has at most this many
+bytes.
+"""
 _RETENTION_MS_MAX: Final = 2**62
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
 
 class RunCore:
-    """The state of one open run, bound to the running event loop.
+    """Implements a run (a resumable multi-step program) on the running event loop, for one blocking or
+    asyncio handle.
 
     Args:
         cluster: the cluster client.
@@ -92,7 +95,9 @@ class RunCore:
         return self._store.kept
 
     async def open(self) -> None:
-        """Take over the run and load the results of its finished steps. Opening an open run does nothing.
+        """Load the results of the run's finished steps, and fence any other program that has the run open.
+
+        If this object has already opened the run, do nothing.
 
         Raises:
             PermissionDenied, ConfigError, ProducerFenced, ConnectionLost, RequestTimeout.
@@ -203,7 +208,9 @@ class RunCore:
                 except RecordTooLarge:
                     if len(results) == 1:
                         raise
-                    results = {step: kept}  # another step's result may be the one that is too large
+                    # Retry with this step's result alone, because the oversized result may belong to another
+                    # step.
+                    results = {step: kept}
                     await self._write(results, f"the result of step {step!r} was not stored")
                 for each in results:
                     self._pending_results.pop(each, None)

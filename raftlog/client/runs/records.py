@@ -26,7 +26,9 @@ from raftlog.errors import RequestTimeout
 from raftlog.record.types import Headers, Record, TopicPartition
 
 KIND_HEADER: Final = "result"
-"""Header that marks a result stored without the serde, because it is None or raw bytes."""
+"""The name of the record header that marks a step result as None or raw bytes. Such results are stored
+without being serialised.
+"""
 NONE: Final = b"none"
 BYTES: Final = b"bytes"
 """Marks a bytes result that is stored as is, because JSON would turn it into a string."""
@@ -38,7 +40,9 @@ class StoredResult(NamedTuple):
 
     value: bytes
     kind: bytes = b""
-    """Either :data:`NONE` or :data:`BYTES`, or empty if the value was produced by the serde."""
+    """How to decode the stored value: :data:`NONE` for a result of None, :data:`BYTES` for raw bytes, or
+    empty for a value that the run's serde must deserialise.
+    """
 
     @property
     def headers(self) -> Headers:
@@ -53,7 +57,7 @@ class HeadRecord(msgspec.Struct, frozen=True):
     program: str
     """A random id of the program instance that wrote this record."""
     retention_ms: int | None
-    """The retention with which the run was first started."""
+    """How long the run's results are kept, as specified when the run was first started."""
     has_ended: bool = False
     """True if the run was closed without results, so its topic is about to be deleted."""
 
@@ -88,8 +92,8 @@ def apply_result(kept: dict[str, StoredResult], step: str, record: Record) -> No
 async def read(cluster: ClusterClient, place: TopicPartition, note: Callable[[Record], None]) -> None:
     """Pass each committed record of a partition to ``note``.
 
-    A transaction that an earlier program committed may not have its marker yet, so wait until everything that
-    is currently in the partition is committed or aborted.
+    An earlier program may have committed a transaction whose commit marker has not reached the partition yet.
+    This function therefore waits until all records now in the partition are either committed or aborted.
 
     Raises:
         RequestTimeout: a transaction stays open for too long.

@@ -28,7 +28,10 @@ def _partition_of(run: str) -> int:
 
 
 async def results_of(cluster: ClusterClient, run: str) -> dict[str, StoredResult]:
-    """Return the run's results from the legacy shared topic, or none if the user may not read it."""
+    """Return the run's step results from the single topic in which earlier releases stored all runs.
+
+    The dict is empty if the user may not read that topic.
+    """
     found: dict[str, StoredResult] = {}
 
     def note(record: Record) -> None:

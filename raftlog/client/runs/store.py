@@ -39,8 +39,10 @@ log = logging.getLogger("raftlog.client")
 TRANSACTIONAL_ID_PREFIX: Final = "raftlog.runs/"
 RETENTION_MS_MIN: Final = 60_000
 _TRANSACTION_TIMEOUT_MS: Final = 300_000
-"""The transaction timeout. It is long because one transaction may rewrite all results. Opening the run aborts
-an open transaction immediately anyway.
+"""The timeout of the transactions that store step results. It is long because one transaction may rewrite all
+results.
+
+A long timeout does not delay a restart, because opening the run aborts any open transaction immediately.
 """
 _RETRY_S: Final = 0.05
 
@@ -69,11 +71,15 @@ class RunStore:
         self._renewed_at: float | None = None
         """The event loop time at which this program last started rewriting all results."""
         self._has_head = False
-        """Whether this program has written a head record, which starts a checkpoint of all results. Once it
-        has, new results can simply be appended.
+        """Whether this program has written a full checkpoint of the run's results, which begins with a head
+        record.
+
+        After that, it only has to append new results.
         """
         self._migrated_steps: list[str] = []
-        """Migrated steps that have yet to be deleted from the legacy shared topic."""
+        """The steps whose results were imported from the topic that earlier releases shared between all runs,
+        and have yet to be deleted there.
+        """
         self._sweep: asyncio.Task[None] | None = None
 
     @property
@@ -113,7 +119,8 @@ class RunStore:
             try:
                 if self._producer is None:
                     await self._take_over()
-                # If renewal is long overdue, retention may have deleted the results, so reload the topic.
+                # If the periodic rewrite of the results is long overdue, retention may have deleted them, so
+                # reload the topic.
                 if self._topic is None or self.renewal_in_s < -self.renewal_s:
                     await self._load()
                 if renew or not self._has_head or self.renewal_in_s <= 0:
@@ -229,9 +236,9 @@ class RunStore:
     async def _end_and_delete(self) -> None:
         """Mark the run as ended, then delete its topic.
 
-        Topic deletion is not fenced by the transactional id, so a final head record is committed first. A
-        program that has lost the run fails at that commit, and one that opens the run afterwards does not use
-        this topic.
+        Deleting a topic is not protected by the transactional id, so a record that marks the run as ended is
+        committed first. If another program has taken over the run, that commit fails and the topic is kept. A
+        program that opens the run after the commit creates a new topic.
         """
         topic = self._topic
         if topic is None or self._producer is None:

@@ -1,8 +1,8 @@
 """Names, creates and deletes the topics of runs.
 
-A topic is *spent* once retention has deleted its run's newest head record (see ``records``), or the run has
-ended. A spent topic is never written to again, because opening the run creates a new one. Any client may
-therefore delete it by id at any later time.
+A run's topic is *spent* if the run has ended, or if retention has deleted the start of its newest checkpoint
+(the head record, see ``records``). A spent topic is never written to again, because opening the run creates a
+new one. Any client may therefore delete it by id at any later time.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ log = logging.getLogger("raftlog.client")
 
 PREFIX: Final = "raftlog.runs."
 SWEEP_TOPICS_MAX: Final = 32
-"""How many run topics are checked for expiry each time a new one is created.
+"""Each run (a resumable program) has its own topic. When a new one is created, up to this many existing ones
+are checked, and deleted if they have expired.
 
 As a result, about one in this many run topics is expired but not yet deleted, regardless of the total number.
 """
