@@ -73,9 +73,7 @@ def _check_options(options: StartOptions) -> None:
         raise ConfigError(f"tls must be 'auto' or None, got {options.tls!r}")
     name: object = options.name
     if not isinstance(name, str):
-        raise ConfigError(
-            f"name (the first argument, which is the cluster's name) must be a string, got {name!r}"
-        )
+        raise ConfigError(f"the cluster's name (the first argument) must be a string, got {name!r}")
     if options.brokers:
         check_count(options.brokers, "brokers")
     check_count(options.brokers_per_node, "brokers_per_node")
@@ -199,7 +197,10 @@ def find_as_user(
     if servers is None and user is None and token is None:
         if not is_user:
             return None
-        raise ConfigError("password= and ca_file= require servers= or user= as well")
+        raise ConfigError(
+            "password= and ca_file= require servers= or user= as well: pass one of these, or omit "
+            "password= and ca_file="
+        )
     check_credentials(user, password, token)
     authority = _read_authority(ca_file or environment.ca_file)
     credentials = Credentials(user or "", password or "", _hashable(token), authority)

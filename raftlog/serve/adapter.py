@@ -188,7 +188,9 @@ class TaskQueue(TaskProcessorAdapter):
                 f"raftlog does not support the task option {', '.join(map(repr, sorted(options)))}"
             )
         if priority and self._settings.order != "priority":
-            raise ConfigError(f'priority={priority!r} needs "order": "priority" in adapter_config')
+            raise ConfigError(
+                f'cannot enqueue the task: priority={priority!r} needs "order": "priority" in adapter_config'
+            )
         headers = [(TASK_HEADER, task_name.encode())]
         key = key.encode() if isinstance(key, str) else key
         task_id = self._queue.put(value, key, delay, headers, priority=priority, id=task_id)

@@ -68,7 +68,9 @@ def decode(value: bytes) -> Any:
     try:
         return json.loads(value)
     except (ValueError, RecursionError) as error:
-        raise DeserializationError(f"the result is not valid JSON: {error}") from error
+        raise DeserializationError(
+            f"cannot read the task's result, because it is not valid JSON: {error}"
+        ) from error
 
 
 def encode_call(name: str, args: Any, kwargs: Any) -> bytes:
@@ -99,7 +101,9 @@ def decode_call(task: Record) -> Call:
     headers = dict(task.headers)
     name = (headers.get(TASK_HEADER) or b"").decode(errors="replace")
     if not name:
-        raise UnreadableTask(f"the record has no {TASK_HEADER!r} header with the task's name")
+        raise UnreadableTask(
+            f"the record is not a Ray Serve task: it has no {TASK_HEADER!r} header with the task's name"
+        )
     try:
         value = json.loads(task.value or b"")
         call = Call(name, value["args"], value["kwargs"])
@@ -110,7 +114,9 @@ def decode_call(task: Record) -> Call:
             f"cannot read the arguments of task {name!r} from its record: {error!r}"
         ) from error
     if not is_call:
-        raise UnreadableTask(f"args and kwargs of task {name!r} must be a list and a dict")
+        raise UnreadableTask(
+            f"the record of task {name!r} is invalid: args must be a list, and kwargs must be a dict"
+        )
     why = headers.get(f"{_DEAD_HEADER_PREFIX}error")
     if why is None:
         return call

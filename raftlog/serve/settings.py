@@ -70,4 +70,7 @@ class TaskQueueConfig(Settings):
         try:
             return raftlog.connect(self.cluster, **self.login)
         except TypeError as error:
-            raise ConfigError(f"invalid login arguments {sorted(self.login)}: {error}") from error
+            raise ConfigError(
+                "cannot connect to the cluster: the login setting has invalid arguments for "
+                f"raftlog.connect (its keys are {sorted(self.login)}): {error}"
+            ) from error

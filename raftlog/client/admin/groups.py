@@ -331,7 +331,8 @@ class GroupMethods(ClusterMethods):
         if isinstance(to, str):
             if to not in ("earliest", "latest"):
                 raise ConfigError(
-                    f"to must be 'earliest', 'latest', a time, or offsets by partition, got {to!r}"
+                    "the argument to must be 'earliest', 'latest', a time, or a mapping from partitions "
+                    f"to offsets, got {to!r}"
                 )
             found = await self._find(views, OFFSET_EARLIEST if to == "earliest" else OFFSET_LATEST)
         else:
@@ -351,7 +352,8 @@ class GroupMethods(ClusterMethods):
             )
             if not start <= number <= end:
                 raise OffsetOutOfRange(
-                    f"{view} has offsets {start} to {end}, so offset {number} is out of range",
+                    f"cannot reset the group's offset: {view} has offsets {start} to {end}, so offset "
+                    f"{number} is out of range",
                     start=start,
                     end=end,
                 )

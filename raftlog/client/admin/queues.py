@@ -165,7 +165,7 @@ class QueueMethods(ClusterMethods):
         """
         starts = {"earliest": 0, "latest": OFFSET_END}
         if to not in starts:
-            raise ConfigError(f"to must be 'earliest' or 'latest', got {to!r}")
+            raise ConfigError(f"the argument to must be 'earliest' or 'latest', got {to!r}")
         await self._alter_queue(topic, group, MOVE, starts[to])
 
     async def delete_queue(self, topic: str, group: str = WORKERS) -> None:

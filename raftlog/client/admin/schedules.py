@@ -138,7 +138,8 @@ class ScheduleMethods(ClusterMethods):
             answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
         except IncompatibleVersion as error:
             raise NeedsUpgrade(
-                f"schedules need feature level {_SCHEDULES_FEATURE_LEVEL}: {error.message}",
+                "cannot set the schedule, because schedules need feature level "
+                f"{_SCHEDULES_FEATURE_LEVEL}: {error.message}",
                 needed=_SCHEDULES_FEATURE_LEVEL,
             ) from error
         return _describe(topic, answer.schedules[0])
@@ -218,7 +219,9 @@ def _missed_max(missed: object, given: object) -> int:
     if given is None:
         return {"skip": 0, "once": 1}.get(str(missed), _MISSED_MAX)
     if missed != "all":
-        raise ConfigError(f"a limit on missed tasks requires missed='all', got {missed!r}")
+        raise ConfigError(
+            f"a limit on the number of missed tasks can only be used with missed='all', got missed={missed!r}"
+        )
     if isinstance(given, bool) or not isinstance(given, int) or given < 1:
         raise ConfigError(f"the limit on missed tasks must be a positive integer, got {given!r}")
     return given
@@ -234,7 +237,8 @@ def _record(value: object, headers: object) -> tuple[bytes | None, Headers]:
         checked = msgspec.convert(given, tuple[tuple[str, bytes | None], ...], builtin_types=(bytes,))
     except msgspec.ValidationError as error:
         raise InvalidRecord(
-            "headers must be (str, bytes or None) pairs, or a dict with such items"
+            "headers must be a list of (name, value) pairs or a dict, where each name is a str and each "
+            "value is bytes or None"
         ) from error
     return None if value is None else bytes(value), checked
 

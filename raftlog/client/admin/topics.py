@@ -402,7 +402,10 @@ class TopicMethods(ClusterMethods):
         finder = OffsetFinder(self._cluster, READ_UNCOMMITTED, timeout)
         if isinstance(before, str):
             if before != "latest":
-                raise ConfigError(f"before must be 'latest', a time, or offsets by partition, got {before!r}")
+                raise ConfigError(
+                    "the argument before must be 'latest', a time, or a mapping from partitions to "
+                    f"offsets, got {before!r}"
+                )
             found = await finder.find_each(views, OFFSET_LATEST)
         else:
             found = await finder.find_each_by_time(views, to_ms(before))
@@ -419,8 +422,8 @@ class TopicMethods(ClusterMethods):
                 await asyncio.gather(*(self._cluster.seek_leader(view) for view in topic.partitions))
         except TimeoutError as error:
             raise RequestTimeout(
-                f"topic {name!r} has {partitions} partitions now, but not all had a leader within "
-                f"{timeout:g} s"
+                f"topic {name!r} has {partitions} partitions now, but not all of them elected a leader "
+                f"within {timeout:g} s"
             ) from error
 
     async def drain(
@@ -480,7 +483,10 @@ class TopicMethods(ClusterMethods):
         answer = await self._cluster.metadata([], timeout=CALL_TIMEOUT_S)
         servers = [each.kafka for each in answer.brokers if each.kafka and each.state != "lost"]
         if not servers:
-            raise ConfigError("this cluster was started without a port for Kafka clients (kafka_port=9092)")
+            raise ConfigError(
+                "Kafka clients cannot connect, because this cluster was started without a port for "
+                "Kafka clients: start it with kafka_port=9092"
+            )
         return ",".join(servers)
 
     async def describe_cluster(self) -> ClusterDescription:

@@ -28,9 +28,13 @@ def check_request(request: msgspec.Struct) -> None:
     except msgspec.ValidationError as error:
         raise ConfigError(_name_field(request, str(error))) from None
     except OverflowError:
-        raise ConfigError("an integer argument does not fit in 64 bits") from None
+        raise ConfigError(
+            "cannot send the request: one of its integer arguments does not fit in 64 bits"
+        ) from None
     except UnicodeEncodeError as error:
-        raise ConfigError(f"{error.object!r} contains characters that cannot be encoded as UTF-8") from None
+        raise ConfigError(
+            f"cannot send the request: {error.object!r} contains characters that cannot be encoded as UTF-8"
+        ) from None
     except TypeError as error:
         raise ConfigError(f"an argument has a type that cannot be sent in a request: {error}") from None
 

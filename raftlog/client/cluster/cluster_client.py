@@ -199,9 +199,15 @@ class ClusterClient:
             raise_if_denied(answer, name)
             grace_deadline = grace_deadline or loop.time() + UNKNOWN_TOPIC_GRACE_S
             if answer.version < self.cache.version:
-                raise Busy(f"all reachable brokers have outdated metadata (version {answer.version})")
+                raise Busy(
+                    f"cannot determine whether topic {name!r} exists: all reachable brokers have "
+                    f"outdated metadata (version {answer.version})"
+                )
             if answer.metadata_leader < 0:
-                raise Busy(f"cannot determine whether topic {name!r} exists: the metadata has no leader")
+                raise Busy(
+                    f"cannot determine whether topic {name!r} exists: the metadata has no leader at the "
+                    "moment"
+                )
             raise UnknownTopic(f"there is no topic {name!r}")
 
         def should_retry(error: BaseException) -> bool:
@@ -253,8 +259,7 @@ class ClusterClient:
             view = await self.topic(name, timeout=timeout)
         if view.topic_id != topic_id:
             raise UnknownTopic(
-                f"topic {name!r} was deleted and created again since it was read, so the offsets from "
-                "that read no longer apply"
+                f"cannot use these offsets: topic {name!r} was deleted and created again after they were read"
             )
         return view
 

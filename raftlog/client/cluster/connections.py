@@ -180,10 +180,12 @@ class Connections:
             return opened
         link = self.links.get(broker_id)
         if link is None or self._closed:
-            raise ConnectionLost(f"the address of broker {broker_id} is not known")
+            raise ConnectionLost(f"cannot connect to broker {broker_id}: its address is not known")
         connection = await asyncio.shield(self._dial(link.address))
         if connection.peer.broker_id != broker_id:
-            raise ConnectionLost(f"broker {broker_id} is not at {link.address} any more")
+            raise ConnectionLost(
+                f"cannot connect to broker {broker_id}: it is not at {link.address} any more"
+            )
         return connection
 
     @property
@@ -204,7 +206,7 @@ class Connections:
         connection = await dialer.open(*address, self._local, purpose="client", timeout=DIAL_TIMEOUT_S)
         if connection.peer.broker_id != broker_id or not connection.is_writable:
             connection.close()
-            raise ConnectionLost(f"broker {broker_id} is not at {address} any more")
+            raise ConnectionLost(f"cannot connect to broker {broker_id}: it is not at {address} any more")
         assert isinstance(connection._transport, DirectTransport)
         connection._transport.collect()
         forks.keep_from_children(connection._transport)

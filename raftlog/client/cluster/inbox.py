@@ -75,7 +75,7 @@ class Inbox:
             try:
                 self._wake()
             except RuntimeError as error:  # the loop was closed
-                raise Closed("the event loop of this producer was closed") from error
+                raise Closed("cannot use this producer, because its event loop was closed") from error
             self.asked = turn
 
     def is_current(self) -> bool:
@@ -117,7 +117,7 @@ def check_may_block(loop: asyncio.AbstractEventLoop, pid: int) -> None:
     """
     if pid != os.getpid():
         raise UseAfterFork(
-            f"the data to wait for was sent by process {pid} before a fork: wait for it in that process"
+            f"cannot wait for records that process {pid} sent before a fork: wait for them in that process"
         )
     if is_running(loop):
         raise RuntimeError("this call would block the event loop that has to complete it: await it instead")

@@ -101,7 +101,10 @@ class ChosenNetwork:
     async def _probe_transports(self) -> None:
         addresses = await self._tunnels.addresses()
         if not addresses:
-            raise ConnectionLost(f"neither the ports nor the actors of cluster {self._cluster!r} respond")
+            raise ConnectionLost(
+                "cannot connect to any broker: neither the ports nor the actors of cluster "
+                f"{self._cluster!r} respond"
+            )
         answers = await asyncio.gather(*(self._port_responds(address) for address in addresses))
         if any(answers):
             self._select_transport("streams", "a broker's port answers")

@@ -286,7 +286,10 @@ async def flush_within(core: QueueCore, timeout: float | None) -> None:
     except TimeoutError as error:
         if isinstance(error, RequestTimeout):
             raise
-        raise RequestTimeout(f"some task outcomes are still not committed after {timeout:g} s") from None
+        raise RequestTimeout(
+            "cannot flush the queue: the brokers have not committed the outcomes of all settled tasks "
+            f"after {timeout:g} s"
+        ) from None
 
 
 async def inspect_within(core: QueueCore, task_id: str, timeout: float | None) -> TaskStatus:

@@ -440,11 +440,14 @@ class QueueCore:
             return
         if self._is_inherited:
             raise UseAfterFork(
-                "this task belongs to the process from which this one was forked",
+                "cannot settle this task in a forked child: it belongs to the parent process",
                 hint="settle the task in the parent process",
             )
         if self._is_closed:
-            raise Closed("the queue is closed, and this task has been released to other workers")
+            raise Closed(
+                "cannot settle this task: the queue is closed, and the task has been released to other "
+                "workers"
+            )
         self._pending_outcomes.append((task, end))
         task.is_over = True
         worker = self._worker
@@ -776,7 +779,10 @@ class QueueCore:
         by_partition: dict[int, list[Task]] = {}
         for task in tasks:
             if task.is_lost or task.is_over:
-                raise TaskLost(f"{task!r} is already settled, or is no longer held by this worker")
+                raise TaskLost(
+                    f"cannot finish {task!r} in this transaction: it is already settled, or is no "
+                    "longer held by this worker"
+                )
             by_partition.setdefault(task.partition, []).append(task)
         return {
             partition: FinishedTasks(
@@ -858,7 +864,9 @@ class QueueCore:
         """Wait for a task to end, and return its serialised result."""
         if not self._keeps_results:
             raise ConfigError(
-                f'queue {self.topic!r} was opened with results="none"', hint="use queue.status() instead"
+                f"cannot return the result of a task, because queue {self.topic!r} was opened with "
+                'results="none"',
+                hint="use queue.status() instead",
             )
         task = await self._find(task_id)
         return (await self._reader().get(task)).get()
@@ -892,7 +900,9 @@ class QueueCore:
         try:
             return serde.deserialize(value)
         except Exception as error:  # user code may raise anything
-            raise DeserializationError(f"cannot deserialise a result of {self.topic!r}: {error!r}") from error
+            raise DeserializationError(
+                f"cannot deserialise the result of a task in queue {self.topic!r}: {error!r}"
+            ) from error
 
     async def describe(self, task_id: str) -> TaskDescription:
         """Return a task's state and its number of failed attempts."""
@@ -926,8 +936,8 @@ class QueueCore:
             with suppress(PermissionDenied):  # the workers will open the queue in those partitions
                 await self._open_in(unknown)
                 raise Busy(
-                    f"some partitions of {self.topic!r} are new or have changed leader, and have not "
-                    "reported the queue's state yet: try again"
+                    f"cannot count the tasks of queue {self.topic!r} yet, because some partitions are new "
+                    "or have just changed leader: try again"
                 )
         return sum(row.waiting + row.running + row.delayed for row in rows.values())
 

@@ -142,7 +142,9 @@ class DeadLetterAdmin:
         """Return the dead letter with this id. See :meth:`raftlog.Log.describe_dead_letter`."""
         found = await self._find(await self._partitions(), _parse(letter_id))
         if found is None:
-            raise UnknownTask(f"{letter_id} of {self.source!r}: {_NOT_FOUND_MESSAGE}")
+            raise UnknownTask(
+                f"cannot find dead letter {letter_id} in topic {self.source!r}: {_NOT_FOUND_MESSAGE}"
+            )
         return _describe(found)
 
     async def of_task(self, task: TaskId, group: str, record: Record | None) -> DeadLetter | None:
@@ -342,8 +344,8 @@ class DeadLetterAdmin:
                 if record is not None and record.timestamp_ms <= letter.timestamp_ms:
                     return revived(record)
         raise UnknownTask(
-            "the task was too large to be copied into its dead letter, and its original record no "
-            "longer exists"
+            "cannot retry the task: it was too large to be copied into its dead letter, and its original "
+            "record no longer exists"
         )
 
 

@@ -84,7 +84,7 @@ class Result(NamedTuple):
             raise TaskCancelled("the task was cancelled")
         if self.state == EXPIRED:
             raise UnknownTask(
-                "the task has ended, and its result has expired",
+                "cannot return the task's result: the task has ended, but its result has expired",
                 hint="increase retention_ms of the queue's result topic",
             )
         return self.value

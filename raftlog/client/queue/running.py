@@ -289,7 +289,8 @@ def final_flush(cut_off: list[Task]) -> Iterator[None]:
         pass
     except RequestTimeout:
         raise RequestTimeout(
-            "the outcomes of the last tasks were not committed in time, so other workers may repeat them"
+            "the queue has stopped, but the brokers have not committed the outcomes of its last tasks in "
+            "time, so other workers may repeat those tasks"
         ) from None
     finally:
         for task in cut_off:

@@ -48,7 +48,10 @@ class TaskId(NamedTuple):
         """
         found = _ID.fullmatch(given) if isinstance(given, str) else None
         if found is None:
-            raise NoSuchId(f"{given!r:.300} is not a task id returned by queue.put, or the id has expired")
+            raise NoSuchId(
+                f"cannot find the task: {given!r:.300} is not a task id returned by queue.put, or it is "
+                "a custom id that has expired"
+            )
         return cls(*map(int, found.groups()))
 
 
@@ -174,7 +177,8 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
         """
         if not isinstance(note, str) or not 0 <= fraction <= 1:
             raise ConfigError(
-                f"progress() expects a number from 0 to 1 and a string, got {fraction!r} and {note!r:.100}"
+                "progress() expects a fraction from 0 to 1 and a note that is a string, got "
+                f"fraction={fraction!r} and note={note!r:.100}"
             )
         self._progress = float(fraction), note[:NOTE_CHARS_MAX].encode(errors="replace").decode()
         self._owner.progressed(self)

@@ -188,7 +188,7 @@ class TaskAdmin:
         task = await self.one(task_id)
         if task.state in _UNFINISHED:
             raise ConfigError(
-                f"task {task_id!r} has not ended: it is {task.state}",
+                f"cannot retry task {task_id!r}, because it has not ended: it is {task.state}",
                 hint="to restart it now, remove it first and then retry it",
             )
         if task.state == _FAILED:

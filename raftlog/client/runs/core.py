@@ -183,7 +183,7 @@ class RunCore:
             return self._serde.deserialize(kept.value)
         except Exception as error:  # user code may raise anything
             raise DeserializationError(
-                f"cannot read the result of step {step!r} of run {self.name!r}: {error}",
+                f"cannot read the result of step {step!r} in run {self.name!r}: {error}",
                 hint="use the serde that wrote it, or delete it with run.forget()",
             ) from error
 

@@ -163,7 +163,8 @@ class RunStore:
         head = found.head
         if head is not None and head.run != run:
             raise ConfigError(
-                f"topic {topic.name!r} holds the results of run {head.run!r}, not of {run!r}",
+                f"cannot open run {run!r}: its topic {topic.name!r} already holds the results of run "
+                f"{head.run!r}",
                 hint="give the run another name",
             )
         is_first = self._renewed_at is None
@@ -175,7 +176,8 @@ class RunStore:
         if await topics.start_of(cluster, topic) > found.head_offset or (head is not None and head.has_ended):
             await topics.delete(cluster, topic)
             raise UnknownTopic(
-                f"topic {topic.name!r} belonged to an expired or ended run, and will be recreated"
+                f"cannot use topic {topic.name!r} until it is recreated, because it belonged to an "
+                "earlier run that has expired or ended"
             )
         if is_first and head is not None:
             self.kept, self._migrated_steps = found.kept, []
