@@ -27,7 +27,9 @@ MOVED: Final = {
 }
 """Maps the original path of each moved module to its current path."""
 _REMOVED_PACKAGES: Final = frozenset({"raftlog.client.sync"})
-"""Packages that exist only as the parents of original paths."""
+"""Packages that no longer exist. The import hook still resolves them, so that the moved modules can be
+imported under their original paths inside these packages.
+"""
 
 T = TypeVar("T", bound=Callable[..., object])
 
@@ -67,7 +69,8 @@ class _FormerPaths(MetaPathFinder, Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         name = module.__name__
-        # importlib returns whatever sys.modules holds after exec_module.
+        # Substitute the moved module for the empty one. This works because an import returns whatever
+        # sys.modules holds after exec_module.
         sys.modules[name] = importlib.import_module(MOVED[name])
 
 

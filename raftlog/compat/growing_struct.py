@@ -30,14 +30,15 @@ class GrowingStruct(msgspec.Struct, frozen=True):
         if first is None:
             return cls, values
         later = dict(zip(self.__struct_fields__[first:], map(pickle.dumps, values[first:]), strict=True))
-        # Release 0.1.0 has no `_add_fields`. There, getattr falls back to `cast`, which ignores the later
-        # fields and returns its second argument.
+        # Release 0.1.0 has no `_add_fields`. When that release unpickles the struct, getattr returns its
+        # default, `typing.cast`. Calling `cast` ignores the added fields and returns the struct unchanged.
         add = _Call(getattr, cls, "_add_fields", cast)
         return operator.call, (add, later, _Call(cls, *values[:first]))
 
     @classmethod
     def _add_fields(cls, later: dict[str, bytes], struct: Self) -> Self:
-        """Return ``struct`` with those of the later fields that this release knows.
+        """Return a copy of ``struct`` with the fields in ``later`` set, ignoring any that this release does
+        not know. ``later`` holds the pickled fields that were added after the class was first released.
 
         Do not rename this method: the pickles of all releases refer to it by name.
         """
@@ -46,8 +47,8 @@ class GrowingStruct(msgspec.Struct, frozen=True):
 
 
 def all_or_nothing(struct: S) -> S:
-    """Return a stand-in to pickle instead of ``struct``, so that unpickling fails in a release that lacks one
-    of its fields.
+    """Wrap ``struct`` for pickling, so that a release that lacks one of its fields fails to unpickle it
+    instead of silently dropping that field.
     """
     return cast(S, _Call(type(struct), *msgspec.structs.astuple(struct)))
 

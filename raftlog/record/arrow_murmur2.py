@@ -14,7 +14,9 @@ from raftlog.record.partitioner import MURMUR2_M, MURMUR2_SEED, murmur2
 Hashes: TypeAlias = npt.NDArray[np.uint32]
 
 _VECTORIZE_KEYS_MIN: Final = 32
-"""The number of equal-length keys from which numpy is faster than a Python loop."""
+"""Keys of one length are hashed with numpy if there are at least this many. For fewer keys, a Python loop is
+faster.
+"""
 
 
 def murmur2_of(data: Bytes, begins: Integers, lengths: Integers) -> Hashes:

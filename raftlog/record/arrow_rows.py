@@ -130,8 +130,8 @@ class ArrowRows:
         return compressed(compression, (records,), count, first, last), start + count
 
     def _timestamp_deltas(self, start: int, count: int) -> Integers | None:
-        """Return the timestamp deltas of ``count`` records for a batch that begins at ``start``, or None if
-        all records share one timestamp.
+        """Return the timestamp deltas of the ``count`` records from index ``start`` on, which form one batch.
+        Return None if all records share one timestamp.
         """
         if isinstance(self._timestamps, int):
             return None
@@ -318,7 +318,8 @@ def _numpy_to_column(given: Any, what: str) -> pa.LargeBinaryArray:
         raise InvalidRecord(
             f"an array of {what}s must have a row of numbers or bytes for each record, not {shape}"
         )
-    if given.dtype.kind == "S" and given.ndim == 1:  # numpy strips the padding of each item
+    # numpy's fixed-width byte strings are padded with zeros, which numpy strips from each item.
+    if given.dtype.kind == "S" and given.ndim == 1:
         return pa.array(given.tolist(), BINARY_TYPE)
     rows = np.ascontiguousarray(given)
     count = len(rows)

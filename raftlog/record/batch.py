@@ -33,14 +33,14 @@ _LENGTH = struct.Struct(">i")
 _UNTIL_CRC = struct.Struct(">qiibI")
 _AFTER_CRC = struct.Struct(">hiqqqhii")
 
-BATCH_HEADER_BYTES: Final = _HEADER.size  # 61
+BATCH_HEADER_BYTES: Final = _HEADER.size  # 61 bytes
 MAGIC: Final = 2
 NO_PRODUCER: Final = -1
 NO_SEQUENCE: Final = -1
 SEQUENCE_MODULUS: Final = 2**31
 """Sequence numbers are non-negative int32 values, which wrap from 2^31 - 1 to 0."""
 BATCH_BYTES_LIMIT: Final = 32 * 1024 * 1024
-"""The largest batch that any topic may allow."""
+"""The highest value to which a topic's batch size limit can be set, in bytes."""
 
 LENGTH_END: Final = 12
 STAMPED_BYTES: Final = 16
@@ -135,8 +135,8 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def has_gaps(self) -> bool:
-        """Whether compaction has removed some or all of the batch's records. The remaining records keep their
-        offsets.
+        """Whether some offsets in the batch's range have no record, because compaction has removed those
+        records. The remaining records keep their offsets.
         """
         return self.record_count <= self.last_offset_delta
 

@@ -84,13 +84,17 @@ COMPRESSED_BYTES_MIN: Final = 256
 17 µs to decompress.
 """
 LARGE_BYTES: Final = 64 * 1024
-"""A value of at least this size is not copied if it is the only one in its batch."""
+"""A record value of at least this size is encoded without being copied, provided that its record is alone in
+the batch.
+"""
 _DECODE_ERRORS: Final = (CorruptRecordException, ValueError, OverflowError, MemoryError)
 """The exceptions that the codec raises for malformed records. OverflowError and MemoryError come from a
 length so close to 2^63 that the codec's bounds check wraps around.
 """
 _NEAR_2_63: Final = 4 * b"\xff" + b"\x01"
-"""The final bytes of a varint that encodes a length close to 2^63."""
+"""The final bytes of a varint that encodes a length close to 2^63. Finding them in a batch shows that a
+MemoryError from the codec may come from a corrupt length.
+"""
 _NO_HEADERS: Final[list[tuple[str, bytes | None]]] = []
 
 
@@ -137,8 +141,8 @@ class BatchBuilder:
         of the codec to avoid copying it.
         """
         self._lacks_timestamps = False
-        """True if the first record has NO_TIMESTAMP. The codec uses that value to mean "no record yet", so
-        such a batch accepts only further records without a timestamp.
+        """True if the batch's first record has no timestamp (NO_TIMESTAMP). All further records in the batch
+        must then lack one too, because aiokafka's codec uses that value to mean "no record yet".
         """
         self.count = 0
         self.direct: Callable[..., object] | None = None
@@ -220,7 +224,7 @@ class BatchBuilder:
             InvalidRecord: a key or value is not bytes-like. The records before it were appended.
         """
         append, headers = self._append, _NO_HEADERS
-        # The codec's offset is relative to the batch, the loop's index to the lists.
+        # Converts an index into the lists to the record's offset within the batch.
         shift = self.count - start
         index, end = start, len(values)
         try:
@@ -242,8 +246,11 @@ class BatchBuilder:
         return index
 
     def _copy_large_record(self, key: Buffer | None, value: Buffer | None) -> bool:
-        """Move the held-back large record into the codec, so that another record can follow it. Return False
-        if the two would not fit together.
+        """Copy the batch's only record, which is large and was kept out of the codec, into the codec so that
+        another record can follow it.
+
+        Return False, and copy nothing, if a second record with this ``key`` and ``value`` would not fit in
+        the batch.
         """
         assert self._large is not None, "there must be a large record"
         if self.size + len(key or b"") + len(value or b"") > self._bytes_max:
@@ -276,8 +283,8 @@ class BatchBuilder:
         plain = memoryview(self._builder.build())
         built = BatchHeader.parse(plain)
         records = (plain[BATCH_HEADER_BYTES:],)
-        # Use the codec's record count. ``count`` is updated one step later, so it is behind if an exception
-        # was raised in between.
+        # Use the codec's own record count. ``self.count`` is incremented only after each append, so it is too
+        # low if an exception was raised between the two.
         count = built.record_count
         return compressed(compression, records, count, built.first_timestamp, built.max_timestamp)
 

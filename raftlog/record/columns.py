@@ -181,15 +181,15 @@ def _lists(ends: npt.NDArray[np.int32], names: list[str], values: list[bytes | N
 
 
 class _Fields(NamedTuple):
-    """The decoded field positions of consecutive records, one array element per record. Positions are
-    relative to the records section.
+    """The positions of the fields of consecutive records, as arrays with one element per record. Positions
+    count from the end of the batch header.
     """
 
     deltas: Integers
     """The timestamp delta of each record."""
     offset_at: Integers
-    """The position of each record's offset delta. The deltas are read only if the batch has gaps, because
-    otherwise they count up from 0.
+    """The position of each record's offset delta field. The field is decoded only if compaction has removed
+    records from the batch. Otherwise the deltas are simply 0, 1, 2 and so on.
     """
     no_key: Booleans
     key_at: Integers
@@ -225,10 +225,11 @@ def _decode(records: Buffer, count: int) -> _Fields | None:
 
 
 def _uniform_records(view: memoryview, data: Bytes, at: int, count: int) -> tuple[_Fields, int] | None:
-    """Locate the fields of the run of identically laid out records that starts at ``at``.
+    """Locate the fields of consecutive records that have the same field lengths as the record at position
+    ``at``.
 
-    Returns the fields and the position after the run, or None if the run is short or the records have
-    headers. The records lie at a fixed stride, because they all have the first record's length.
+    Such records lie at a fixed stride. Returns their fields and the position after the last of them. Returns
+    None if there are too few such records, or if they have headers.
     """
     length, body = read_varint(view, at)
     _, offset_at = read_varint(view, body + 1)
@@ -272,8 +273,10 @@ def _uniform_records(view: memoryview, data: Bytes, at: int, count: int) -> tupl
 
 
 def _varied_records(view: memoryview, data: Bytes, at: int, count: int) -> _Fields | None:
-    """Locate the fields of the last ``count`` records of a section, or return None if the compiled codec is
-    needed.
+    """Locate the fields of a batch's last ``count`` records, which start at position ``at`` and may differ in
+    length.
+
+    Return None if the records need aiokafka's compiled codec, for example because they have headers.
     """
     starts = np.array(_record_starts(view, at, count), np.int64)
     lengths, places = _varints(data, starts)
@@ -282,7 +285,7 @@ def _varied_records(view: memoryview, data: Bytes, at: int, count: int) -> _Fiel
         raise CorruptBatch("the lengths of the records do not add up to the size of their batch")
     if data[places].any():
         return None
-    deltas, places = _varints(data, places + 1)  # after the attributes
+    deltas, places = _varints(data, places + 1)  # Adding 1 skips the attributes byte.
     offset_at = places
     _, places = _varints(data, places)
     key = _field(data, places)

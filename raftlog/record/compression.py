@@ -145,8 +145,8 @@ def _decompress_lz4(data: Buffer, bytes_max: int) -> bytes:
         context = lz4.frame.create_decompression_context()
         ended = False
         while not ended:
-            # One call is enough if the stored size is right. Otherwise decompress step by step, so that a
-            # wrong size cannot take more memory.
+            # If the frame states its decompressed size correctly, the first call decompresses all of it.
+            # Otherwise continue in small steps, so that memory use stays limited.
             step = claimed if claimed and not pieces else _STEP_BYTES
             piece, consumed, ended = lz4.frame.decompress_chunk(context, view[position:], max_length=step)
             if not piece and not consumed and not ended:
@@ -166,11 +166,12 @@ def _decompress_zstd(data: Buffer, bytes_max: int) -> bytes:
     if claimed > bytes_max:
         raise _too_large(bytes_max)
     if claimed > 0:
-        # This fails if there are several frames, so fall back to streaming.
+        # This single call fails if the data has several zstd frames. The streaming code below handles that
+        # case.
         with contextlib.suppress(zstandard.ZstdError):
             return _zstd.decompressor.decompress(data, max_output_size=claimed, allow_extra_data=False)
-    # The first pass checks the size against the limit, but cannot tell whether the last frame is complete.
-    # The second pass checks that.
+    # Decompress twice. The first pass enforces the size limit, but cannot detect a truncated last frame. The
+    # second pass detects that.
     with zstandard.ZstdDecompressor().stream_reader(data, read_across_frames=True) as reader:
         if len(reader.read(bytes_max + 1)) > bytes_max:
             raise _too_large(bytes_max)

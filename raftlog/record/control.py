@@ -41,11 +41,13 @@ _RECORD_VERSION: Final = 0
 _ABORT: Final = 0
 _COMMIT: Final = 1
 
-CONTROL_BATCH_BYTES: Final = BATCH_HEADER_BYTES + _RECORD.size  # 78
+CONTROL_BATCH_BYTES: Final = BATCH_HEADER_BYTES + _RECORD.size  # 78 bytes
 
 
 ANY_TRANSACTION_NUMBER: Final = -1
-"""The ``Marker.number`` that ends whichever transaction of the marker's epoch is open."""
+"""A wildcard for ``Marker.number``. A marker with this number ends the producer's open transaction in the
+marker's epoch, whatever that transaction's number is.
+"""
 
 
 class Marker(msgspec.Struct, frozen=True, gc=False):
@@ -62,8 +64,10 @@ class Marker(msgspec.Struct, frozen=True, gc=False):
     """The Raft term of the coordinator that sent the marker."""
     commit: bool
     number: int = 0
-    """How many transactions of this epoch ended before this one. The number is not stored in the control
-    batch, because a marker in the log always ends the transaction that is open at that point.
+    """The transaction's number within its producer epoch, counting from 0.
+
+    The number is not stored in the control batch, because a marker in the log always ends the transaction
+    that is open at that point.
     """
 
 

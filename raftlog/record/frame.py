@@ -31,7 +31,7 @@ _HEADER = struct.Struct(">IIIBBQQQ")
 _LENGTH_CRC = struct.Struct(">II")
 _AFTER_CRC = struct.Struct(">IBBQQQ")
 
-FRAME_HEADER_BYTES: Final = _HEADER.size  # 38
+FRAME_HEADER_BYTES: Final = _HEADER.size  # 38 bytes
 FRAME_VERSION: Final = 1
 FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
 """The maximum size of a log frame. Larger frames are rejected everywhere, so that a corrupt length field
@@ -63,7 +63,8 @@ BATCH: Final = int(FrameKind.BATCH)
 COMMAND: Final = int(FrameKind.COMMAND)
 CONF: Final = int(FrameKind.CONF)
 SEGMENT_END: Final = int(FrameKind.SEGMENT_END)
-# Plain integers for code that runs with every batch: looking up an enum member takes longer than using it.
+# The frame kinds as plain integers, for code that runs once per batch. Looking up an enum member is too slow
+# there.
 
 
 def encode_frame(

@@ -53,8 +53,8 @@ def read_varint(data: Buffer, at: int) -> tuple[int, int]:
 
 
 def record_bytes(key_length: int, value_length: int, delta_bytes: int) -> tuple[int, int]:
-    """Return the value of a record's length field and the record's total size, for a record without
-    headers.
+    """Return the encoded size of a record that has no headers, as (size without its length prefix, total
+    size).
     """
     key_bytes = len(varint(key_length)) + max(key_length, 0)
     body = FIXED_FIELD_BYTES + delta_bytes + key_bytes + len(varint(value_length)) + value_length

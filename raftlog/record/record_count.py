@@ -16,7 +16,9 @@ from raftlog.record.frame import Buffer
 from raftlog.record.layout import RECORD_BYTES_MIN
 
 _VARINT_BITS_MAX: Final = 28
-"""The largest shift in a record's length varint, which encodes an int32."""
+"""The largest bit shift that can occur while decoding a record's length. The length is an int32, so its
+varint has at most five bytes of seven bits.
+"""
 
 
 def _record_sizes() -> tuple[tuple[int, ...], ...]:
@@ -57,7 +59,7 @@ def check_records(batch: Buffer, header: BatchHeader) -> None:
             for _ in range(count):
                 place += steps[records[place]][records[place + 1]]
         except IndexError:
-            pass  # a length points beyond the end
+            pass  # A record's length points beyond the end of the data.
         else:
             if place == end:
                 return

@@ -108,7 +108,8 @@ def keys_of(batch: Buffer, header: BatchHeader) -> Iterator[tuple[int, bytes | N
             _, place = read_varint(records, body + 1)  # Skip the attributes and the timestamp delta.
             delta, place = read_varint(records, place)
             key_length, place = read_varint(records, place)
-            # Like consumers, use the record's position instead of the delta that the producer wrote.
+            # In an uncompacted batch, consumers number the records by their position and ignore the offset
+            # delta that the producer wrote. Do the same here.
             if not has_gaps:
                 delta = number
             if not 0 <= delta <= header.last_offset_delta or place + key_length > len(records):

@@ -32,8 +32,8 @@ T = TypeVar("T")
 ROW_OVERHEAD_BYTES: Final = 64
 """The approximate memory overhead of a record, in addition to its value."""
 _CACHED_PREFIXES_MAX: Final = 16_384
-"""The number of record prefixes that are cached for each layout, which is enough for a 1 MiB batch of 64-byte
-records.
+"""The number of record prefixes (the encoded bytes before a record's key or value) to cache for each pair of
+key and value lengths. This is enough for a 1 MiB batch of 64-byte records.
 """
 
 

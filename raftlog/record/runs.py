@@ -20,8 +20,9 @@ offset 0.
 OFFSET_MAX: Final = 2**62
 """An upper bound that no real offset reaches."""
 _BULK_RANGES_MIN: Final = 256
-"""A set with at least this many ranges is added or subtracted in one pass. Doing it range by range would
-shift the lists each time, which blocks a broker for many seconds with 100,000 ranges.
+"""When another set has at least this many ranges, it is added to or subtracted from a set in a single pass.
+Handling each range separately would shift the lists every time, which blocks a broker for many seconds with
+100,000 ranges.
 """
 
 
@@ -155,8 +156,7 @@ class Runs:
         return max(offset, self._ends[at]) if at >= 0 else offset
 
     def start_of(self, offset: int) -> int:
-        """Return the start of the run of consecutive offsets that ends just before ``offset``.
-
+        """Return the start of the range of consecutive offsets in the set that ends just before ``offset``.
         If ``offset - 1`` is not in the set, return ``offset`` itself.
         """
         at = bisect_left(self._starts, offset) - 1
@@ -258,9 +258,10 @@ class Runs:
             self._replace(low, high, part, part.without(other))
 
     def _overlapping_slice(self, other: Runs) -> tuple[int, int, Runs]:
-        """Find the ranges that overlap or touch the span from the first to the last offset of ``other``.
+        """Find this set's ranges that overlap or touch the interval from the lowest to the highest offset in
+        ``other``.
 
-        Returns their start index, their end index (exclusive), and a copy of them.
+        Returns (index of the first such range, index after the last one, a new set with these ranges).
         """
         low, high = bisect_left(self._ends, other._starts[0]), bisect_right(self._starts, other._ends[-1])
         return low, high, Runs(zip(self._starts[low:high], self._ends[low:high], strict=True))

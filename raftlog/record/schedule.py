@@ -11,8 +11,8 @@ from raftlog.errors import RecordTooLarge
 NAME_HEADER: Final = "task.schedule"
 """The header of a scheduled task that holds the name of its schedule."""
 TIME_HEADER: Final = "task.scheduled"
-"""The header of a scheduled task that holds the time for which it was scheduled, in milliseconds since the
-epoch.
+"""The name of the record header that holds the time at which a scheduled task was due, in milliseconds since
+the epoch.
 """
 PARTITION: Final = 0
 """The partition that stores a topic's schedules and their tasks. Partition 0 exists in every topic, even
@@ -34,7 +34,9 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     uses a cron expression.
     """
     missed_max: int
-    """The maximum number of missed occurrences to catch up on. The newest ones are chosen."""
+    """If several scheduled times were missed, tasks are still enqueued for at most this many of them,
+    choosing the most recent.
+    """
     value: bytes | None
     headers: tuple[tuple[str, bytes | None], ...]
 

@@ -53,8 +53,9 @@ def keep_records(batch: Buffer, header: BatchHeader, keep: int) -> bytes:
             delta, rest = read_varint(view, delta_at)
             if has_gaps or delta == number:
                 pieces.append(view[at : body + length])
-            # The producer wrote a wrong offset delta. Consumers have used the record's position so far, so
-            # store that as the delta.
+            # The producer wrote a wrong offset delta. That was harmless so far, because consumers number the
+            # records of an uncompacted batch by position. After compaction they rely on the delta, so correct
+            # it.
             else:
                 record = b"".join((view[body:delta_at], varint(number), view[rest : body + length]))
                 pieces.append(varint(len(record)) + record)

@@ -15,23 +15,24 @@ PRIORITY_MAX: Final = 100
 ID_HEADER: Final = "task.id"
 """The header that holds a task's caller-supplied id."""
 CALLER_ID_EPOCH: Final = 0x7A5C
-"""The producer epoch that is used for tasks with a caller-supplied id.
+"""The fixed producer epoch of batches that carry a task with a caller-supplied id.
 
-Each such task is sent as the only batch of its own producer, whose producer id is derived from the task's id.
-A partition therefore deduplicates the task like any resent batch.
+Such tasks are deduplicated by the idempotent producer mechanism. The producer id is derived from the task's
+id, and the task is sent as that producer's only batch. A second task with the same id therefore looks like a
+resent batch to the partition.
 """
 
 DEAD_LETTER_SUFFIX: Final = ".dead"
 """The suffix that forms the default name of a topic's dead-letter topic."""
 DEAD_LETTER_GROUP_SUFFIX: Final = ".revive"
-"""The suffix of the group whose queue on a dead-letter topic tracks which dead letters were retried or
-removed.
+"""The suffix of an internal group's name. That group consumes a dead-letter topic as a task queue, to track
+which dead letters were retried or removed.
 """
 RESULTS_SUFFIX: Final = ".results"
 STATE_HEADER: Final = "task.state"
 TOPIC_HEADER: Final = "task.topic"
-"""The header of a result that holds the id of the queue's topic. It tells apart results left by an earlier
-topic with the same name.
+"""The name of the record header in which a task's result carries the id of the task's topic. Readers use it
+to ignore results from a deleted topic that had the same name.
 """
 REASON_HEADER: Final = "task.reason"
 DONE: Final = b"done"
@@ -63,5 +64,7 @@ def result_key(partition: int, offset: int) -> bytes:
 
 
 def dead_letter_admin_group(topic: str) -> str:
-    """Return the name of the group that tracks which dead letters of a queue were retried or removed."""
+    """Return the name of the internal consumer group that tracks which dead-lettered tasks were retried or
+    removed.
+    """
     return topic[:200] + DEAD_LETTER_GROUP_SUFFIX

@@ -21,8 +21,8 @@ _SHORT_RUNS_MAX: Final = 8
 def is_uniform(batch: bytes, begin: int, count: int) -> bool:
     """Check quickly whether the bytes from ``begin`` to the end are ``count`` valid records.
 
-    The check works only if the records form a few runs with the same layout. True means that the records are
-    valid. False means only that this check cannot tell.
+    The check works only if the records form a few consecutive groups, each with identical field lengths. True
+    means that the records are valid. False means only that this check cannot tell.
 
     Raises:
         CorruptBatch: the records cannot be decoded.

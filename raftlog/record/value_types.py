@@ -30,7 +30,7 @@ if TYPE_CHECKING:  # typing.TypeVar takes a default only from Python 3.13 on
     RecordT = typing_extensions.TypeVar("RecordT", covariant=True, default=Undeclared | Any)
     """The value type of records and tasks."""
     ValueT = typing_extensions.TypeVar("ValueT", covariant=True, default=Any)
-    """The value type of handles, such as consumers and queues."""
+    """The type of the record values that a consumer, a task queue or a similar object returns."""
     ReadT = typing_extensions.TypeVar("ReadT", default=bytes)
     """The value type of methods that take an optional deserializer. It defaults to bytes."""
 else:

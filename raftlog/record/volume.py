@@ -22,8 +22,8 @@ class Volume(msgspec.Struct, frozen=True, array_like=True):
     last_index: int
     last_term: int
     last_crc: int
-    """The index, term and CRC of the last log entry that the volume file covers. The next entry has this CRC
-    as its ``prev_crc``.
+    """The CRC of the last log entry that the volume file covers. ``last_index`` and ``last_term`` describe
+    the same entry. The next log entry has this CRC as its ``prev_crc``.
     """
     length: int
     """The size of the file in bytes."""
@@ -44,8 +44,8 @@ class Volume(msgspec.Struct, frozen=True, array_like=True):
     is_archived: bool = False
     """Whether the file is stored in the archive, so that replicas need no local copy."""
     last_batch_ms: int = 0
-    """The log time (the leader's replicated clock) of the file's last batch, or 0 if it must be read from the
-    file.
+    """The time at which the leader appended the file's last batch, in log time (the partition's replicated
+    clock). The value 0 means that the time is not recorded here, and must be read from the file.
     """
     is_lost: bool = False
     """Whether this is an empty placeholder for records that were lost from every copy. Readers are notified

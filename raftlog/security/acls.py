@@ -109,7 +109,9 @@ class AclFilter(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def only(self) -> Acl | None:
-        """The single ACL that this filter can match, or None if it can match several."""
+        """The ACL that this filter specifies exactly, or None if the filter has wildcards and may match
+        several ACLs.
+        """
         fields = msgspec.structs.astuple(self)[:-1]
         return None if self.match or None in fields else Acl(*fields)
 
@@ -196,10 +198,11 @@ class Authorizer:
     def _representative_names(
         self, client: Client, operation: Operation, resource: Resource
     ) -> Iterator[str]:
-        """Yield one sample resource name for each ACL that allows the operation.
+        """Yield one example resource name for each ALLOW rule that grants this operation to the client.
 
-        The caller checks these names against the DENY rules. Each name is chosen so that, if it is denied, so
-        is every other name that its ACL covers.
+        The caller tests these names against the DENY rules, to find out whether the client has access to any
+        resource. Each name is chosen so that a DENY rule which covers it also covers everything else that its
+        ALLOW rule grants.
         """
         sufficient = {Operation.ALL, operation, *_IMPLIED_BY.get(operation, ())}
         for (kind, name), acls in chain(self._literal.items(), self._prefixed.items()):

@@ -129,8 +129,9 @@ class Audit:
         )
 
     def _should_suppress(self, key: object) -> bool:
-        """Count the event and return True if it should be suppressed, because it was logged recently or there
-        are too many events.
+        """Return whether an event should be left out of the audit log, and count it if so.
+
+        An event is left out if the same event was logged recently, or if too many distinct events were.
         """
         line = self._lines.get(key)
         if line is not None:

@@ -33,8 +33,8 @@ DATA_PAUSE_MAX_S: Final = BURST_S
 needed when a client with a small quota sends large batches.
 """
 _FETCH_ALLOWANCE_MIN_S: Final = 1.0
-"""A fetch may always return this many seconds' worth of the quota, even if the client has used its
-quota up.
+"""A fetch response may always contain as many bytes as the client's quota allows in this many seconds, even
+if the quota is used up.
 """
 _CACHE_SIZE_MIN: Final = 1000
 
@@ -51,7 +51,9 @@ class _Bucket:
     def __init__(self, rate: float) -> None:
         self.rate = rate
         self.paid_off_at = 0.0
-        """The time at which all usage so far is paid off."""
+        """The time at which the quota's rate will have covered all usage so far. While this is in the future,
+        the clients have used more than their rate allows.
+        """
 
     def free_s(self, now: float) -> float:
         """Return how many seconds' worth of the quota can be used without a pause."""
@@ -108,8 +110,8 @@ class ClientQuotas:
     def fetch_bytes_max(self, client: Client, client_id: str, wanted: int) -> int:
         """Return the maximum size of a fetch response for a client that requests ``wanted`` bytes.
 
-        The limit is the rest of the client's burst allowance, but at least ``_FETCH_ALLOWANCE_MIN_S``
-        seconds' worth of its quota.
+        A client with a fetch quota gets at most the bytes that it can use without being throttled. However,
+        it may always get ``_FETCH_ALLOWANCE_MIN_S`` seconds' worth of its quota.
         """
         bucket = self._find(client, client_id, FETCHED)
         if bucket is None:
@@ -140,7 +142,7 @@ class ClientQuotas:
         return bucket
 
     def _forget_idle(self) -> None:
-        """Drop the buckets that have their full burst allowance again, because their clients are idle or
+        """Drop the rate-limit buckets that have refilled completely, because their clients are idle or
         gone.
         """
         idle_since = self.clock() - BURST_S

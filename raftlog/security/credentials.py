@@ -31,7 +31,7 @@ class Credentials(msgspec.Struct, frozen=True):
 
     @property
     def needs_tls(self) -> bool:
-        """Whether the login requires TLS, which is the case for tokens because they are sent as they are."""
+        """Whether the login requires TLS. A token login does, because the token is sent in clear text."""
         return self.token is not None
 
     def begin(self, mechanism: str) -> ClientLogin:
@@ -106,7 +106,9 @@ class _TokenLogin:
 
 
 def check_credentials(user: object, password: object, token: object) -> None:
-    """Raise ConfigError unless either a user and a password, or a token, are given."""
+    """Validate the login arguments, which must be either a token, or a user and a password. Raise ConfigError
+    otherwise.
+    """
     if token is not None:
         if user is not None or password is not None:
             raise ConfigError("a token already names its user: give either token=, or user= and password=")

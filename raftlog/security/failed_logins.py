@@ -17,7 +17,9 @@ ADDRESS_FREE_FAILURES: Final = 30
 clients may share an address.
 """
 FIRST_DELAY_S: Final = 0.05
-"""The delay after the first failure beyond the free ones. It doubles with each further failure."""
+"""The delay of a login response once the number of failed logins first exceeds the number that is tolerated.
+The delay doubles with each further failure.
+"""
 DELAY_MAX_S: Final = 1.0
 FORGET_AFTER_S: Final = 300.0
 """Failures are forgotten after this long without a new one."""

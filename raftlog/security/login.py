@@ -108,7 +108,9 @@ class Authenticator:
         self.tokens: Final = TokenVerifier(wall_ms, compute)
         self._secret: Final = secret
         self._watched: dict[Connection, tuple[Login, float]] = {}
-        """Maps each connection to its login and the latest loop time at which that login expires."""
+        """Maps each logged-in connection to (its login, a deadline on the event loop's clock). The deadline
+        makes a token expire on time even if the wall clock is set back.
+        """
         self._timer: asyncio.TimerHandle | None = None
         self._checked_revision = -1
         self._verified_passwords: set[bytes] = set()
@@ -208,11 +210,11 @@ class Authenticator:
 
     @property
     def _verifier_templates(self) -> dict[str | None, list[tuple[str, int, int]]]:
-        """The parameters of the real password verifiers, from which fake verifiers for unknown users are
-        modelled.
+        """The parameters of the real users' password verifiers. An unknown user gets a fake verifier with
+        such parameters, so that clients cannot tell which users exist.
 
-        Maps each mechanism to a list of (mechanism, iterations, salt length). The key None lists the first
-        verifier of each user.
+        The result maps each SCRAM mechanism to a list of (mechanism, iterations, salt length). The list under
+        the key None has one item per user, and serves when any mechanism is acceptable.
         """
         if self._templates_cache[0] != self.users.revision:
             samples: dict[str | None, list[tuple[str, int, int]]] = {}
@@ -243,8 +245,10 @@ class Authenticator:
         self._watched.pop(connection, None)
 
     def refusal(self, login: Login, ends: float = math.inf) -> AuthenticationFailed | None:
-        """Return the reason why a login is no longer valid, or None if it is still valid. ``ends`` is the
-        latest loop time at which it expires.
+        """Return an error that says why a login is no longer valid, or None if it is still valid.
+
+        ``ends`` is the time on the event loop's clock at which a token login expires, regardless of the wall
+        clock.
         """
         is_over = asyncio.get_running_loop().time() >= ends
         if login.expires_ms is not None and (is_over or login.expires_ms <= self.wall_ms()):
@@ -258,8 +262,8 @@ class Authenticator:
         return None
 
     def lifetime_ms(self, login: Login | None) -> int:
-        """Return the remaining lifetime of a login, or 0 if it lasts as long as the user's password is
-        unchanged.
+        """Return the milliseconds until a login's token expires. Return 0 if there is no token, because a
+        password login does not expire.
         """
         if login is None or login.expires_ms is None:
             return 0

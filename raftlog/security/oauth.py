@@ -34,7 +34,9 @@ verify a token with one could also forge tokens.
 KEYS_RELOAD_MS: Final = 300_000
 """The keys are reloaded when they are older than this."""
 UNKNOWN_KEY_RELOAD_MS: Final = 10_000
-"""The minimum interval between reloads of the keys that are triggered by a token with an unknown key."""
+"""A token that is signed with an unknown key triggers a reload of the verification keys, but at most once in
+this interval.
+"""
 TIMEOUT_S: Final = 3.0
 KEYS_BYTES_MAX: Final = 1 << 20
 

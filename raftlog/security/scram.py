@@ -268,8 +268,8 @@ def _text(message: bytes) -> str:
 
 
 def _values(text: str, *names: str) -> list[str]:
-    """Return the values of the attributes with which a message must begin. Any extensions after them are
-    ignored.
+    """Parse a SCRAM message that must begin with the attributes in ``names``, and return their values.
+    Further attributes are ignored.
     """
     given = text.split(",")
     if len(given) < len(names):

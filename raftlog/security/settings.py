@@ -96,8 +96,8 @@ class SecurityConfig(Settings):
 
     @property
     def doubt(self) -> str | None:
-        """A warning about settings that have no effect because another setting is missing. The value is None
-        if there is nothing to warn about.
+        """A warning for the operator if some security settings are ineffective because they depend on another
+        setting, or None if all are effective.
         """
         found = []
         if self.client_certificates == "required" and self.tls != "required":

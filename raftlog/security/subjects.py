@@ -27,7 +27,7 @@ _ATTRIBUTE_NAMES: Final = {
     "0.9.2342.19200300.100.1.1": "UID",
     "0.9.2342.19200300.100.1.25": "DC",
 }
-"""Maps the OIDs of the attribute types that RFC 2253 names to those names."""
+"""Maps the OID of each certificate attribute to its short name in RFC 2253, such as "CN"."""
 _SPECIAL: Final = re.compile(r'[,=+<>#;"\\]')
 _ESCAPED: Final = r"\\\g<0>"
 _SPACE: Final = "\\ "

@@ -169,7 +169,7 @@ def _lower_priority() -> None:
     while True:
         try:
             _AUTOGROUP.write_text(str(_SESSION_PRIORITY))
-        except BlockingIOError:  # Linux allows only ten such changes per second.
+        except BlockingIOError:  # Linux allows only ten changes of a session's priority per second.
             time.sleep(_AUTOGROUP_PAUSE_S)
         except OSError:
             return  # This system has no autogroups, or does not let a container use them.

@@ -22,16 +22,16 @@ class ReplicaSpec(msgspec.Struct, frozen=True, array_like=True):
     conf: ConfState
     """The Raft group's initial configuration (at index 0)."""
     segment_bytes: int = 128 << 20
-    """A segment ends with the entry that brings it to this size. All replicas of a partition use the same
-    value, so their segments hold the same entries.
+    """The size at which a segment file is full. The entry that reaches this size is the segment's last one.
+    All replicas of a partition use the same value, so their segments hold the same entries.
     """
     internal: bool = False
-    """True for the metadata and other internal topics, whose logs may be truncated below their newest
-    snapshot.
+    """True for the metadata log and other internal topics. Their entries may be removed once a snapshot
+    covers them.
     """
     flush_interval_ms: int = 0
-    """How long an append may stay unsynced after it has been confirmed. With 0, appends are synced before
-    they are confirmed.
+    """How long an append may remain without an fsync after storage has reported it as complete. With 0, each
+    append is synced before it is reported.
     """
 
     @property
@@ -51,8 +51,8 @@ class StorageConfig:
     journal_bytes: int = 64 << 20
     """A new journal (WAL) file is started when a write would make the current one larger than this."""
     journal_files_max: int = 4
-    """If the journal (WAL) has more files than this, entries that cannot be flushed yet are copied to the
-    newest file, so that the oldest one can be removed.
+    """The number of journal (WAL) files above which the oldest file is freed actively. Entries that still
+    depend on that file, because they cannot be written to a segment yet, are copied to the newest file.
     """
     direct_bytes: int = 64 << 10
     """Entries of at least this size are written directly to their segment, and not to the journal (WAL)."""
@@ -65,7 +65,9 @@ class StorageConfig:
     unflushed entries use twice this much memory.
     """
     unflushed_bytes_max: int = 256 << 20
-    """New records are rejected while the entries that are ready to be flushed use more memory than this."""
+    """The memory limit for committed entries that are waiting to be written to segment files. Above this
+    limit, the broker rejects new records.
+    """
     flush_write_bytes: int = 4 << 20
     """The maximum size of one write by the background flush."""
     index_interval_bytes: int = 4096
@@ -83,8 +85,8 @@ class StorageConfig:
     open_files_max: int = 512
     """The maximum number of sealed segments to keep open for reading."""
     volume_bytes: int = 128 << 20
-    """The target size of a volume file. Once its output reaches this size, compaction starts a new file at
-    the end of the current input segment or volume.
+    """The target size of a volume (a file that compaction writes). Once a volume has reached this size,
+    compaction finishes its current input file and then starts a new volume.
     """
     volume_index_interval_bytes: int = 32 << 10
     """The distance in bytes between entries of a volume file's sparse index."""
@@ -97,23 +99,23 @@ class StorageConfig:
     compaction_bytes_per_s: int = 32 << 20
     """The limit on how many bytes per second a compaction writes. Bytes that it reads count half."""
     idle_sync_mark_seconds: float = 0.5
-    """After this long without a write, a SYNC_MARK record is added to prove that the last write was
-    synced.
+    """When the journal (WAL) has been idle for this long, a SYNC_MARK record is appended. It proves to
+    recovery that the last write was synced.
     """
     retry_seconds: float = 0.1
     retry_seconds_max: float = 5.0
     """The maximum backoff between retries while the device is full. ``retry_seconds`` is the initial one."""
     reserve_bytes: int = 128 << 20
-    """The disk space that is set aside so that a full broker can still delete data, or 0 for none. See
-    ``disk_space``.
+    """The size of a preallocated file that is released when the disk fills up, so that the broker can still
+    do the writes needed to delete data. 0 disables it. See ``disk_space``.
 
-    A start after a crash also needs space: one journal (WAL) file, plus the large entries that are not
-    flushed yet.
+    The size must also cover a restart after a crash, which writes one journal (WAL) file plus the large
+    entries that are not flushed yet.
     """
 
     def for_device(self, device_bytes: int) -> StorageConfig:
-        """Return these settings adjusted to the device's size. On a small device, the journal (WAL) and the
-        reserve shrink to leave room for data.
+        """Return these settings adjusted to the device's size. On a small device, the journal (WAL) files and
+        the reserved space shrink, to leave room for data.
         """
         share = max(1 << 20, device_bytes // 16)
         return replace(

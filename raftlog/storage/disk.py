@@ -76,8 +76,10 @@ class Disk(Protocol):
 
     @property
     def busy_since(self) -> float | None:
-        """The loop time at which the device started the commit that is in flight, or None if there is none.
-        The value is accurate even if a busy event loop is slow to notice that the commit has finished.
+        """The event loop time at which the device started the current journal (WAL) write, or None if no such
+        write is in flight.
+
+        The value is accurate even if a busy event loop is slow to notice that the write has finished.
         """
 
     async def open(self, path: str, *, create: bool = False, allocate: int = 0) -> DiskFile:
@@ -148,17 +150,19 @@ class Disk(Protocol):
         """
 
     async def recall(self, key: bytes) -> bytes:
-        """Return the bytes that the previous process in this directory passed to :meth:`remember`, or b"" if
-        they are unknown. The bytes survive a process crash and a failure of the directory's file system, but
-        not a reboot.
+        """Return the note that the previous broker process in this directory stored with :meth:`remember`, or
+        b"" if it is unavailable. The note says how far the journal (WAL) was written and synced. It survives
+        a process crash and a failure of the directory's file system, but not a reboot.
 
         Args:
             key: The directory's random id.
         """
 
     def remember(self, note: bytes) -> None:
-        """Store these 16 bytes for the next process to :meth:`recall`, replacing the previous ones. This
-        process must have called ``recall`` first. This method never blocks or fails.
+        """Store a 16-byte note in memory that outlives this process, replacing the previous note. The next
+        broker process reads it with :meth:`recall`.
+
+        This process must have called ``recall`` first. This method never blocks or fails.
         """
 
     def forget(self) -> None:

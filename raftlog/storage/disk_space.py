@@ -59,8 +59,8 @@ class DiskSpace:
         self._task: asyncio.Task[None] | None = None
 
     async def prepare(self) -> None:
-        """Release the reserve file if there might otherwise be too little space to start. Call this before
-        writing anything.
+        """Delete the file that reserves disk space, if the broker might otherwise have too little space to
+        start. Call this before writing anything.
         """
         if self._reserve_bytes and await self._disk.free_bytes() < self._reserve_bytes:
             await self._disk.remove(RESERVE_PATH)

@@ -27,8 +27,8 @@ from raftlog.storage.segments.segment import Segment
 from raftlog.storage.snapshot_file import snapshot_path, write_snapshot
 
 _PAUSE_S: Final = 0.001
-"""The pause between two chunks of a write, during which the device can serve the journal (WAL). It limits the
-flush to about 100 MB/s.
+"""The pause between two chunks of a background write to a segment file, during which the device can serve the
+journal (WAL). It limits background writes to about 100 MB/s.
 """
 _NO_PAUSE_BACKLOG_FACTOR: Final = 2
 """The flush stops pausing between writes once the unflushed data exceeds this multiple of ``flush_bytes``."""
@@ -67,8 +67,8 @@ class Flusher:
         self._unflushed_entries = 0
         self._unflushable_backlog = 0
         self._unflushable_memory = 0
-        """The memory used by entries that the last flush pass had to skip, because they could still be
-        truncated.
+        """The memory used by entries that the last flush could not write to segments, because they were not
+        yet committed and durable.
         """
         self._has_waiting_snapshots = False
         """True if the last flush pass could not write some snapshots, because the log was not yet synced up
@@ -105,19 +105,22 @@ class Flusher:
 
     @property
     def _backlog(self) -> int:
-        """The size of the flush backlog, which is compared with ``flush_bytes``.
+        """The amount of data that is waiting to be written to segments. It is compared with ``flush_bytes``
+        to decide when to flush.
 
-        The size is the number of unflushed bytes or half of their memory use, whichever is larger.
+        The amount is the larger of two values: the size of the unflushed entries, and half of the memory that
+        they use.
         """
         return max(self.unflushed_bytes, self._unflushed_memory // 2)
 
     @property
     def is_behind(self) -> bool:
-        """True if the flush backlog is over its limit, so the broker should stop accepting records.
+        """True if too many entries are waiting to be written to segments, so the broker should stop accepting
+        records.
 
-        Entries that cannot be flushed yet do not count. They are uncommitted, and would never be committed if
-        the brokers all waited for each other to accept more. This backpressure therefore waits only for a
-        disk, and never for a quorum.
+        Uncommitted entries do not count. If they did, all brokers might stop accepting records, and those
+        entries could then never be committed. This backpressure therefore waits only for a disk, and never
+        for a quorum.
         """
         return self._unflushed_memory - self._unflushable_memory > self._config.unflushed_bytes_max
 
@@ -203,11 +206,15 @@ class Flusher:
         self._has_waiting_snapshots = any(log.pending_snapshots for log in self._dirty.values())
         if self.is_behind:
             self._flush_requested = (
-                True  # Run again now: under backpressure, no append may come to trigger a pass.
+                # Flush again immediately. The broker is rejecting records, so there may be no further append
+                # to trigger a flush.
+                True
             )
 
     def _measure_unflushable(self) -> int:
-        """Return the memory used by the entries that may still be truncated."""
+        """Return the memory used by entries that cannot be written to segments yet, because Raft may still
+        truncate them.
+        """
         size = 0
         for log in self._dirty.values():
             above = log.tail.entries[max(0, log.flushable_index + 1 - log.tail.first_index) :]
@@ -322,8 +329,10 @@ class Flusher:
             await self._seal(log, segment)
 
     async def _seal(self, log: ReplicaLog, segment: Segment) -> None:
-        """Seal a full segment: write its index file, after truncating any bytes that a replaced large entry
-        left beyond its end.
+        """Finalize a full segment by writing its index file.
+
+        The segment file is first truncated to its valid end. It can be longer if a large entry was written to
+        it and later replaced by Raft.
         """
         if await self._disk.file_size(segment.path) > segment.end_position:
             assert segment.file is not None
@@ -359,8 +368,10 @@ class Flusher:
 
 
 def _writes(log: ReplicaLog, segment: Segment, entries: list[Entry]) -> list[Write]:
-    """Return size-limited vectored writes for the entries that are not in the segment file yet. Large entries
-    are skipped, because they were written directly, and a new write starts after each of them.
+    """Return the writes that store these entries in the segment file, each limited in size.
+
+    Large entries are left out, because they were already written to the segment when they were appended. A
+    new write starts after each of them.
     """
     assert segment.file is not None
     writes: list[Write] = []

@@ -21,8 +21,8 @@ from raftlog.storage.segments.segment import batch_fields, is_marker
 from raftlog.util.ensure import ensure
 
 _JOIN_BYTES = 16 << 10
-"""Encoded entries below this size are joined with their neighbours before they are returned, because a
-transport handles a few large buffers much faster than thousands of small ones.
+"""Adjacent encoded entries that are smaller than this are joined into one buffer when they are read. A socket
+sends a few large buffers much faster than thousands of small ones.
 """
 
 
@@ -40,10 +40,10 @@ class TailMemory:
 
 
 class LogTail:
-    """The in-memory entries of one log, from ``first_index`` on.
+    """The newest entries of one log, which are held in memory, from ``first_index`` on.
 
-    ``base_offset`` is the record offset at which the earlier part of the log ends, and ``base_time`` is that
-    part's greatest timestamp. The entries' memory use is counted in ``memory``.
+    The older entries end at record offset ``base_offset``, and their greatest timestamp is ``base_time``.
+    This object adds its memory use to the broker-wide counter ``memory``.
     """
 
     __slots__ = (
@@ -158,7 +158,7 @@ class LogTail:
         """Return the encoded entries, starting with the batch that contains ``offset``. See
         ``ReplicaLog.try_read``.
         """
-        # The first entry that ends above the offset is always a batch.
+        # Only batches advance the offset, so the first entry that ends above ``offset`` is a batch.
         slot = bisect_right(self.ends, offset)
         stop = min(len(self.entries), limit_index + 1 - self.first_index)
         found: list[Buffer] = []

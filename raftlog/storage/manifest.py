@@ -43,28 +43,28 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     still list that replica, but it must not be recreated under the same id.
     """
     has_sound_marker: bool = False
-    """True if an earlier raftlog build wrote the marker file ``SOUND``. If this is True but the file is
-    missing, a sync has failed since then.
+    """True if the directory was last used by an earlier raftlog build, which kept a file named ``SOUND`` for
+    as long as no sync had failed. If this is True and that file is missing, unsynced writes may be lost.
     """
     records_confirmed_position: bool = False
     """True if the broker records its confirmed journal positions in shared memory
     (:mod:`raftlog.storage.journal.confirmed`). False if an earlier build was the last to run here.
     """
     doubtful: tuple[int, ...] = ()
-    """The subset of ``amnesiac`` (replicas that may have lost acknowledged entries) for which a loss is only
-    suspected.
+    """The ids of the replicas that may have lost acknowledged entries, but probably have not. This is a
+    subset of ``amnesiac``.
 
-    Startup dropped an invalid end of the journal (WAL). These replicas lost entries only if that end had been
-    synced and was corrupted afterwards.
+    Startup discarded an invalid write at the end of the journal (WAL). These replicas lost entries only if
+    that write had been synced and was corrupted afterwards.
     """
     journal_end: int = 0
     """The position at which the journal (WAL) ended at a clean stop, or 0 if unknown."""
     dropped_end: int = 0
-    """The last synced position of the journal (WAL), stored only while startup is truncating an invalid end
-    that may have been synced.
+    """The position up to which the journal (WAL) had been synced before startup began to discard a corrupt
+    write at its end.
 
-    If that startup is interrupted, the value tells the next one why the journal is shorter than what was
-    confirmed.
+    The value is stored only during that step, and is 0 otherwise. If the startup is interrupted, the value
+    tells the next one why the journal is shorter than its synced position.
     """
 
     def rebooted(self, boot_id: str) -> bool:

@@ -46,16 +46,16 @@ _SYNC_THREADS: Final = 16
 _NOWAIT: Final[int] = getattr(os, "RWF_NOWAIT", 0)
 _BOOT_ID_PATH: Final = Path("/proc/sys/kernel/random/boot_id")
 _SHORT_SYNCED_BYTES_MAX: Final = 32 << 10
-"""A synced journal (WAL) write to a single file counts as short, and may run on the event loop, up to this
-size.
+"""The largest synced journal (WAL) write that may run directly on the event loop instead of in a thread. The
+write must go to a single file.
 """
 _SHORT_UNSYNCED_BYTES_MAX: Final = 2 << 20
-"""An unsynced journal (WAL) write counts as short, and may run on the event loop, up to this size."""
+"""The largest unsynced journal (WAL) write that may run directly on the event loop instead of in a thread."""
 _WRITE_BACK_BYTES: Final = 4 << 20
 """Write-back to the device is started once this much has been written without a sync."""
 _INLINE_LATENCY_MAX_S: Final = 0.005, 0.001
-"""Short journal (WAL) writes run on the event loop only while their average duration is below these limits.
-The first is for unsynced writes, and the second for synced ones.
+"""Small journal (WAL) writes run directly on the event loop only while their average duration is below a
+limit. The limits are given as (unsynced writes, synced writes).
 """
 _EWMA_WEIGHT: Final = 0.125
 """The weight of the newest measurement in the moving average of write durations."""
@@ -87,8 +87,11 @@ class RealFile:
         self._path = path
         self.fd = fd
         self._writers = [-1, -1]
-        """The separate file descriptors for journal (WAL) writes and for background writes, indexed by
-        :class:`_WritePath`. An item is -1 until it is opened. The kind that writes first reuses ``fd``.
+        """The file's two descriptors for writing: one for journal (WAL) writes and one for background writes,
+        indexed by :class:`_WritePath`.
+
+        An item is -1 until its first use. The first one to be used is ``fd`` itself, and the other is opened
+        separately.
         """
         self._pool = pool
         self._users = 0
@@ -271,8 +274,11 @@ class RealDisk:
             self._write_back(is_synced=commit.sync)
 
     def _write_back(self, *, is_synced: bool) -> None:
-        """Start write-back of unsynced data once enough has accumulated, so that the next sync has little to
-        do. If ``is_synced`` is set, a sync has just covered the data, so only release its files.
+        """Ask the kernel to start writing unsynced data to the device once enough has accumulated, so that
+        the next sync is quick.
+
+        Pass ``is_synced=True`` after a sync. No write-back is needed then, and the files that were held open
+        for it are released.
         """
         copied = self._awaiting_write_back
         if not is_synced and sum([commit.size for commit in copied]) < _WRITE_BACK_BYTES:
@@ -447,7 +453,9 @@ async def _in_thread(
 
 
 def _acquire(writes: Sequence[Write]) -> tuple[list[RealFile], list[int]]:
-    """Mark the files of these writes as in use, and return them together with their journal descriptors."""
+    """Keep the files of these journal writes open until they are released. Return (the files, the descriptors
+    to write to).
+    """
     files = [_real(write.file) for write in writes]
     fds = [file.writer(_WritePath.JOURNAL) for file in files]
     for file in files:

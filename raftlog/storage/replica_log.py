@@ -62,7 +62,7 @@ class RecoveredLogState:
     terms: tuple[tuple[int, int], ...]
     last_index: int
     tail: tuple[Entry, ...]
-    """All entries above the flushed index."""
+    """The recovered entries that have not been flushed to segments yet."""
     last_crc: int
     last_leader_time_ms: int
     """The timestamp that the leader gave to the last entry. If the log is empty after a snapshot, it is that
@@ -71,8 +71,8 @@ class RecoveredLogState:
 
 
 ConfirmInstall: TypeAlias = Callable[[], bool]
-"""A callback that returns whether a snapshot should still replace the log. It is called once all earlier
-appends are durable.
+"""A callback that makes the final decision whether to replace a log with a snapshot from the leader. It is
+called once all earlier appends are durable, and returns False to cancel.
 """
 
 
@@ -125,8 +125,8 @@ class ReplicaLog:
         self.spec = spec
         self.config = config
         self.recovered = replace(recovered, tail=())
-        """The state that recovery found, without its entries. Those are moved to ``tail``, from which they
-        can be evicted.
+        """The log's state at the time of recovery. Its entries are left out and kept only in ``self.tail``,
+        so that they can be evicted from memory.
         """
         self.snapshot: LogSnapshot | None = None
         """The newest snapshot that recovery could read."""
@@ -151,8 +151,8 @@ class ReplicaLog:
         :meth:`clear_amnesia`.
         """
         self.is_doubtful = False
-        """True if the loss that ``amnesiac`` reports is only suspected. Acknowledged entries are then missing
-        only if data was corrupted after it had been synced.
+        """True if the replica is only suspected of having lost acknowledged entries (see ``amnesiac``). It
+        lost them only if its data was corrupted after it had been synced.
         """
         last = segments[-1]
         base_time = max(segment.max_timestamp for segment in segments)
@@ -170,13 +170,15 @@ class ReplicaLog:
         """
         self._direct: dict[int, FrameLocation] = {}
         self._direct_barrier = 0
-        """How many pending appends still have to become durable before the last log truncation is durable.
+        """After Raft truncates the log, the number of pending appends that must complete before the
+        truncation is durable.
 
-        While this is above 0, large entries go to the journal (WAL) instead of directly to their segments.
+        Until then, large entries are written to the journal (WAL). Writing them directly to their segments
+        could overwrite entries that a crash would bring back.
         """
         self._truncated: list[Segment] = []
-        """The segments that were removed by a log truncation which is not durable yet. They stay open,
-        because the journal (WAL) may still be writing to their files.
+        """Segments that Raft has truncated away. Their files stay open until that truncation is durable,
+        because earlier appends may still be writing to them.
         """
         for entry in recovered.tail:
             self._append_entry(entry)
@@ -281,9 +283,9 @@ class ReplicaLog:
         dropped = 0
         if first < end:
             dropped = self._truncate(first)
-            # Write all entries to the journal until this append is durable. A crash before then would undo
-            # the truncation, so a large entry written directly to its segment must not overwrite the
-            # truncated entries yet.
+            # This append truncates the log. Until it is durable, write large entries to the journal too. A
+            # crash would undo the truncation, so the truncated entries must not be overwritten in their
+            # segment yet.
             self._direct_barrier = len(self._pending) + 1
             end = self.tail.last_index + 1
         ensure(first == end, "an append leaves a gap", first, self.last_index)
@@ -299,8 +301,8 @@ class ReplicaLog:
         return dropped, direct
 
     def direct_location(self, index: int) -> FrameLocation | None:
-        """Return the segment location to which the journal writes, or has written, a large entry. Return None
-        for entries that the background flush writes.
+        """Return the segment and file position of a large entry, which is written directly to its segment
+        when it is appended. Return None for any other entry.
         """
         return self._direct.get(index)
 
@@ -521,7 +523,8 @@ class ReplicaLog:
         """Return the base offset of the first batch up to ``limit_index`` whose greatest timestamp is at
         least ``timestamp_ms``, or None if there is none.
         """
-        timestamp_ms = max(timestamp_ms, NO_TIMESTAMP + 1)  # NO_TIMESTAMP itself would match every segment
+        # A search for NO_TIMESTAMP itself would match every segment, even one without batches.
+        timestamp_ms = max(timestamp_ms, NO_TIMESTAMP + 1)
         if self.volumes.listed:
             found = await self.volumes.find_time(timestamp_ms, self.start_offset)
             if found is not None:
@@ -557,8 +560,8 @@ class ReplicaLog:
         return first_ms, last_ms
 
     def greatest_time(self, limit_index: int) -> int:
-        """Return the greatest record timestamp up to ``limit_index``. Entries that have been removed may
-        still count.
+        """Return the greatest record timestamp in the log up to index ``limit_index``. The result may come
+        from a record that has since been removed.
         """
         tail = self.tail
         return (
@@ -609,18 +612,20 @@ class ReplicaLog:
         return self.segments[-1].last_index == index and self.segments[-1].is_full
 
     def entry_or_checkpoint_at(self, index: int) -> Entry | Checkpoint | None:
-        """Return the entry at ``index`` if it is in memory.
+        """Return an object that describes the entry at ``index``, without reading the disk.
 
-        If it is not in memory but is the last flushed entry, return the checkpoint that describes it.
-        Otherwise return None.
+        The result is the entry itself if it is in memory, or else its checkpoint if it is the last flushed
+        entry. In all other cases it is None.
         """
         if self.tail.first_index <= index <= self.tail.last_index:
             return self.tail.at(index)
         return self.flushed if self.flushed.index == index else None
 
     def save_snapshot(self, snapshot: Snapshot) -> None:
-        """Schedule a snapshot of the state machine to be saved. It is written once the log is synced up to
-        its index, and replaces older snapshots that are not at the end of a segment.
+        """Schedule a snapshot of the state machine to be written once the log is synced up to its index.
+
+        Older snapshots are then removed. Those at the end of a segment are kept, because the log may later
+        start there.
         """
         self.set_committed(snapshot.index)  # state machines apply only committed entries
         self.bytes_since_snapshot = 0
@@ -727,8 +732,8 @@ class ReplicaLog:
         return before
 
     async def clear_amnesia(self) -> None:
-        """Durably clear the ``amnesiac`` (possibly lost writes) flag, once the log again holds everything
-        that this replica may have acknowledged.
+        """Durably clear the ``amnesiac`` flag, which says that this replica may have lost acknowledged
+        entries. Call this once the replica has caught up with a leader.
 
         Raises:
             StorageFull, StorageFailed: The disk is full or has failed. The flag is then set again after a
@@ -737,9 +742,9 @@ class ReplicaLog:
         await self._owner.clear_amnesia(self)
 
     async def drop_prefix(self, index: int) -> None:
-        """Remove whole segments that end at or below ``index``.
+        """Remove the log's oldest segments, up to log index ``index`` at most.
 
-        Removal stops at the last such segment that has a valid, durable snapshot at its end, because a
+        The removed part must end with a segment that has a valid, durable snapshot at its end, because a
         follower that needs removed entries is sent that snapshot. The newest segment is never removed.
         """
         await self._owner.drop_prefix(self, index)

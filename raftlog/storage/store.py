@@ -182,8 +182,9 @@ class BrokerStore:
             await self._flusher.wait_until_idle()
             await self._journal.checkpoint(())  # After this, no write to the replica's segments is pending.
             if log.spec.flush_interval_ms:
-                # Only the next SYNC_MARK records that these writes were synced. Without it, recovery would
-                # mistake the deleted large entries for a torn end of the journal.
+                # Write the journal once more, so that its SYNC_MARK proves that the previous writes were
+                # synced. Otherwise recovery would find references to the large entries that are deleted
+                # below, and mistake them for a torn write.
                 await self._journal.checkpoint(())
             log.close()
             log.release_entries()
@@ -252,8 +253,10 @@ class BrokerStore:
 
     @property
     def accepts_records(self) -> bool:
-        """True if followers may accept records: there is enough memory for them, and enough disk space
-        remains for the operations that free space.
+        """True if this broker's follower replicas may accept records from their leaders.
+
+        The value is False while too many entries are waiting to be flushed, or while the disk is so full that
+        the remaining space is needed for deleting data.
         """
         return not self._disk_space.is_nearly_full and not self.is_behind
 
@@ -447,8 +450,8 @@ class BrokerStore:
             self._flusher.on_recovered(log)
             await self._flusher.finish_sealing(log)
         await self._store_manifest(dropped_end=dropped_end)
-        # The next call overwrites the previous process's confirmed journal positions, which are the evidence
-        # of lost writes. The manifest must therefore list the affected replicas first.
+        # note_confirmed() overwrites the journal positions that the previous process left in shared memory.
+        # They are the only evidence of lost writes, so the affected replicas must be in the manifest first.
         self._journal.note_confirmed()
         if dropped_end:
             await self._store_manifest()
@@ -545,10 +548,10 @@ class BrokerStore:
         await self._remove_files(log, dropped, old_snapshots)
 
     async def _last_droppable_end(self, log: ReplicaLog, index: int) -> int:
-        """Return the highest index, at most ``index``, up to which the log's prefix can be removed, or 0 if
-        there is none.
+        """Return the highest log index, at most ``index``, up to which old segments can be removed. Return 0
+        if none can be removed.
 
-        The index must be the end of a sealed segment, and must have a valid snapshot.
+        A sealed segment must end at the returned index, and there must be a valid snapshot at that index.
         """
         ends = []
         for segment in log.segments[:-1]:
@@ -626,8 +629,8 @@ class BrokerStore:
         log.amnesiac = log.is_doubtful = False
         self._losses = self._losses.without(log.spec.replica_id)
         async with self._manifest_lock:
-            # Thousands of replicas may catch up at once. One manifest write covers all that are waiting for
-            # the lock.
+            # Thousands of replicas may catch up at once. Skip the write if another caller has already stored
+            # this change while we waited for the lock.
             if self.fault is None and self._stored_losses != self._losses:
                 await self._store_manifest()
 

@@ -207,13 +207,17 @@ def open_file(root: Path, path: str, create: bool, allocate: int) -> int:
                     portable_calls.sync(fd)
                 except OSError as error:
                     if created:
-                        raise  # This is not fatal, because the next attempt creates a new file.
+                        # For a new file, a failed sync is not fatal: the file is removed below, and the next
+                        # attempt creates another.
+                        raise
                     raise _sync_error(error, path) from error
             if created:
                 _sync_folder(full.parent)
         except BaseException:  # Close the descriptor, and then re-raise.
             os.close(fd)
-            if created:  # Remove the file, or the next attempt would find it and never sync the folder.
+            # Remove the new file. Otherwise the next attempt would find that it exists, and would skip
+            # syncing its folder.
+            if created:
                 with contextlib.suppress(OSError):
                     full.unlink()
             raise

@@ -331,7 +331,8 @@ class _Verifier:
                 what = f"{segment.path}: there are unexpected bytes after the last frame"
                 self._add(segment.path, segment.end_position, what, Outcome.REPAIR)
         known = _slots(fresh.index)
-        # The index may have been written with another interval, so compare only positions that both have.
+        # The stored index may have been written with another ``index_interval_bytes``, so compare only the
+        # file positions that occur in both indexes.
         if any(known.get(position, row) != row for position, row in _slots(index).items()):
             what = f"{path}: the index contradicts the segment's frames"
             self._add(path, 0, what, Outcome.IGNORE)

@@ -80,7 +80,9 @@ class VolatileNote:
         return True
 
     def remove(self) -> None:
-        """Remove the note, because it is no longer needed or no longer accurate."""
+        """Remove the note (this directory's file in shared memory), because it is no longer needed or no
+        longer accurate.
+        """
         self.close()
         with contextlib.suppress(OSError):
             self._path.unlink()

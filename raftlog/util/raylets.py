@@ -30,7 +30,8 @@ class Raylet(NamedTuple):
         try:
             (root / self.socket.lstrip("/")).stat()
         except FileNotFoundError:
-            # If its root is gone too, the process has just exited.
+            # If the raylet's root directory in /proc is gone too, the process has just exited, and its socket
+            # does not count as lost.
             return self.socket.startswith("/") and root.exists()
         except OSError:  # The process belongs to another user.
             return False

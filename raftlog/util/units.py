@@ -23,8 +23,8 @@ Unit: TypeAlias = Literal["ms", "s", "bytes"]
 
 LIKELY_MS_MIN: Final = 10**10
 LIKELY_MS_MAX: Final = 10**15
-"""Timestamps between LIKELY_MS_MIN and LIKELY_MS_MAX are plausible as milliseconds, so
-:func:`timestamp_unit_warning` does not warn about them.
+"""The largest number that is plausible as a timestamp in milliseconds. :func:`timestamp_unit_warning` does
+not warn about timestamps from LIKELY_MS_MIN up to this value.
 """
 
 _TIME_UNITS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
@@ -45,7 +45,8 @@ _DECIMAL: Final = {f"{prefix}B": 1000**power for power, prefix in enumerate(["",
 _BINARY: Final = {f"{prefix}iB": 1024**power for power, prefix in enumerate("KMGTPE", 1)}
 _SIZE_WORDS: Final = (
     {unit.lower(): size for unit, size in (_DECIMAL | _BINARY).items()}
-    | {unit[:2].lower(): size for unit, size in _BINARY.items()}  # Kubernetes' spelling: Ki, Mi, Gi
+    # Also accept the Kubernetes spellings Ki, Mi and Gi.
+    | {unit[:2].lower(): size for unit, size in _BINARY.items()}
     | {"byte": 1, "bytes": 1}
 )
 _PART: Final = r"([0-9]{1,19})(?:\.([0-9]{1,19}))? ?([a-zA-Z]+) ?"
@@ -188,7 +189,7 @@ def format_duration(seconds: float) -> str:
 
 
 def _format_milliseconds(ms: float) -> str:
-    if ms <= 0 or ms % 1:  # also true for NaN and infinity
+    if ms <= 0 or ms % 1:  # The second test also catches NaN and infinity.
         return f"{ms / 1000:.9f}".rstrip("0").rstrip(".") + "s"
     rest = int(ms)
     unit, size = next(each for each in _TIME_UNITS.items() if rest % each[1] == 0)

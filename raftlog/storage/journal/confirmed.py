@@ -27,14 +27,16 @@ class Confirmed(NamedTuple):
     """The journal (WAL) positions up to which a broker had written and synced data."""
 
     written: int
-    """The journal (WAL) position up to which writes may have been confirmed. The special value
-    WRITES_UNTRUSTED means that written data may be lost, even if reads still return it.
+    """The journal (WAL) position up to which writes may have been acknowledged. Recovery compares it with the
+    journal's actual end to detect lost writes.
+
+    The special value WRITES_UNTRUSTED means that written data may be lost, even if reads still return it.
     """
     synced: int
     """All data below this position was synced."""
     is_end_dropped: bool = False
-    """True if an earlier startup was interrupted, and may already have truncated synced data at the end of
-    the journal (WAL).
+    """True if an earlier, interrupted startup was discarding corrupt data at the end of the journal (WAL).
+    The journal may then be shorter than ``synced``, which must not be reported as new damage.
     """
 
     def encode(self) -> bytes:

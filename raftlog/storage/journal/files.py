@@ -25,7 +25,8 @@ from raftlog.storage.replica_log import ReplicaLog
 class JournalFile:
     """One journal (WAL) file.
 
-    ``needed`` maps each replica id to the highest log index for which that replica still needs the file.
+    ``needed`` maps each replica id to the highest log index that the replica would have to recover from this
+    file. The file is kept until segments hold all of these entries.
     """
 
     sequence: int
@@ -56,7 +57,9 @@ class JournalFiles:
         self._first_sequence = sequence
         self._files = [JournalFile(s, b, None, needed) for s, b, needed in old]
         self._spare: int | None = None
-        """The sequence number of the released file that is kept for reuse, or None if there is none."""
+        """The sequence number of an obsolete journal file that is kept to be reused as the next one, or None
+        if there is none.
+        """
         self._names = asyncio.Lock()
         self._checkpointed = {replica_id: log.flushed_index for replica_id, log in logs.items()}
 

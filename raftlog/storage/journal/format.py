@@ -42,8 +42,8 @@ _SYNC_MARK = struct.Struct(">Q")
 _WHOLE_SYNC_MARK = struct.Struct(">QBQQ")
 _HARD_STATE = struct.Struct(">QQQ")
 _WHOLE_HARD_STATE = struct.Struct(">QBQQQQ")
-"""The ``_WHOLE_`` structs include the ``_AFTER_CRC`` header fields. This saves a pack call for SYNC_MARK and
-HARD_STATE records, which occur in every write.
+"""The structs named ``_WHOLE_...`` pack a record's body together with the header fields that follow its CRC.
+This saves one pack call for SYNC_MARK and HARD_STATE records, which occur in every write.
 """
 _LOCATION = struct.Struct(">QQQ")
 _CHECKPOINT = struct.Struct(">QQQQQIQQQ")
@@ -66,34 +66,39 @@ class RecordKind(IntEnum):
     HARD_STATE = 2
     """The body is the replica's term, vote and commit index (u64 each)."""
     ENTRY = 3
-    """The body is an encoded log entry (frame). It truncates the replica's log at its own index."""
+    """The body is an encoded log entry. On replay, it replaces any different entry at the same index, and all
+    entries after that one.
+    """
     ENTRY_REF = 4
     """Refers to a large entry that was written directly to a segment. The body is the entry's frame header,
     followed by the segment's base index and base offset and the position in that segment (u64 each).
     """
     CHECKPOINT = 5
-    """Records that the journal no longer needs a replica's entries up to the last one that is durable in its
-    segments.
+    """Records that a replica's entries are durable in its segments up to some index, so the journal no longer
+    needs them.
 
-    The body starts with term, vote and commit index. Next come that last entry's index (u64), term (u64) and
-    crc (u32), the record offset after it (u64), and its leader_time_ms (u64). The base index of the first
-    segment (u64) comes last.
+    The body holds, in this order:
+
+    - The replica's term, vote and commit index.
+    - The index (u64), term (u64) and CRC (u32) of the last entry that is durable in the segments.
+    - The record offset after that entry (u64), and its leader_time_ms (u64).
+    - The base index of the first segment (u64).
     """
     RESET = 6
     """Like CHECKPOINT, but the log has been replaced by a snapshot from the leader and is now empty. The
     replica's earlier journal records no longer apply.
     """
     ENTRY_REF_AGAIN = 7
-    """Like ENTRY_REF, a reference to a large entry in a segment, but written after that entry was synced.
-
-    An invalid entry behind this reference is therefore always damage, and never a torn write.
+    """Like ENTRY_REF, this record points to a large entry that is stored in a segment. It also states that
+    the entry had already been synced. If recovery finds that entry invalid, the cause is therefore corruption
+    and not a torn write.
     """
 
 
 ENTRY: Final = int(RecordKind.ENTRY)
 WRITE_END: Final = 1
 _HARD_STATE_KIND: Final = int(RecordKind.HARD_STATE)
-# The record kinds above are plain integers for the hot path, where an enum lookup costs more than its use.
+# The record kinds as plain integers, because looking up an enum member is too slow for the hot path.
 
 
 @dataclass(frozen=True, slots=True)

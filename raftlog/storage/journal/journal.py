@@ -149,8 +149,8 @@ class Journal:
     # -- for the store ---------------------------------------------------------------------------------------
 
     def note_confirmed(self) -> None:
-        """Record how far the journal is written and synced. This must happen before any write is
-        confirmed.
+        """Store the journal's written and synced positions in shared memory, so that the next startup can
+        detect lost writes. Call this before acknowledging a write.
         """
         self._disk.remember(Confirmed(self._position, self._synced).encode())
 
@@ -186,10 +186,11 @@ class Journal:
             self._advance()
 
     def checkpoint_due(self, log: ReplicaLog) -> None:
-        """Schedule a checkpoint record for a replica that has flushed more entries to its segments.
+        """Schedule a checkpoint record for a replica that has flushed more entries to its segments. The
+        record tells recovery that these entries are no longer needed from the journal.
 
-        The record normally waits for the next synced write. It is written immediately if that might allow old
-        journal files to be removed.
+        It is normally added to the next synced write. If the journal has several files, it is written
+        immediately, because that may allow old files to be removed.
         """
         self._due_checkpoints[log.spec.replica_id] = log
         if len(self._files) > 1:
@@ -321,10 +322,10 @@ class Journal:
             self._write(file)
 
     def _write(self, file: JournalFile, *, header: bytes = b"") -> None:
-        """Write the queued appends, and sync them unless the sync may be deferred.
+        """Write the queued appends to the journal, and sync them unless their replicas allow a deferred sync.
 
-        The write takes the whole queue in one synchronous step, so the in-memory logs match exactly what the
-        journal holds after it.
+        All queued appends are taken at once, without yielding to the event loop. The journal's content after
+        this write therefore matches the in-memory logs at this moment.
         """
         self._running, self._queue = self._queue, self._running
         at = FILE_HEADER_BYTES + self._position - file.base
@@ -349,8 +350,8 @@ class Journal:
         now: float,
         error: BaseException | None,
     ) -> None:
-        """Handle the completion of an ordinary write. ``parts[0]`` is the write to the journal file
-        itself.
+        """Handle the completion of a journal write that needed only one call to the disk. ``parts[0]`` is the
+        write to the journal file itself.
         """
         if self._stopped.done() or self.failed is not None:
             return
@@ -383,7 +384,9 @@ class Journal:
             self._unsynced.clear()
         file = await self._retry(lambda: self._files.create(self._position))
         if self.failed is not None:
-            return  # The store has failed meanwhile. Checkpoints would now describe abandoned writes.
+            # The store failed while the file was being created. Write nothing, because the file's checkpoints
+            # would describe appends that were never written.
+            return
         self._write(file, header=encode_file_header(FileHeader(self._disk_id, file.sequence, file.base)))
 
     def _build(self, items: list[_PendingAppend], *, first: bool, now: float) -> JournalWrite:
@@ -427,8 +430,8 @@ class Journal:
         return write
 
     def _finish(self, file: JournalFile, write: JournalWrite) -> None:
-        """Complete a write that has been written and, unless deferred, synced: update the bookkeeping and
-        notify the waiters.
+        """Update the journal's state and notify the waiting callers after a write has succeeded. The write
+        has also been synced, unless its sync was deferred.
         """
         self._position = write.position
         for segment, _, _ in write.direct:
@@ -527,8 +530,10 @@ class Journal:
         self._finish(file, write)
 
     def _add_unsynced(self, parts: list[Write], write: JournalWrite, now: float) -> None:
-        """Track a write whose sync was deferred. Schedule a sync within the flush interval, or at once if too
-        much data is waiting for it in memory.
+        """Track a write whose sync was deferred, and schedule that sync.
+
+        The sync is due within the flush interval. It is due immediately if too much unsynced data has
+        accumulated.
         """
         self._unsynced.add(parts, now + write.interval_ms / 1000)
         if self._unsynced.size >= self._config.unflushed_bytes_max // 2:
@@ -542,8 +547,8 @@ class Journal:
         return used > 0 and FILE_HEADER_BYTES + used + coming > self._config.journal_bytes
 
     async def _retry_with_unsynced(self, attempt: Callable[[list[Write]], Awaitable[None]]) -> None:
-        """Call :meth:`_retry` for a write whose sync must also cover earlier unsynced writes. ``attempt``
-        receives the files of those writes.
+        """Call ``attempt`` with the files that have unsynced writes, so that it can sync them too. Retry for
+        as long as the device is full.
         """
         await self._retry(lambda: attempt(self._unsynced.files()))
 
@@ -589,7 +594,8 @@ class Journal:
         if self._unsynced.due is None:
             return
         if self._loop.time() < self._unsynced.due:
-            self._schedule_sync()  # Another sync came first, and the next deadline is later.
+            # The sync for which this timer was set has already happened. Set the timer for the next one.
+            self._schedule_sync()
             return
         self._sync_mark_due = True
         self._schedule_advance()

@@ -87,8 +87,9 @@ class JournalWrite:
                 self.term_or_vote_changes[replica_id] = log
             log.hard_state = state
             if entries and state.commit >= entries[0].index:
-                # Store a commit index below the first new entry. A crash may keep this record but lose the
-                # new entries, and any old entries that they replace must not then count as committed.
+                # Limit the stored commit index to the entries before this append. A crash may keep this
+                # record but lose the new entries. The old entries that they were to replace must not then
+                # appear committed.
                 state = HardState(state.term, state.vote, entries[0].index - 1)
             self.add(encode_hard_state(self.position, replica_id, state))
         if not entries:
@@ -100,8 +101,8 @@ class JournalWrite:
             frame = entry.frame
             if direct is not None and entry.index in direct:
                 place = log.direct_location(entry.index)
-                # Skip the direct write if a later append in this batch truncated the entry, because its
-                # position in the segment now belongs to another entry.
+                # A later append in the same write may have replaced this entry. In that case, do not write it
+                # to the segment, because its position there now belongs to another entry.
                 if place is not None and log.tail.at(entry.index) is entry:
                     self.direct.append((direct[entry.index], place.position, frame))
                     record = encode_entry_ref(position, replica_id, entry, place)
@@ -114,8 +115,9 @@ class JournalWrite:
         self.position = position
 
     def add_copy(self, log: ReplicaLog, index: int) -> None:
-        """Add copies of all entries from ``index`` on. This belongs at the end of a write, where the
-        in-memory log matches the journal.
+        """Add copies of the log's entries from ``index`` on, so that an older journal file can be removed.
+
+        Call this after adding all appends, because only then does the in-memory log match the journal.
         """
         index = max(index, log.flushed_index + 1)
         if log.removed or index > log.last_index:
@@ -154,10 +156,11 @@ class JournalWrite:
                 self.add_frame(replica_id, entry.frame)
 
     def finish(self, synced: int) -> None:
-        """Finish a write that will be synced, by adding the end-of-write mark.
+        """Finish a write that will be synced, by adding a SYNC_MARK record that shows recovery where the
+        write ends.
 
-        New terms and votes are written a second time before the mark, because no peer could restore them if
-        the first copy were damaged.
+        New terms and votes are written a second time before that record, because no peer could restore them
+        if the first copy were damaged.
         """
         for replica_id, log in self.term_or_vote_changes.items():
             if not log.removed:

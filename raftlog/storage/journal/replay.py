@@ -93,8 +93,8 @@ class ReplicaReplay:
         self._hard_state = HardState()
         self._checkpoint: Checkpoint | None = None
         self._runs: list[list[JournaledEntry]] = [[]]
-        """The runs of consecutive entries, oldest first. Only the newest run may be empty, which happens when
-        a checkpoint has covered it.
+        """The entries replayed so far, as lists of entries that continue one another, oldest list first. Only
+        the newest list can be empty, for example after a checkpoint has covered all of its entries.
         """
 
     def add(self, sequence: int, record: Record) -> None:
@@ -121,7 +121,9 @@ class ReplicaReplay:
     def _add_entry(self, entry: JournaledEntry) -> None:
         header = entry.header
         if self._checkpoint is not None and header.index <= self._checkpoint.index:
-            return  # This is a repeat: entries below a checkpoint are committed and never replaced.
+            # This record is a copy of an entry that the checkpoint already covers. Such entries are committed
+            # and never replaced.
+            return
         run = self._runs[-1]
         if run:
             last = run[-1].header
@@ -130,14 +132,16 @@ class ReplicaReplay:
                 return
             at = header.index - run[0].header.index
             if 0 <= at < len(run) and run[at].header.crc == header.crc:
-                run[at] = entry  # This is a repeat of the same entry, so later entries stay.
+                # This record is a copy of an entry that was already replayed, so it does not truncate the
+                # later entries.
+                run[at] = entry
                 return
             run = []
             self._runs.append(run)
         run.append(entry)
 
     def _drop(self, index: int) -> None:
-        """Drop the entries up to ``index``."""
+        """Discard the replayed entries up to ``index``, which the journal no longer has to provide."""
         for run in self._runs:
             covered = index + 1 - run[0].header.index if run else 0
             if covered > 0:
@@ -163,8 +167,8 @@ class ReplicaReplay:
         for newest in runs[-1][:1]:
             at = newest.header.index - checkpoint.index - 1
             if at >= len(found) or found[at] is not newest:
-                # The checksum chain does not reach the newest records, although those always belong to the
-                # log. Some earlier entries must therefore be missing. Keep the entries that are left.
+                # The newest records always belong to the log, but the CRC chain from the checkpoint does not
+                # lead to them. Some entries in between must be missing. Keep all entries that were found.
                 del found[at:]
                 rest = {each.header.index: each for run in runs for each in run}
                 found += [rest[index] for index in sorted(rest) if index > checkpoint.index + len(found)]
@@ -208,8 +212,8 @@ async def replay_consistent(scan: JournalScan, source: ReferencedFrames) -> dict
     """Replay the journal, and detect a torn write of a large entry.
 
     The journal holds only a reference to each large entry, whose bytes go to a segment. If those bytes are
-    missing and the reference is not known to have been synced, the write was torn. The journal is then
-    truncated before the reference, and replayed again.
+    missing and the reference is not known to have been synced, the write was torn. The scanned journal is
+    then treated as ending before the reference, and is replayed again.
     """
     while True:
         replicas = replay(scan)

@@ -96,13 +96,15 @@ class JournalScan:
     synced_position: int = 0
     """Everything below this position had been synced."""
     write_end: int = 0
-    """The position after the last end-of-write mark found on disk, even if the records before that mark are
-    invalid.
+    """The journal position at which the last synced write ends, according to its closing SYNC_MARK record. It
+    is set even if records before that mark are corrupt.
     """
     confirmed: Confirmed | None = None
-    """The positions that the previous process had confirmed, or None if they are unknown."""
+    """How far the previous broker process had written and synced the journal, or None if that is unknown."""
     salvaged_hard_states: dict[int, HardState] = field(default_factory=dict)
-    """The terms and votes that were found only after the journal's valid ``end``, by replica id."""
+    """The terms and votes, by replica id, that were found only after the journal's first invalid record.
+    Recovery keeps them although it discards that part of the journal.
+    """
     damage: list[DamagedData] = field(default_factory=list)
 
     @property
@@ -117,18 +119,18 @@ class JournalScan:
 
     @property
     def is_doubtful(self) -> bool:
-        """True if the invalid end of the journal (WAL) may contain writes that were confirmed. Acknowledged
-        entries may then be lost.
+        """True if the journal (WAL) ends with a corrupt write that may have been acknowledged. Discarding
+        that write may then lose acknowledged entries.
         """
         return self.write_end > self.end and (self.confirmed is None or self.confirmed.synced > self.end)
 
     @property
     def dropped_end(self) -> int:
-        """The last synced position of the journal (WAL), for a startup that is about to drop possibly
-        confirmed writes.
+        """The position up to which the journal (WAL) had been synced, if startup is about to discard a
+        corrupt write that may have been acknowledged (:attr:`is_doubtful`).
 
-        Startup drops the journal's invalid end even if :attr:`is_doubtful` says that it may have been
-        confirmed. The value is 0 in all other cases, and if the synced position is unknown.
+        The manifest stores this value in case the startup is interrupted. The value is 0 if there is no such
+        write, or if the synced position is unknown.
         """
         return self.confirmed.synced if self.is_doubtful and self.confirmed is not None else 0
 
@@ -190,9 +192,9 @@ def _add_file(scan: JournalScan, sequence: int, data: bytes, disk_id: bytes | No
             path=path,
         )
     if header is None or header.sequence != sequence:
-        # Either the file is new and its header was never written, or the header is damaged. Its SYNC_MARK
-        # records decide which. A reused file also holds stale marks with lower positions, and those are
-        # ignored.
+        # The file has no valid header. Either the file is new and the header was never written, or the header
+        # is corrupt. The file's SYNC_MARK records tell which is the case. A reused file also holds stale
+        # marks with lower positions, which are ignored.
         base = scan.end
         for at, record in find_records(data, 0, RecordKind.SYNC_MARK):
             synced = decode_sync_mark(record.body)

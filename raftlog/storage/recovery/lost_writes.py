@@ -37,8 +37,8 @@ class SuspectReplicas:
     amnesiac: frozenset[int] = frozenset()
     """The ids of all replicas that may have lost acknowledged entries."""
     doubtful: frozenset[int] = frozenset()
-    """The subset for which a loss is only suspected. These lost entries only if the last journal (WAL) write
-    was corrupted after it had been synced.
+    """The ids of the replicas in ``amnesiac`` whose data loss is only suspected. They lost entries only if
+    the last journal (WAL) write was corrupted after it had been synced.
     """
 
     def without(self, replica_id: int) -> SuspectReplicas:

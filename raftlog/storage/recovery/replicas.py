@@ -71,8 +71,8 @@ class RecoveredReplica:
     damaged_snapshots: set[int]
     """The indexes of corrupt snapshots. The replica can run without them."""
     volumes: tuple[Volume, ...] | None
-    """The volume files that the replica reads, which have not been verified. The value is None if the
-    replica's list of volumes is corrupt.
+    """The volumes (files of older, compacted or archived records) that the replica reads. Their contents have
+    not been verified. The value is None if the file that lists them is corrupt.
     """
     missing_volumes: set[Volume]
     """The listed volumes whose files are missing."""
@@ -89,8 +89,8 @@ class RecoveredDirectory:
     lost: list[ReplicaSpec]
     """The replicas for which the journal (WAL) holds nothing, so that their term and vote are lost."""
     is_whole: bool
-    """True if the journal (WAL) is known to contain every confirmed write. This guarantee holds only if the
-    machine has not rebooted.
+    """True if the journal (WAL) is known to contain every write that was acknowledged. The caller must also
+    check that the machine has not rebooted, because this value does not account for that.
     """
 
 
@@ -149,9 +149,9 @@ async def recover_directory(
 
 
 def _salvage_hard_states(scan: JournalScan, replayed: dict[int, ReplayedReplica]) -> None:
-    """Keep the terms and votes from the invalid end of the journal (WAL), which is about to be dropped.
+    """Apply the terms and votes from the corrupt end of the journal (WAL), before that end is discarded.
 
-    That end may have been confirmed, so peers may already have received them.
+    Those writes may have completed, so peers may already have received the votes.
     """
     for replica_id, salvaged in scan.hard_states_after_end():
         replica = replayed.get(replica_id)
@@ -230,7 +230,8 @@ async def recover_replica(
             volumes = await load_volume_list(disk, spec.replica_id)
             referred |= {volume_path(spec.replica_id, each) for each in volumes}
         except DamagedData:
-            # The list will be fetched from a peer. Keep the volume files, since most are still needed.
+            # The list of volume files is corrupt, and will be fetched from a peer. Keep the files themselves,
+            # since most are still needed.
             volumes = None
     present = set(loaded.unreferenced_files)
     missing = {
@@ -281,7 +282,8 @@ async def _load_snapshots(disk: Disk, spec: ReplicaSpec, first_index: int, flush
         try:
             found.newest = await read_snapshot(disk, spec.replica_id, index)
         except DamagedData:
-            found.damaged.add(index)  # An older snapshot plus more of the log gives the same state.
+            # Fall back to an older snapshot. Replaying the log from there leads to the same state.
+            found.damaged.add(index)
         else:
             return found
     if first_index > 1:
@@ -310,10 +312,11 @@ def _consistent_hard_state(
 async def _first_conf(
     disk: Disk, spec: ReplicaSpec, index: int, snapshots: _Snapshots
 ) -> tuple[int, ConfState]:
-    """Return the configuration in effect before the log's first entry.
+    """Return (log index, Raft configuration) for the configuration in effect before the log's first entry.
 
-    It comes from the snapshot at that index, which followers may need. If that snapshot is damaged, the
-    configuration of the newest snapshot is sufficient for all other purposes.
+    The configuration is read from the snapshot at ``index``, where the log starts. If that snapshot is
+    damaged, it is reported for repair because followers may need it, and the newest snapshot's configuration
+    is used instead.
     """
     if index == 0:
         return 0, spec.conf

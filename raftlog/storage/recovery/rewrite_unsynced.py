@@ -98,9 +98,10 @@ async def _copy_unrecovered_frames(
 
 
 async def truncate_unsynced(disk: Disk, replica: RecoveredReplica) -> None:
-    """Truncate the newest segment after its last synced entry.
+    """Truncate the replica's newest segment after its last synced entry.
 
-    The segment is left unchanged if it holds later, large entries that the journal (WAL) refers to.
+    The segment is left unchanged if unflushed large entries were written directly to it, because the journal
+    (WAL) holds only references to them.
     """
     segment = replica.segments[-1]
     if replica.locations or segment.is_full or not await disk.exists(segment.path):

@@ -30,8 +30,8 @@ class LoadedSegments:
 
     segments: list[Segment]
     flushed: Checkpoint
-    """The last entry that the segments hold. It may be above the journal's checkpoint, because an index file
-    can cover more.
+    """Describes the last entry that is durable in the segments. It may be newer than the journal's
+    checkpoint, because a segment's index file can prove that more was flushed.
     """
     unreferenced_files: list[str]
 

@@ -79,8 +79,8 @@ class DamageRegistry:
         self._segments: dict[int, dict[int, Segment]] = {}
         self._snapshots: dict[int, set[int]] = {}
         self._verified_segments: dict[int, list[Segment]] = {}
-        """For each unrecovered replica, the intact segments before the damage. The next recovery attempt
-        resumes after them.
+        """For each replica that failed to recover, the intact segments before the damage, by replica id. The
+        next recovery attempt does not verify them again.
         """
 
     # -- what is known ---------------------------------------------------------------------------------------
@@ -188,7 +188,8 @@ class DamageRegistry:
             damaged.error = error
             return error
         self._verified_segments.pop(spec.replica_id, None)
-        if spec.replica_id in self.unrecovered:  # Otherwise the replica was removed in the meantime.
+        # The replica may have been removed during the recovery. Reopen it only if it was not.
+        if spec.replica_id in self.unrecovered:
             await self._reopen(found)
         return None
 
@@ -222,7 +223,9 @@ class DamageRegistry:
         self.missing = await load_missing(self._disk)
 
     def mark_missing(self, log: ReplicaLog) -> None:
-        """Attach the known lost ranges to a log's segments. Call this before the log is read."""
+        """Tell each of a log's segments which of its entries are permanently lost, so that reads can report
+        them. Call this before the log is read.
+        """
         parts = self.missing.get(log.spec.replica_id, ())
         for segment in log.segments if parts else ():
             segment.missing = tuple(part for part in parts if part.base_index == segment.base_index)
@@ -248,7 +251,8 @@ class DamageRegistry:
             running = [each for each in log.segments if each.base_index == base_index]
             found = await skip_lost_in_running_segment(self._disk, running[0]) if running else ()
             self._segments.get(replica_id, {}).pop(base_index, None)
-            # Forget the ranges of segments that were dropped, and the old ranges of this segment.
+            # Forget the lost ranges in segments that retention has removed. Also forget those recorded for
+            # this segment, which the new scan replaces.
             known = {part for part in known if log.first_index <= part.base_index != base_index}
         else:
             return False

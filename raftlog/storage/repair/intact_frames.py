@@ -39,10 +39,13 @@ READ_BYTES: Final = 256 << 10
 """The size of each read. It is small because the scan shares the broker's event loop with other work."""
 
 _SEGMENTS_AHEAD: Final = 4
-"""The maximum number of intact segment headers after the damage from which a repair collects known CRCs."""
+"""A repair verifies entries from peers against CRCs that are still known locally. It takes such CRCs from the
+headers of at most this many segments after the damage.
+"""
 
 _ANY_FRAME: Final = re.compile(
-    # length < 2^27 | crc | prev_crc | kind | version | term < 2^32 | index < 2^48
+    # Matches a plausible entry header: length < 2^27 | crc | prev_crc | kind | version | term < 2^32 | index
+    # < 2^48.
     rb"(?s)(?=[\x00-\x07].{11}[\x00-%c]%c\x00{4}.{4}\x00\x00)" % (max(FrameKind), FRAME_VERSION)
 )
 
@@ -64,7 +67,7 @@ async def find_first_damage(disk: Disk, segment: Segment) -> BrokenLog | None:
         header = decode_segment_header(await file.read(0, SEGMENT_HEADER_BYTES), segment.path)
         fresh.header_written = header == segment.header
     except DamagedData:
-        pass  # ``header_written`` stays False
+        pass  # The segment's header is missing or invalid, so ``header_written`` stays False.
     try:
         if not fresh.header_written:
             return BrokenLog.at(fresh, "the header is corrupt", anchors)

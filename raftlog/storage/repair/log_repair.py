@@ -57,8 +57,10 @@ class LogRepair:
 
     @property
     def is_proven(self) -> bool:
-        """True if the entries received so far lead to an anchor (an entry with a known CRC). If only a
-        segment's header is damaged, no entries are needed.
+        """True if the entries received from peers are proven correct, because their CRC chain leads to an
+        entry whose CRC was already known.
+
+        The value is also True if only a segment's header is damaged, since no entries are needed then.
         """
         if self._proven_size:
             return True

@@ -67,7 +67,9 @@ def _next(segment: Segment) -> Segment:
 
 
 def _skip(segment: Segment, following: Sequence[Entry]) -> MissingRecords:
-    """Skip the missing entries before ``following``. A block of zeros takes their place in the file."""
+    """Record the entries between the segment's end and ``following`` as permanently lost, and return that
+    range. A block of zeros takes their place in the segment file.
+    """
     index, position, entry = segment.index, segment.end_position, following[0]
     assert index is not None, "a growing segment must have its index in memory"
     offset = next(batch_base_offset(each.frame) for each in following if each.kind == BATCH)

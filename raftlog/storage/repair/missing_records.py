@@ -65,7 +65,7 @@ async def load_missing(disk: Disk) -> dict[int, tuple[MissingRecords, ...]]:
         data = await disk.read_file(MISSING_PATH)
         return decode_checked_as(_Missing, _MAGIC, _VERSION, data, MISSING_PATH).replicas
     except (FileNotFoundError, DamagedData):
-        return {}  # Without the list, readers simply discover the damage again.
+        return {}  # Ignoring the list of lost ranges is safe, because readers will find the damage again.
 
 
 async def store_missing(disk: Disk, replicas: Mapping[int, tuple[MissingRecords, ...]]) -> None:
@@ -108,7 +108,9 @@ async def skip_lost_in_running_segment(disk: Disk, segment: Segment) -> tuple[Mi
 
 
 def _extend(index: SparseIndex, other: SparseIndex, position: int) -> None:
-    """Append the items of the index ``other`` from ``position`` on to ``index``."""
+    """Append to the sparse index ``index`` those items of ``other`` whose file position is at least
+    ``position``.
+    """
     for at, *granule in zip(
         other.positions,
         other.indexes,

@@ -56,15 +56,15 @@ class SegmentSummary(msgspec.Struct, frozen=True, array_like=True):
     confs: tuple[tuple[int, ConfState], ...]
     """(log index, configuration) of each configuration entry in the segment."""
     markers: int = 0
-    """The number of batches that are transaction markers, which use offsets but are not records. The first
-    release did not count them.
+    """The number of transaction markers in the segment. They use offsets, but are not records. The value is 0
+    in files from raftlog's first release, which did not count them.
     """
     is_ended: bool = False
     """True if a SEGMENT_END entry ended the segment before it reached ``segment_bytes``."""
     first_batch_ms: int = 0
     last_batch_ms: int = 0
-    """The timestamps that the leader gave to the segment's first and last batch. raftlog's first release did
-    not write them.
+    """The time at which the leader appended the segment's last batch. ``first_batch_ms`` is the same for the
+    first batch. Both are 0 in files from raftlog's first release.
     """
 
 
@@ -79,12 +79,16 @@ class SparseIndex:
         self.positions = array("Q")
         self.indexes = array("Q")
         self.offsets = array("Q")
-        """For each indexed block, the record offset of the first batch at or after the block's start."""
+        """For each item of the sparse index, the base offset of the first batch at or after the item's file
+        position.
+        """
         self.max_timestamp_before = array("q")
-        """For each indexed block, the greatest timestamp in the segment before that block."""
+        """For each item of the sparse index, the greatest record timestamp in the segment before the item's
+        file position.
+        """
         self.prev_crcs = array("Q")
-        """For each indexed block, the CRC of the entry before it, which proves that the block's first entry
-        belongs there.
+        """For each item of the sparse index, the CRC of the log entry before the item's file position.
+        Readers use it to verify that the entry at that position belongs there.
         """
 
     def add(self, position: int, index: int, offset: int, max_timestamp_before: int, prev_crc: int) -> None:
@@ -117,8 +121,8 @@ class SparseIndex:
         return max(0, bisect_left(self.max_timestamp_before, timestamp_ms) - 1)
 
     def slot_after(self, slot: int, position: int) -> int:
-        """Return the number of the first granule (indexed block) after ``slot`` that starts at or above
-        ``position``. The result may be one past the last.
+        """Return the number of the first index item after ``slot`` whose file position is at least
+        ``position``. If there is none, return the number of items.
         """
         return bisect_left(self.positions, position, slot + 1)
 

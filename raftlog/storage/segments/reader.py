@@ -92,8 +92,10 @@ class SegmentReader:
     def _checked(
         self, segment: Segment, sparse: SparseIndex, slot: int, start: int, size: int, data: Buffer
     ) -> tuple[list[_Frame], DamagedData | None]:
-        """Verify ``data``, which was read from the start of the indexed block ``slot``. Return the valid
-        entries, and any damage that follows them.
+        """Verify the CRCs of the entries in ``data``, which was read from the file position of item ``slot``
+        of the sparse index.
+
+        Returns (the valid entries, an error for the damage that follows them or None).
         """
         view = memoryview(data)
         frames: list[_Frame] = []

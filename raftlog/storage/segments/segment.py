@@ -94,7 +94,7 @@ class SegmentHeader:
     base_offset: int
     prev_term: int
     prev_crc: int
-    """The term and CRC of the entry before ``base_index``."""
+    """The CRC of the entry before the segment's first one. ``prev_term`` is the term of the same entry."""
 
     def encode(self) -> bytes:
         head = _HEADER.pack(
@@ -196,7 +196,9 @@ class Segment:
         self.append_position = SEGMENT_HEADER_BYTES
         """The file position that the next appended entry gets."""
         self.limit = spec.segment_bytes
-        """No entry may start at or after this file position."""
+        """The segment is full once its entries reach this file position. The next entry then starts a new
+        segment.
+        """
         self.file: DiskFile | None = None
         self.header_written = False
         self.sealed = False
@@ -219,7 +221,9 @@ class Segment:
         self.terms: list[tuple[int, int]] = []
         self.confs: list[tuple[int, ConfState]] = []
         self.missing: tuple[MissingRecords, ...] = ()
-        """The segment's permanently lost ranges, in order. The sparse index has an item for each of them."""
+        """The ranges of entries in this segment that no replica has any more, in order. Each range has an
+        item in the sparse index.
+        """
 
     def empty_copy(self) -> Segment:
         """Return a fresh Segment object for the same file, in the state before any entry has been read."""

@@ -46,18 +46,21 @@ from raftlog.storage.volumes.writer import VolumeWriter
 _UNFINISHED: Final = "compaction-"
 """The name prefix of output files that are not finished yet."""
 IN_PROCESS_BATCHES_MAX: Final = 8192
-"""Up to this many batches are copied inside the broker, because that costs no more than starting a
-process.
+""":func:`copy_to_memory` copies at most this many batches inside the broker process, which costs no more than
+starting a subprocess. Larger inputs need the subprocess.
 """
 _IN_PROCESS_BYTES_MAX: Final = 160 << 20
-"""The size limit for copying inside the broker process. It is above the default segment size."""
+"""The largest input, in bytes, that :func:`copy_to_memory` copies inside the broker process. A full segment
+of the default size is within this limit.
+"""
 _BATCHES_PER_READ: Final = 64
 """The approximate number of batches to read at a time inside the broker. Processing them blocks the event
 loop for a few milliseconds.
 """
 _PINNED_BYTES_MAX: Final = 4 << 20
-"""A batch that is waiting to be written pins the whole read buffer that it came from. After this many bytes
-have been read, pending batches are copied to release those buffers.
+"""Limits the memory that compaction's read buffers occupy. A batch that is waiting to be written keeps its
+whole read buffer alive. After this many bytes have been read, the waiting batches are copied so that the
+buffers can be freed.
 """
 
 
@@ -182,10 +185,10 @@ async def copy_to_memory(
 
 
 def must_be_read(part: Volume | SealedSegment, finished: Runs) -> bool:
-    """Return whether :func:`compact` has to read this segment or volume file when it runs with
-    ``keep_all_versions``.
+    """Return whether :func:`compact` has to read this input file when it ignores record keys
+    (``keep_all_versions``).
 
-    An input need not be read if its records are lost, or if it holds only finished tasks.
+    It can skip a file whose records are lost, and a file that holds only finished tasks.
     """
     if isinstance(part, Volume) and part.is_lost:
         return False
@@ -257,8 +260,8 @@ class _Compaction:
         self._has_finished_tasks: set[Volume | SealedSegment] = set()
         """The inputs that contain finished tasks to remove."""
         self._last_ms = 0
-        """The leader's timestamp for the last batch that the copy pass has read. It is tracked only when
-        finished tasks are removed.
+        """The time at which the leader appended the last batch read so far. It becomes the output volume's
+        ``last_batch_ms``, and is tracked only when finished tasks are being removed.
         """
         self._kept = BitSet()
         self._tombstones = BitSet()
@@ -269,10 +272,12 @@ class _Compaction:
         self._path = ""
         """The path of the output file that is being written."""
         self._removed: _Batch | None = None
-        """The most recently read batch if it was removed entirely, and None otherwise."""
+        """The last batch read, if compaction removed all of its records, or else None. If the output volume
+        ends here, an empty copy of this batch is written so that readers can advance to the volume's end.
+        """
         self._pinned_bytes = 0
-        """The number of input bytes that the pending output may still keep in memory. The count is reset when
-        that output is written or copied.
+        """The number of bytes read since the buffered output was last written or copied. The buffered output
+        refers to the read buffers, so it may keep this much memory alive.
         """
 
     async def run(self) -> _Result:

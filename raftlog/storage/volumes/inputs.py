@@ -46,15 +46,15 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
     last_crc: int
     start_position: int = SEGMENT_HEADER_BYTES
     lost_ms: int | None = None
-    """For a part of a segment whose entries are lost, an upper bound on the leader's timestamps in those
-    entries. The value is None if the entries still exist.
+    """None if this part of the segment is intact. If its entries are permanently lost, the latest time at
+    which the leader can have appended them.
     """
     lost_end: int = 0
-    """The offset after the lost records."""
+    """If this part of the segment is permanently lost, the offset after its last record."""
     end_offset: int = 0
     last_batch_ms: int = 0
-    """``end_offset`` and ``last_batch_ms`` are copied from the segment. Both are 0 if this describes only a
-    part of one.
+    """The time at which the leader appended the segment's last batch. This field and ``end_offset`` are 0 if
+    the object describes only a part of a segment.
     """
 
     @classmethod

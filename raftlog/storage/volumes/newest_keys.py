@@ -17,7 +17,9 @@ from typing import Final
 
 BUCKETS: Final = 256
 EXPIRED_TOMBSTONE: Final = -1
-"""Used in place of a record number when the key's newest record is to be removed as well."""
+"""Stored instead of a record number if a key's newest record is an expired tombstone. Compaction then keeps
+no record with that key.
+"""
 
 _ENTRY: Final = struct.Struct("=qqq")
 """One bucket entry: two hashes of the key, and the record's number."""
@@ -81,8 +83,10 @@ class NewestKeys:
             self._shrink()
 
     def _shrink(self) -> None:
-        """Remove superseded records. If more than three quarters of the memory limit is still in use, drop
-        the last buckets.
+        """Reduce memory use by discarding the records that a newer record with the same key supersedes.
+
+        If more than three quarters of the memory limit is still in use, also give up the last hash buckets.
+        Their keys are left to a later pass.
         """
         for bucket in range(self._first, self.end):
             newest = self._newest(bucket)

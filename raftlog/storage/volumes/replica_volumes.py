@@ -97,9 +97,8 @@ class ReplicaVolumes:
         return self._config.volume_bytes
 
     def count_empty_offsets(self, end: int) -> int:
-        """Count the offsets that have no record, for example because compaction removed it.
-
-        Only the volume files that end at or below offset ``end`` are counted.
+        """Count the offsets in the volume files that have no record, for example because compaction removed
+        the record. Only files that end at or below offset ``end`` are included.
         """
         return sum(
             volume.end_offset - volume.base_offset - volume.record_count
@@ -220,8 +219,9 @@ class ReplicaVolumes:
             log_start: The partition's start offset. Records below it are no longer needed.
 
         Returns:
-            False if nothing was changed, because one of the volumes is missing here, or because they end
-            before the current ones, up to which the log may already have been dropped.
+            True if the switch was made. Nothing is changed if one of the new volumes is missing here. Nor is
+            anything changed if the new volumes end before the current ones, because the log may no longer
+            have the records in between.
 
         Raises:
             StorageFull, StorageFailed: The disk is full or has failed.
@@ -251,13 +251,15 @@ class ReplicaVolumes:
                     await self._disk.remove(volume_path(replica_id, volume))
 
     async def remove_leftovers(self, wanted: Sequence[Volume] = ()) -> None:
-        """Remove the volume files that are neither in the replica's list nor in ``wanted``.
+        """Remove the volume files that the replica does not read and that are not in ``wanted``.
 
-        Such files were fetched for a list that was superseded before all of its volumes had arrived. No
-        volume may be being built or fetched during this call.
+        Such files are left over when a newer compaction result arrives before all files of the previous one
+        have been fetched. Do not call this while a volume is being built or fetched.
         """
         if self.needs_volumes:
-            return  # Keep the files: the list may have been lost while the volumes are intact.
+            # Remove nothing. The replica may have lost only its list of volumes, and may still need the
+            # intact files.
+            return
         replica_id = self._spec.replica_id
         kept = {volume_path(replica_id, volume) for volume in (*self.listed, *wanted)}
         folder = replica_folder(replica_id)

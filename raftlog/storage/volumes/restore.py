@@ -92,7 +92,11 @@ async def _find_index(spec: ReplicaSpec, volume: Volume, sources: Sequence[_Sour
 
 
 async def _find_part(index: VolumeIndex, slot: int, sources: Sequence[_Source]) -> Buffer:
-    """Return valid data from the indexed block ``slot`` on, or b"" if no source has that block."""
+    """Read the block of entries at item ``slot`` of the volume's index from the first source that has an
+    intact copy.
+
+    The result may include following blocks that are intact too. It is b"" if no source has the block.
+    """
     start, size = index.extent(slot, _PART_BYTES)
     for source in sources:
         data = await source.read(start, size)

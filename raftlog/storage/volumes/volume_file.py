@@ -37,8 +37,8 @@ UNFINISHED: Final = ".new"
 """The suffix added to the path of a volume file while it is being written or received."""
 UNFINISHED_SUFFIX: Final = _SUFFIX + UNFINISHED
 SYNC_BYTES: Final = 8 << 20
-"""A volume file is synced each time this much has been added. The interval is large because each sync of a
-growing file delays the journal's (WAL's) syncs, even if little is left to write.
+"""A volume file that is being written is synced after every this many bytes. The interval is large, because
+each sync of a growing file delays the syncs of the journal (WAL), however little it has to write.
 """
 
 _HEADER = struct.Struct(">8sHxx16sI")
@@ -88,8 +88,8 @@ class VolumeIndex:
         self.end = end
         self.positions = array("Q")
         self.offsets = array("Q")
-        """For each indexed block, the record offset after the last batch before it. For the first block, this
-        is the volume's base offset.
+        """For each block of entries in the index, the record offset at which the previous block ends. For the
+        first block, this is the volume's base offset.
         """
         self.max_timestamp_before = array("q")
         """For each indexed block, the greatest timestamp in the volume before that block, or -1 if there is
@@ -111,8 +111,8 @@ class VolumeIndex:
         return max(0, bisect_left(self.max_timestamp_before, timestamp_ms) - 1)
 
     def slot_after(self, slot: int, position: int) -> int:
-        """Return the number of the first granule (indexed block) after ``slot`` that starts at or above
-        ``position``. The result may be one past the last.
+        """Return the number of the first index item after ``slot`` whose file position is at least
+        ``position``. If there is none, return the number of items.
         """
         return bisect_left(self.positions, position, slot + 1)
 
