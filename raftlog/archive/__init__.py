@@ -4,8 +4,8 @@ disks are lost.
 An archive holds three main kinds of objects:
 
 - A *volume* is an immutable file with older records of one partition, named by its content.
-- A *tail* is an archived log segment. It holds snapshots and recent log entries of many Raft groups. The part
-  of a tail that belongs to one group is a *piece*, and a *frame* is the encoded form of one log entry.
+- A *tail* is a file of Raft log entries. It holds snapshots and recent log entries of many Raft groups. The
+  part of a tail that belongs to one group is a *piece*, and a *frame* is the encoded form of one log entry.
 - A *cut* is a snapshot of the whole cluster. It lists the tails from which a cluster can be restored.
 
 This package may import ``raftlog.errors``, ``raftlog.record`` and ``raftlog.storage``. Start reading at

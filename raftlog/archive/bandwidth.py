@@ -17,8 +17,8 @@ _SAFETY_FACTOR: Final = 4
 _MIN_MEASURED_BYTES: Final = 1 << 20
 """Smaller uploads measure latency rather than bandwidth, so they do not update the estimate."""
 _IN_FLIGHT_S: Final = 10.0
-"""The number of parallel parts in an upload is chosen so that they take about this many seconds to send. If a
-connection breaks, that much data has to be sent again.
+"""The target time for sending the parts of an upload that are in flight together. The target sets how many
+parts are sent in parallel, and so limits the data to resend if a connection breaks.
 """
 
 

@@ -1,4 +1,5 @@
-"""Decides which cuts (cluster snapshots) to keep, and removes old cuts and unreferenced log segments (tails).
+"""Decides which cuts (cluster snapshots) to keep, and removes old cuts and unreferenced archived log files
+(tails).
 
 A cut is removed one hour after its successor was created, so a reader that has started on it has an hour to
 finish. The hour is measured on the monotonic clock of the leader that created the successor. The store's
@@ -44,8 +45,8 @@ class _CutInfo:
     cluster_id: str = ""
     is_permanent: bool = True
     takeover: Cut | None = None
-    """The full cut (cluster snapshot), if it records a cluster's takeover of the archive and still references
-    log segments (tails). Otherwise None.
+    """The decoded cut (cluster snapshot), kept so that it can later be rewritten without its references to
+    log files. Set only for a cut that records a takeover of the archive and still has such references.
     """
     created_s: float | None = None
     """When this leader created the cut, by the event loop's clock, or None if another leader created it."""
@@ -55,11 +56,13 @@ class KeptCuts:
     """Tracks the archive's cuts (cluster snapshots) on the leader of the metadata group, and removes old
     ones.
 
+    A *takeover cut* records that a cluster became the owner of the archive. Such cuts are never removed.
+
     Args:
         bucket: The cluster's folder in the archive.
 
     Attributes:
-        oldest: The number of the oldest retained cut, not counting takeovers, or 0 if not yet known.
+        oldest: The number of the oldest retained cut, not counting takeover cuts, or 0 if not yet known.
         taken: The number of the cut with which this cluster took over the archive or first used it, or -1 if
             not yet known.
     """
@@ -70,12 +73,12 @@ class KeptCuts:
         self._bucket = bucket
         self._cuts: dict[int, _CutInfo] = {}
         self._last_reference: dict[str, int] = {}
-        """Maps the name of each log segment (tail) to the number of the last cut that references it."""
+        """Maps the name of each archived log file (tail) to the number of the last cut that references it."""
         self._unreferenced: set[str] = set()
-        """The log segments (tails) that no cut referenced at the time of the last listing."""
+        """The archived log files (tails) that no cut referenced at the time of the last listing."""
         self._listed_s = 0.0
         self._garbage: set[str] = set()
-        """The log segments (tails) that no cut will ever reference."""
+        """The archived log files (tails) that no cut will ever reference."""
 
     def created(self, cut: Cut, began_s: float) -> None:
         """Record that this leader has created a cut (cluster snapshot). ``began_s`` is when it started
@@ -95,11 +98,11 @@ class KeptCuts:
             self._last_reference[tail.name] = max(cut.number, self._last_reference.get(tail.name, 0))
 
     async def look(self) -> dict[str, int]:
-        """List the archive to determine which cuts (cluster snapshots) to keep and which log segments (tails)
-        exist.
+        """List the archive to determine which cuts (cluster snapshots) to keep and which archived log files
+        (tails) exist.
 
         Returns:
-            The size in bytes of each segment, by name.
+            The size in bytes of each file, by name.
 
         Raises:
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
@@ -156,10 +159,11 @@ class KeptCuts:
         return cut_number(listed[-1].name)
 
     def _find_taken(self) -> int:
-        """Return the number of the cut (cluster snapshot) with which the current owner took over the archive,
-        or 0 if it has owned the archive from the start.
+        """Return the number of the cut (cluster snapshot) with which the archive's current owner took it
+        over.
 
-        Every takeover is recorded in a cut that is kept forever, and so is every start after a clean stop.
+        The result is 0 if the archive has never had another owner. The search is reliable because a cut that
+        records a takeover, or a start after a clean stop, is never removed.
         """
         taken, before = 0, ""
         for number, known in sorted(self._cuts.items()):
@@ -170,7 +174,7 @@ class KeptCuts:
 
     async def remove_old(self) -> None:
         """Remove the objects that the last :meth:`look` found to be unneeded. Old cuts (cluster snapshots)
-        are removed before the log segments (tails) that they reference.
+        are removed before the archived log files (tails) that they reference.
 
         Raises:
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.

@@ -3,7 +3,7 @@
 ::
 
     cuts/0000000000000007    the list of tails that make up the snapshot
-    tails/…                  archived log segments: entries and snapshots of many Raft groups
+    tails/…                  archived log files: entries and snapshots of many Raft groups
     volumes/…                the records that precede those snapshots
 
 For each Raft group, a cut has a chain of *pieces*: the group's newest snapshot and all log entries after it.
@@ -51,7 +51,7 @@ _CUT_MAGIC: Final = b"RLOGCUTS"
 _INDEX_MAGIC: Final = b"RLOGTAIL"
 _VERSION: Final = 1
 _ENTRIES_VERSION: Final = 2
-"""The format version of archived log segments (tails) that contain log entries, and not only snapshots."""
+"""The format version of archived log files (tails) that contain log entries, and not only snapshots."""
 _CONCURRENT_READS: Final = 32
 _ENTRIES_PER_YIELD: Final = 1000
 _CUT_NAME: Final = re.compile(f"{CUTS}/[0-9a-f]{{16}}")
@@ -62,14 +62,14 @@ Group: TypeAlias = tuple[bytes, int]
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
-    """Describes the part of an archived log segment (tail) that belongs to one Raft group."""
+    """Describes the part of an archived log file (tail) that belongs to one Raft group."""
 
     topic_id: bytes
     partition: int
     index: int
     """The index of the last log entry that the snapshot covers, or 0 if the piece has no snapshot."""
     position: int
-    """The byte position of the encoded snapshot in the archived segment. The log entries follow the
+    """The byte position of the encoded snapshot in the archived log file. The log entries follow the
     snapshot.
     """
     length: int
@@ -96,37 +96,38 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
         return self.first_index <= self.index + 1
 
     def replaces(self, earlier: Piece) -> bool:
-        """Return whether this piece of an archived log makes an earlier piece of the same Raft group
-        obsolete.
+        """Return whether this part of a Raft group's archived log makes the part ``earlier`` unnecessary.
 
-        That is the case if this piece covers the earlier one's entries with a snapshot, or repeats them.
+        That is the case if this part repeats the earlier part's entries, or has a snapshot that covers them.
         """
         return self.is_self_contained or earlier.end <= self.index or earlier.first_index >= self.first_index
 
 
 class Tail(msgspec.Struct, frozen=True, array_like=True):
-    """A reference to an archived log segment (tail), as stored in a cut (cluster snapshot)."""
+    """A reference to an archived log file (tail), as stored in a cut (cluster snapshot)."""
 
     name: str
     index_position: int
-    """The byte position of the segment's index, which lists its pieces and extends to the end of the
+    """The byte position of the log file's index, which lists its pieces and extends to the end of the
     object.
     """
 
 
 class Cut(msgspec.Struct, frozen=True, array_like=True):
-    """A snapshot of the whole cluster in the archive, stored as a list of archived log segments (tails)."""
+    """A snapshot of the whole cluster in the archive, stored as a list of archived log files (tails)."""
 
     number: int
     token: bytes
-    """16 random bytes, by which a writer recognises its own cut after a create with an unknown outcome."""
+    """16 random bytes that identify the attempt to write this cut (cluster snapshot). If the store's response
+    is lost, the writer reads the object back and compares the token to learn whether it succeeded.
+    """
     cluster_id: str
     level: int
     """The cluster's feature level."""
     kind: int
     """Why the cut was created. RUNNING is a periodic snapshot of a running cluster, and CLEAN_STOP is the
     final one of a shutdown. TAKEOVER records that a cluster has started from the previous cut, and lists the
-    same log segments (tails).
+    same archived log files (tails).
     """
     wall_ms: int
     """Everything acknowledged before this wall-clock time is in the snapshot. For a takeover, this is the
@@ -138,30 +139,32 @@ class Cut(msgspec.Struct, frozen=True, array_like=True):
     0 means that it makes no such promise.
     """
     left_out: tuple[Group, ...] = ()
-    """The partitions that had no leader when the snapshot was taken. For them, it has only previously
-    archived data.
+    """The partitions that had no leader when this cluster snapshot was taken. The snapshot lacks their newest
+    records, and has only what was archived earlier.
     """
     follows_stop: bool = False
     """True if this cut (cluster snapshot) records that a cluster took over the archive after a clean stop, so
     that no records were lost.
     """
     gaps: int = 0
-    """The maximum number of offset gaps (skipped offset ranges) in the data that a restore has abandoned.
+    """The highest number of offset gaps that any partition may have had in the data that a restore discards.
 
-    This is set only when a cluster takes over the archive from an older or damaged cut (cluster snapshot). A
-    partition with fewer gaps first catches up to this number, and then adds the gaps for this restore, so
-    that no offset is reused.
+    An offset gap is a range of offsets that a partition skips after losing records. A restored partition
+    first skips ranges until it has this many gaps, and then adds the gaps for the restore itself. As a
+    result, no offset is reused. The field is set only when a cluster is restored from an older or damaged cut
+    (cluster snapshot).
     """
     missing: tuple[str, ...] = ()
     """Descriptions, for users, of the data that the archive had lost when a cluster took it over. Set only in
     the cut (cluster snapshot) that records the takeover.
     """
     ends: tuple[tuple[bytes, int, int], ...] | None = None
-    """The (topic id, partition, end offset) with which each partition started when a new cluster took over
-    the archive.
+    """The (topic id, partition, end offset) of each partition at the moment when a new cluster took over the
+    archive.
 
-    Set only in the cut (cluster snapshot) that records the takeover. The value is None if the cluster started
-    from its own disks, or did not record these offsets.
+    These offsets show which of the previous cluster's records the new cluster lacks. They are set only in the
+    cut (cluster snapshot) that records the takeover. The value is None if the cluster started from its own
+    disks, or did not record the offsets.
     """
     moved_to: str = ""
     """If not empty, the cluster has stopped using this folder. The value is its new archive URL, or
@@ -214,9 +217,9 @@ async def newest_cut(bucket: Bucket) -> Cut | None:
 async def newest_readable_cut(bucket: Bucket, cluster_id: str) -> Cut | None:
     """Return the newest undamaged cut (cluster snapshot), or None if there are no cuts.
 
-    If the newest cut is damaged, an earlier one is returned, but with the newest number, because the next cut
-    must follow that number. If all cuts are damaged, the result is an empty cut that belongs to
-    ``cluster_id``.
+    If the newest cut is damaged, the result has the contents of an earlier cut and the number of the damaged
+    one. The caller can then still derive the next free number from the result. If all cuts are damaged, the
+    result is an empty cut that belongs to ``cluster_id``.
     """
     names = [each.name for each in await list_cuts(bucket)]
     for name in reversed(names):
@@ -287,7 +290,7 @@ def encode_cut(cut: Cut) -> bytes:
 
 
 class GroupToArchive(NamedTuple):
-    """The snapshot and entries of one Raft group that are to be written to an archived log segment (tail)."""
+    """The snapshot and entries of one Raft group that are to be written to an archived log file (tail)."""
 
     topic_id: bytes
     partition: int
@@ -302,7 +305,7 @@ class GroupToArchive(NamedTuple):
 
 
 async def write_tail(bucket: Bucket, parts: Sequence[GroupToArchive]) -> tuple[Tail, list[Piece]]:
-    """Write an archived log segment (tail). Return a reference to it, and the pieces that its index lists."""
+    """Write an archived log file (tail). Return a reference to it, and the pieces that its index lists."""
     pieces, position = [], 0
     content: list[Buffer] = []
     for part in parts:
@@ -326,10 +329,10 @@ async def write_tail(bucket: Bucket, parts: Sequence[GroupToArchive]) -> tuple[T
 
 
 async def read_pieces(bucket: Bucket, tail: Tail) -> list[Piece]:
-    """Read the index of an archived log segment (tail), and return the pieces that it lists.
+    """Read the index of an archived log file (tail), and return the pieces that it lists.
 
     Raises:
-        DamagedData: The segment is corrupt or missing.
+        DamagedData: The file is corrupt or missing.
     """
     return _parse_index(await _read(bucket, tail, tail.index_position, None), tail)
 
@@ -339,7 +342,7 @@ def _parse_index(data: Buffer, tail: Tail) -> list[Piece]:
 
 
 async def read_indexes(bucket: Bucket, tails: Iterable[Tail]) -> dict[Tail, list[Piece] | None]:
-    """Read the indexes of these archived log segments (tails). Map each segment, in the given order, to its
+    """Read the indexes of these archived log files (tails). Map each file, in the given order, to its
     pieces, or to None if it is damaged or missing.
 
     Raises:
@@ -360,10 +363,10 @@ async def read_indexes(bucket: Bucket, tails: Iterable[Tail]) -> dict[Tail, list
 
 
 async def read_piece(bucket: Bucket, tail: Tail, piece: Piece) -> Buffer:
-    """Return the bytes of one piece of an archived log segment (tail), without verifying them.
+    """Return the bytes of one piece of an archived log file (tail), without verifying them.
 
     Raises:
-        DamagedData: The segment is missing.
+        DamagedData: The file is missing.
     """
     size = piece.length + piece.entries_length
     return await _read(bucket, tail, piece.position, size) if size else b""
@@ -396,30 +399,30 @@ class GroupContents(NamedTuple):
 
 
 class CutIndex:
-    """Indexes a cut (cluster snapshot): tracks which pieces of archived log segments each Raft group needs.
+    """Indexes a cut (cluster snapshot): tracks which pieces of archived log files each Raft group needs.
 
     Args:
-        bucket: The archive folder that holds the segments.
+        bucket: The archive folder that holds the files.
     """
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
         self._chains: dict[Group, list[tuple[Tail, Piece]]] = {}
         self._tails: dict[Tail, int] = {}
-        """The size of each needed log segment (tail), in the order in which the segments were written."""
+        """The size of each needed archived log file (tail), in the order in which the files were written."""
         self._uses: Counter[Tail] = Counter()
 
     @classmethod
     async def read(cls, bucket: Bucket, cut: Cut, lost: set[Tail] | None = None) -> CutIndex:
-        """Build the index of a cut (cluster snapshot) by reading the indexes of its log segments (tails).
+        """Build the index of a cut (cluster snapshot) by reading the index of each of its archived log files.
 
         Args:
-            lost: If given, damaged or missing segments are added to this set. There is no way to know which
-                Raft groups such a segment contained. Each group therefore keeps only what was written before
-                it, unless a later segment has a self-contained piece of that group.
+            lost: If given, damaged or missing files are added to this set instead of raising an error. A lost
+                file may have had entries of any Raft group, so each group's log then ends before that file.
+                The exception is a group whose log can be restored from later files alone.
 
         Raises:
-            DamagedData: A segment is damaged or missing, and ``lost`` is None.
+            DamagedData: A file is damaged or missing, and ``lost`` is None.
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         found, has_gap, continued = cls(bucket), False, set[Group]()
@@ -450,14 +453,14 @@ class CutIndex:
 
     @property
     def tails(self) -> tuple[Tail, ...]:
-        """The archived log segments (tails) that are still needed, in the order in which they were
+        """The archived log files (tails) that are still needed, in the order in which they were
         written.
         """
         return tuple(self._tails)
 
     @property
     def sizes(self) -> dict[Tail, int]:
-        """The size in bytes of each archived log segment (tail) that is still needed."""
+        """The size in bytes of each archived log file (tail) that is still needed."""
         return self._tails.copy()
 
     @property
@@ -485,9 +488,9 @@ class CutIndex:
         return max((piece.index for _, piece in self._chains.get((topic_id, partition), ())), default=0)
 
     def without(self, tails: Collection[Tail]) -> CutIndex:
-        """Return an index of the archive as it was before the given log segments (tails) were written.
+        """Return an index of the archive as it was before the given archived log files (tails) were written.
 
-        The given segments must be the newest ones. A Raft group that would lose the beginning of its log is
+        The given files must be the newest ones. A Raft group that would lose the beginning of its log is
         left out entirely.
         """
         older = type(self)(self._bucket)
@@ -503,7 +506,7 @@ class CutIndex:
         return sum(piece.length + piece.entries_length for _, piece in chain)
 
     def groups_in(self, tails: Collection[Tail]) -> Iterator[Group]:
-        """Yield the Raft groups that need at least one of these archived log segments (tails)."""
+        """Yield the Raft groups that need at least one of these archived log files (tails)."""
         for group, chain in self._chains.items():
             if any(tail in tails for tail, _ in chain):
                 yield group
@@ -542,7 +545,7 @@ class CutIndex:
         return GroupContents(snapshot, entries)
 
     async def is_tail_intact(self, tail: Tail) -> bool:
-        """Read an archived log segment (tail), and return whether all pieces that are still needed are
+        """Read an archived log file (tail), and return whether all pieces that are still needed are
         intact.
 
         Raises:
@@ -584,11 +587,12 @@ class CutIndex:
         return other
 
     def add(self, tail: Tail, pieces: Sequence[Piece], known: Sequence[Piece] | None = None) -> None:
-        """Add the pieces of a newer log segment (tail), and drop the pieces that they replace.
+        """Add a newly archived log file to the index, and drop the older data that it replaces.
 
         Args:
-            pieces: All pieces in the segment.
-            known: The pieces to add, namely those that continue the chains held here. If None, all are added.
+            pieces: All pieces in the file. A piece is the part of the file that belongs to one Raft group.
+            known: The subset of ``pieces`` to add, or None for all. The caller leaves out pieces that do not
+                continue their group's log in this index.
         """
         size = tail.index_position + CHECKED_HEADER_BYTES + len(msgspec.msgpack.encode(pieces))
         for piece in pieces if known is None else known:
@@ -605,7 +609,8 @@ class CutIndex:
             self._release(self._chains.pop(group))
 
     def lose(self, tails: Collection[Tail]) -> set[Group]:
-        """Record that these log segments (tails) are damaged or missing, and return the affected Raft groups.
+        """Record that these archived log files (tails) are damaged or missing, and return the affected Raft
+        groups.
 
         Each affected group keeps only the pieces that were written before the first lost one.
         """

@@ -1,6 +1,6 @@
-"""Recovers what is left of a Raft group's log when archived log segments (tails) are damaged or missing.
+"""Recovers what is left of a Raft group's log when archived log files (tails) are damaged or missing.
 
-Earlier cuts (cluster snapshots) may have the same entries in other segments, or an older snapshot of the
+Earlier cuts (cluster snapshots) may have the same entries in other files, or an older snapshot of the
 group. The cluster metadata is needed to interpret everything else, so the archive keeps a second copy of it,
 the *spare*.
 """
@@ -59,10 +59,11 @@ async def read_spare(bucket: Bucket) -> SpareMetadata | None:
 
 
 def cut_lineage(cut: Cut, cuts: Mapping[int, Cut | None]) -> list[Cut]:
-    """Return the cut (cluster snapshot) and the earlier cuts that it descends from, newest first.
+    """Return the given cut (cluster snapshot), followed by the earlier cuts that it descends from, newest
+    first.
 
-    The list ends where a cluster was restored from an older cut than the newest one, because the cuts in
-    between hold abandoned data.
+    The list stops at any restore that rolled the cluster back to an older cut. The cuts just before such a
+    restore hold data that the restore discarded.
     """
     found = [cut]
     for number, each in reversed(list(cuts.items())):
@@ -87,7 +88,7 @@ class LogSalvager:
 
     @classmethod
     async def read(cls, bucket: Bucket, cuts: list[Cut]) -> LogSalvager:
-        """Read the segment indexes of these cuts (cluster snapshots), given in the order that
+        """Read the log file indexes of these cuts (cluster snapshots), given in the order that
         :func:`cut_lineage` returns.
 
         Raises:
@@ -141,8 +142,8 @@ def _valid_entries(data: bytes, position: int) -> Iterator[Entry]:
         following = position + max(frame_length(data, position), FRAME_HEADER_BYTES)
         if entry is not None:
             yield entry
-        # The damaged frame's length may be wrong. Find the next frame by searching for this frame's CRC,
-        # which the next header repeats.
+        # The length field of the damaged entry may be wrong too. Each entry's header repeats the CRC of the
+        # previous entry, so search for the damaged entry's CRC to find the next header.
         elif _entry_at(data, following) is None:
             found = data.find(
                 data[position + _CRC_AT : position + _PREV_CRC_AT], position + FRAME_HEADER_BYTES

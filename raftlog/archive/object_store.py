@@ -53,8 +53,8 @@ _BACKOFF: Final = {"init_backoff": timedelta(seconds=0.5), "base": 3, "max_backo
 """The retry backoff. A store that throttles requests gets two per second at first, and fewer after that."""
 _READING: Final = {"retry_timeout": timedelta(seconds=20), "max_retries": 6, "backoff": _BACKOFF}
 _WRITING: Final = {"retry_timeout": timedelta(minutes=10), "max_retries": 3, "backoff": _BACKOFF}
-"""The retry policy for uploads. A part is worth retrying even after minutes in flight, and S3 accepts its
-signature for 15 minutes.
+"""The retry policy for uploads. The timeout is long because one part of a multipart upload can take minutes.
+It stays below the 15 minutes for which S3 accepts a signed request.
 """
 _CHECKSUM: Final = {"checksum_algorithm": "SHA256"}
 _PART_BYTES: Final = 8 << 20
@@ -174,7 +174,7 @@ class ObjectStoreBucket:
         except Exception as error:  # Catch every class. Anything but a request for a checksum is re-raised.
             if not is_checksum_required_error(error) or _CHECKSUM.keys() <= settings.keys():
                 raise
-            # If the settings have changed, a concurrent upload has already enabled checksums.
+            # Enable checksums, unless a concurrent upload has already replaced the settings to do so.
             if settings is self._settings:
                 self._open(settings | _CHECKSUM)
             await self._upload(name, size, send)

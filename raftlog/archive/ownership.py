@@ -131,7 +131,8 @@ async def _wait_for_end(bucket: Bucket, cut: Cut) -> Cut:
         if newest.kind == CLEAN_STOP:
             return newest
         new_cuts += newest.number != cut.number
-        # Tolerate one new cut: it may have been in flight when the cluster died.
+        # A single new cut (cluster snapshot) does not prove that the previous cluster is alive: the upload
+        # may have been in flight when that cluster died.
         if new_cuts > 1 or newest.cluster_id != cut.cluster_id:
             raise in_use
         cut = newest
@@ -248,7 +249,8 @@ async def record_archive_move(bucket: Bucket, cluster_id: str, moved_to: str, no
             takeover(newest, cluster_id, now_ms), moved_to=moved_to, follows_stop=False, ends=None
         )
         if await try_create_cut(bucket, last) is None:
-            # Done. If an in-flight cut has taken this number first, the loop retries with the next one.
+            # The cut (cluster snapshot) was created. Had its number been in use, the loop would try the next
+            # one.
             return
     raise ArchiveUnavailable(
         f"{bucket.url}: cannot create a cut (cluster snapshot), because other cuts keep taking the next "
@@ -257,8 +259,10 @@ async def record_archive_move(bucket: Bucket, cluster_id: str, moved_to: str, no
 
 
 async def count_restores(bucket: Bucket, cut: Cut, cluster_id: str) -> int:
-    """Return how many clusters have been restored from the data in this cut (cluster snapshot), including
-    ``cluster_id``. Each of the others has been lost, along with everything that it acknowledged.
+    """Return how many clusters have been restored from the data in this cut (cluster snapshot).
+
+    The count includes the cluster ``cluster_id``. Every other cluster in the count was lost before it
+    archived anything, so the records that it acknowledged are gone.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
@@ -268,8 +272,8 @@ async def count_restores(bucket: Bucket, cut: Cut, cluster_id: str) -> int:
         begun.add(cut.cluster_id)
         try:
             cut = await read_cut(bucket, cut_name(cut.number - 1))
-        # A missing or damaged cut (cluster snapshot) ends the search. That is safe: cuts that record a
-        # takeover are never removed, and ``gaps`` already accounts for damaged cuts.
+        # Stop at a missing or damaged cut (cluster snapshot). No restore is overlooked: a cut that records a
+        # takeover is never removed, and ``Cut.gaps`` already counts each damaged cut as a possible restore.
         except (FileNotFoundError, DamagedData):
             break
     return len(begun)
@@ -289,7 +293,8 @@ async def save(bucket: Bucket, cluster_id: str, level: int, tails: Sequence[Tail
         number = 1 if newest is None else newest.number + 1
         cut = Cut(number, token_bytes(16), cluster_id, level, CLEAN_STOP, now_ms, tuple(tails))
         if await try_create_cut(bucket, cut) is None:
-            # Done. If an in-flight cut has taken this number first, the loop retries with the next one.
+            # The cut (cluster snapshot) was created. Had its number been in use, the loop would try the next
+            # one.
             return
     raise ArchiveUnavailable(
         f"{bucket.url}: cannot create a cut (cluster snapshot), because other cuts keep taking the next "

@@ -18,7 +18,7 @@ _LISTED_NAMES_MAX: Final = 20
 
 
 class NewestRecords(NamedTuple):
-    """Locates a partition's newest records, which are still in archived log segments and not yet in volume
+    """Locates a partition's newest records, which are still in archived log files and not yet in volume
     files.
     """
 
@@ -54,7 +54,7 @@ class ArchivedTopics:
     """Gives access to the topics in a cluster's newest archive cut (cluster snapshot).
 
     Args:
-        pieces: The index of the cut's log pieces.
+        pieces: An index that says where each partition's log entries are in the archive.
         metadata: The cluster's metadata as of the cut.
         at: When the cut was created, formatted for messages.
     """

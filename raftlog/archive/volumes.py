@@ -229,7 +229,8 @@ def find_time_in(
             continue
         try:
             found = find_time(batch, timestamp_ms, start)
-        # An old release wrote this batch. The reader will get an error that explains how to continue.
+        # An old release wrote this batch, and it cannot be decoded. Return its offset anyway: reading from
+        # there raises an error that explains how to continue.
         except CorruptBatch:
             return max(header.base_offset, start)
         if found is not None:

@@ -216,9 +216,10 @@ class _TimelineWriter:
 
     @property
     def _gaps_for_lost_partition(self) -> int:
-        """The number of offset gaps (skipped offset ranges) for a partition that has lost all its replicas.
+        """Return how many ranges of offsets a partition must skip if it has lost all of its replicas.
 
-        This is one more than any surviving partition has, so that the lost offsets are not reused.
+        Its last offset is unknown. To avoid reusing offsets, it skips one range more than any surviving
+        partition has skipped.
         """
         ends = [copy.end_offset for group in self._loss.groups for copy in group.copies]
         return max(ends, default=0) // GAP_OFFSETS + 1
@@ -234,14 +235,18 @@ class _TimelineWriter:
             await self._create_empty(changes.image, topic_id, index, replica_id, broker_id)
 
     async def _begin_new_timeline(self, group: GroupAssessment, commands: list[Command]) -> None:
-        """Start a new timeline for the group. Its first entries are a configuration of the survivors, with a
-        single voter, followed by ``commands``.
+        """Make a Raft group continue from its most recent surviving log, at a much higher term (a new
+        timeline).
+
+        The first new entry is a configuration in which the replica with that log is the only voter, and the
+        other survivors are learners. The entries for ``commands`` follow it.
         """
         best, *others = group.copies
         for copy in others:
             log = self._stores[copy.broker_id].logs[copy.replica_id]
-            # Record a vote for the survivor with the most recent log. After the restart, the high term shows
-            # each of the other survivors that its own log does not have the new timeline yet.
+            # Store the new term, and a vote for the survivor with the most recent log. After the restart,
+            # this replica sees that its term is far ahead of its log, and waits for the entries that the
+            # recovery appended.
             state = HardState(group.term, best.replica_id, log.hard_state.commit)
             await self._append(copy.broker_id, log, state, ())
         log = self._stores[best.broker_id].logs[best.replica_id]
@@ -363,7 +368,8 @@ class MetadataChanges:
                 self._recreate_empty(group, load)
         for broker_id in loss.lost:
             self._apply(RemoveBroker(self.image.controller_epoch, broker_id))
-        # Skip producer ids whose allocation may be lost, so that none is allocated twice.
+        # The lost entries may have allocated producer ids. Skip a block of ids, so that none is allocated
+        # twice.
         self._apply(AllocateProducerIds(PRODUCER_ID_BLOCK_MAX))
 
     def _apply(self, command: Command) -> None:

@@ -124,11 +124,11 @@ def interrupted_restore_plan(identities: Mapping[int, Identity | None]) -> Found
 
 
 def startable_brokers(plan: FoundingPlan, identities: Mapping[int, Identity | None]) -> list[int]:
-    """Return the ids of the brokers that may be started. Normally these are the brokers whose data directory
-    has an identity.
+    """Return the ids of the brokers that may be started.
 
-    A member without an identity has lost its data, or its node is down. An empty replica in its place must
-    not vote.
+    Normally these are the brokers whose data directory has an identity file. Any other broker has lost its
+    data, or its node is down. Starting such a broker with an empty disk would let it vote although it has
+    forgotten its log.
 
     In two cases, all initial brokers may be started:
 

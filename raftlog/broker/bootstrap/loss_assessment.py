@@ -45,8 +45,8 @@ from raftlog.storage.recovery.replicas import RecoveredReplica
 from raftlog.storage.segments.segment import batch_fields
 
 _NO_DATA_LEFT: Final = "no data is left"
-"""The reason that an OfflineStore gives for a replica that was created but has nothing in the journal
-(WAL).
+"""The text with which ``OfflineStore`` explains that a replica is unusable because it was created, but the
+write-ahead log has nothing for it.
 """
 
 
@@ -262,8 +262,8 @@ def _assess_group(
         for half in (conf.voters, conf.outgoing)
         if half
     )
-    # Only the replica with the most recent log gets the first entry of the new timeline. The others are
-    # learners, because their votes must not count until they have that entry too.
+    # The recovery appends its entries only to the most recent log, so that replica becomes the only voter.
+    # The other replicas are learners until they have received those entries.
     best_id = ranked[0]
     usable = {copy.replica_id for copy in copies.values()}
     conf = ConfState((best_id,), tuple(sorted(usable - {best_id})))
@@ -274,11 +274,11 @@ def _assess_group(
 
 
 def _possible_confs(confs: ConfStack, commit: int) -> Iterator[ConfState]:
-    """Yield the configurations in the log that may be in effect, newest first.
+    """Yield the Raft configurations in the log that may be in effect, newest first.
 
-    The entry that ends a joint phase is appended only after the joint configuration is committed. If that
-    entry exists, the joint configuration and all earlier ones are ruled out, even if the commit index does
-    not show it.
+    The search stops at a joint configuration if the log also has the entry that leaves it. A leader appends
+    that entry only after the joint configuration is committed. The joint configuration and all earlier ones
+    are therefore obsolete, even if the commit index does not show it.
     """
     later: ConfState | None = None
     for conf in confs.possible(commit):

@@ -40,11 +40,11 @@ class MetadataLog(msgspec.Struct, frozen=True):
 
     replica_id: int
     term: int = 0
-    """The term of the last entry. ``index`` is the index of that entry."""
+    """The Raft term of the last entry in the log. The ``index`` field holds the index of the same entry."""
     index: int = 0
     conf: ConfState | None = None
-    """The current Raft configuration, or None if the log cannot be read. The broker then repairs the log from
-    its peers after it has started.
+    """The current Raft configuration, or None if the log cannot be read. A broker with an unreadable log
+    repairs it from its peers after starting.
     """
     campaigns: bool = False
     """True if this replica may campaign to become leader."""

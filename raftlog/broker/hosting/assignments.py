@@ -23,8 +23,8 @@ class Assignments:
         self._broker_id = broker_id
         self._changes = TopicChanges()
         self._by_topic: dict[bytes, dict[int, int]] = {}
-        """Maps topic id and replica id to the partition. This includes replicas that are being removed, until
-        they have left their Raft group.
+        """The partition number of each replica on this broker, by topic id and then by replica id. A replica
+        that is being removed stays listed until it has left its Raft group.
         """
 
     def update(self, topics: Iterable[Topic]) -> set[int]:

@@ -30,8 +30,10 @@ from raftlog.util.names import name_with_suffix
 _READS_MAX: Final = 16
 _RANGES_MAX: Final = 100_000
 _TIMEOUT_S: Final = 0.5
-"""The three constants above limit the work of counting dead letters: the log reads, the offset ranges to
-remember, and the time to wait. The count is estimated for the part of the log that is still unread.
+"""How long a request to count dead letters waits for the log to be read. The count is estimated for the part
+that is still unread.
+
+The two constants above likewise limit the number of log reads, and the number of offset ranges to remember.
 """
 
 
@@ -65,10 +67,10 @@ class _DeadLetterOffsets:
             self._found.update(found.tasks)
 
     def count(self, finished: Runs) -> int:
-        """Return the number of dead letters that are not in ``finished``.
+        """Return the number of dead letters in the partition, excluding those at the offsets in ``finished``.
 
-        The part of the log that has not been read is assumed to have the same share of transaction markers as
-        the whole log.
+        For offsets that have not been read yet, the count is an estimate. It assumes that transaction markers
+        are as frequent there as in the whole log.
         """
         replica = self.replica
         unread = Runs(self._finder.unread.within(0, replica.machine.last_stable_offset)).without(finished)
@@ -136,10 +138,10 @@ class DeadLetterCounts:
     async def _legacy_retried_offset(
         self, image: MetadataState, group: str, replica: PartitionReplica
     ) -> int:
-        """Return the offset below which an older release has already retried the dead letters.
+        """Return the offset below which an older raftlog release has already retried the dead letters.
 
-        Before dead-letter topics were queues, a consumer group of the same name retried the records, so this
-        is that group's committed offset.
+        Older releases retried dead letters with an ordinary consumer group named ``group``, so the result is
+        that consumer group's committed offset.
         """
         groups, spec = internal_topic(image, GROUPS_TOPIC), replica.log.spec
         if groups is None or replica.first_offset == replica.committed_offset:

@@ -104,8 +104,8 @@ class DeletedTopics:
         that moment.
         """
         self._removed_ms: dict[int, int] = {}
-        """Maps the id of a removed broker to when it was last heard from. The time is saved because its
-        heartbeats are no longer tracked.
+        """When each broker that was removed from the cluster was last heard from, by broker id. The time is
+        copied here because heartbeats are tracked only for current members.
         """
 
     # -- on this broker --------------------------------------------------------------------------------------
@@ -234,8 +234,8 @@ class DeletedTopics:
 def _committing(partition: Partition, unaware: set[int], leading: set[int]) -> Iterable[int]:
     """Return the brokers that could still lead a deleted partition and commit records to it.
 
-    The partition's configuration has either its initial number of voters or its target number. While that
-    number is changing, the lower one counts.
+    This requires a majority of voters that do not know of the deletion. If the number of voters was being
+    changed, the smaller of the initial and the target number is assumed.
 
     Args:
         partition: The partition, as it was in the metadata.

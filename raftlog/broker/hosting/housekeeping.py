@@ -28,9 +28,10 @@ _REPLICAS_PER_YIELD: Final = 256
 millisecond.
 """
 _TIME_ENTRIES_PER_INTERVAL: Final = 100
-"""The maximum number of no-op entries appended per housekeeping interval. Idle partitions append a no-op to
-record the log time. Partitions that were created together become due together, and this limit spreads them
-out.
+"""The maximum number of no-op entries that a broker appends in one round of housekeeping.
+
+An idle partition occasionally appends a no-op to record the current time in its log. Partitions that were
+created together would all do so at once, and this limit spreads them out.
 """
 
 
@@ -58,10 +59,11 @@ async def run_housekeeping(broker_id: int, replicas: ReplicaTable) -> None:
 
 
 async def review_voters(metadata: MetadataReplica, liveness: BrokerLiveness) -> None:
-    """Periodically check whether other brokers should become metadata voters, while this broker leads the
-    metadata.
+    """Periodically check whether a learner of the metadata group should become a voter, such as to replace a
+    dead one.
 
-    This has to poll, because nothing is written to the log when a voter stays down.
+    Only the metadata leader does this. It has to poll, because a voter that stays down causes no log entry or
+    other event.
     """
     while True:
         await asyncio.sleep(_INTERVAL_S)

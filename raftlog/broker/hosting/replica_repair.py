@@ -107,8 +107,11 @@ class ReplicaRepair:
         self._repair_requested = asyncio.Event()
         self._status_notes: dict[int, str] = {}
         self._dropped_below = 0
-        """During a repair, the highest log start index among the peers that could not supply the entries.
-        That peer has dropped all entries below this index.
+        """The highest log start index reported by a peer that could not supply entries for the current
+        repair.
+
+        If the missing entries lie below this index, the peer has already deleted them, and the replica can
+        restart from that peer's snapshot instead.
         """
         self._damage.on_damage_found = self._on_damage_found
 
@@ -219,7 +222,8 @@ class ReplicaRepair:
                 return
             steps += 1
         self._status_notes.pop(replica_id, None)
-        # The last repair step may have reached the disk although it was reported as failed.
+        # A stopped replica counts as repaired even if no step succeeded just now: an earlier write may have
+        # reached the disk although it was reported as failed.
         if steps or was_stopped:
             if self._damage.missing.get(replica_id) == missing:
                 self.completed += 1
@@ -297,8 +301,8 @@ class ReplicaRepair:
         self._status_notes[spec.replica_id] = f"being repaired: {damage.message}"
         try:
             sources = self._sources(spec)
-            # If peers have different entries, those of the peer that is asked first are used. Give each peer
-            # a turn at being first.
+            # Peers may have conflicting entries, and the first peer to be asked wins. Try each peer as the
+            # first, until the checksums match.
             for first in range(max(1, len(sources))):
                 if await self._collect(spec, patch, sources[first:] + sources[:first]):
                     # Skip the write if the replica was deleted in the meantime.
@@ -324,8 +328,10 @@ class ReplicaRepair:
         return False
 
     async def _collect(self, spec: ReplicaSpec, patch: LogRepair, sources: list[int]) -> bool:
-        """Fetch entries from ``sources`` into the patch, and return whether the checksum chain proves the
-        patch correct.
+        """Fetch replacements for damaged log entries from the brokers in ``sources``, and add them to
+        ``patch``.
+
+        Return True once the entries' chained checksums prove that they are the original entries.
         """
         while not patch.is_proven:
             for broker_id in sources:
@@ -369,7 +375,8 @@ class ReplicaRepair:
                 return True
         if self._replicas.by_id.get(spec.replica_id) is None:
             self._dropped_below = 0
-            # A broker that lacks this entry responds with the index at which its log begins.
+            # Find out where the peers' logs begin: a peer that lacks the requested entry responds with its
+            # first index.
             for broker_id in self._sources(spec):
                 await self._frames_of(broker_id, spec, damage.indexes[0] + 1, 0)
             first_index = self._dropped_below
@@ -419,11 +426,11 @@ class ReplicaRepair:
             return b""
 
     async def _drop_damaged_snapshot(self, spec: ReplicaSpec, index: int) -> bool:
-        """Try to do without a damaged snapshot that no peer has, and return whether that succeeded.
+        """Try to discard a damaged Raft snapshot that no peer can supply, and return whether that succeeded.
 
-        A newer snapshot can take its place if the log up to that snapshot may be dropped. Otherwise the
-        snapshot stays missing until retention has dropped that part of the log, and followers that need it
-        wait. Records are never dropped just to get rid of a damaged snapshot.
+        The snapshot becomes unnecessary once the log is deleted up to a newer snapshot. That is done only if
+        retention already allows it, so no records are deleted early. Until then, followers that need the
+        damaged snapshot have to wait.
         """
         if await self._damage.drop_snapshot(spec.replica_id, index):
             return True

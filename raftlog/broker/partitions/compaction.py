@@ -80,7 +80,9 @@ READER_PAUSE_MS: Final = 10_000
 _READ_BYTES: Final = 1 << 20
 VOLUMES_ONLY_PER_RETENTION: Final = 16
 """The maximum number of ``VolumesOnly`` commands that a leader proposes within one ``delete_retention_ms``.
-The state machine stores an offset for each command, so this limit keeps the state small.
+
+Such a command records the offset below which all replicas have only compacted records. The replicated state
+stores an offset for each command, so this limit keeps the state small.
 """
 _POLL_S: Final = 0.02
 
@@ -127,7 +129,8 @@ class Compaction:
         dirty_bytes = sum(segment.end_position - SEGMENT_HEADER_BYTES for segment in chosen)
         is_dirty = dirty_bytes > self.dirty_ratio * (clean_bytes + dirty_bytes)
         is_late = self.lag_max_ms is not None and chosen[0].first_batch_ms < now_ms - self.lag_max_ms
-        # Compact at once if records are lost, because archiving is stuck until those segments become volumes.
+        # Compact at once if a segment has lost records. Archiving cannot continue until compaction has
+        # rewritten that segment.
         lacks_records = any(segment.missing for segment in chosen)
         return chosen if is_dirty or is_late or lacks_records else []
 
@@ -178,11 +181,14 @@ class PartitionCompaction:
         self._last_times: dict[Volume, int] = {}
         """Caches the log time of the last entry in each volume file."""
         self._oldest = -1, 0
-        """Caches the age of the oldest readable batch in the volume files, as (log start offset, log time of
-        that batch).
+        """A cached (log start offset, timestamp of the batch at that offset). With it, time-based retention
+        can tell that nothing has expired without reading a volume file.
         """
         self._counted: tuple[Volume | None, int, int] = None, 0, 0
-        """Caches the progress of counting records: (first volume file, offset reached, records counted)."""
+        """How far the records of the first volume file have been counted, so that the next count can resume
+        there. The items are the file, the offset that was reached, and the number of records before that
+        offset.
+        """
         self._paused_until_ms = 0
         """After a failure, compaction is not retried before this time."""
         self._lacking_since_ms = -1
@@ -227,10 +233,10 @@ class PartitionCompaction:
         return 0
 
     def _volumes_match_log(self) -> bool:
-        """Return whether the log continues where the volume files end.
+        """Return whether the Raft log continues where the volume files (of compacted records) end.
 
-        After the loss of a majority, the volumes may contain records that the other replicas have lost. The
-        log is then kept until a replica whose volumes match it compacts it.
+        After a forced recovery, this replica's files may contain records that the rest of the Raft group has
+        lost. In that case the log must be kept until a replica with matching files has compacted it again.
         """
         return self._volumes.end_offset <= self._log.start_offset or self.droppable_index > 0
 
@@ -272,8 +278,9 @@ class PartitionCompaction:
             self.find_gap()
 
     def find_gap(self) -> None:
-        """Record whether any records before the start of the local log are missing, which can happen after a
-        repair.
+        """Update ``is_incomplete``, which says whether this replica lacks records that precede its local log.
+
+        Those records should be in volume files, but some can be missing after a repair.
         """
         machine, volumes = self._partition.machine, self._volumes
         if machine.volumes or volumes.listed or volumes.is_incomplete:
@@ -335,14 +342,14 @@ class PartitionCompaction:
     async def find_expired(self, old_ms: int, due_ms: int) -> int:
         """Return the offset up to which the records in volume files have expired, for time-based retention.
 
-        Compaction merges old records with new ones, so a volume may never expire as a whole and has to be
-        searched. Archived volumes are not searched: they do expire as a whole, and a search would require
+        Compaction merges old records with new ones, so a file may never expire as a whole and has to be
+        searched. Archived files are not searched: they do expire as a whole, and a search would require
         downloads.
 
         Args:
-            old_ms: Records older than this log time have expired.
-            due_ms: An earlier log time. Until some record is older than this, the search is skipped and the
-                log start offset is returned.
+            old_ms: Records with a log time before this have expired.
+            due_ms: A time before ``old_ms`` that limits how often the search runs. If the oldest record is
+                not older than this, the current log start offset is returned.
         """
         start = self._partition.machine.log_start
         if any(volume.is_archived for volume in self._volumes.listed):
@@ -369,9 +376,10 @@ class PartitionCompaction:
         return Entry.parse(frames, check=False)
 
     async def count_gaps_below_start(self) -> int:
-        """Count the empty offsets in the part of the first volume file that lies below the log start offset.
+        """Return how many offsets below the log start offset have no record in the first volume file.
 
-        An offset is empty if it has no record. The result is 0 if the log start is not inside that file.
+        Such offsets belong to transaction markers or to records that compaction removed. The result is 0 if
+        the log start offset is not inside that file.
         """
         start = self._partition.machine.log_start
         volume = next(iter(self._volumes.listed), None)
@@ -398,7 +406,8 @@ class PartitionCompaction:
         """
         volumes, start, begin = self._volumes, self._partition.machine.log_start, self._log.start_offset
         if not (volumes.listed or volumes.is_incomplete):
-            start = max(start, begin)  # this replica has no records before its local log
+            # Without volume files, this replica's records begin where its local log begins.
+            start = max(start, begin)
         return VolumesResponse(volumes.listed, start, begin)
 
     async def serve_bytes(self, request: VolumeBytesRequest) -> tuple[VolumeBytesResponse, bytes]:
@@ -460,7 +469,7 @@ class PartitionCompaction:
         while True:
             staged, machine = partition.check_serving(), partition.machine
             if _end_of(machine) >= staged.next_offset:
-                break  # SetVolumes is already applied, so a snapshot will list these volumes
+                break  # All records are in committed volume files, so the next snapshot will list them.
             if machine.last_stable_offset < machine.next_offset:
                 raise Busy(
                     f"cannot finish archiving while a transaction is open in {partition.name}, see "
@@ -522,7 +531,8 @@ class PartitionCompaction:
             self._propose_own_volumes()
             return False
         has_named = volumes.listed == staged.volumes or (
-            # Ignore archived volumes, which are added more often than replicas refresh their lists.
+            # Compare only the files on disk. Archived files are added so often that the replica's own list of
+            # them lags behind.
             not partition.settings.is_compacted
             and _local_volumes(volumes.listed) == _local_volumes(staged.volumes)
         )
@@ -533,8 +543,8 @@ class PartitionCompaction:
         if self._lacking_since_ms >= 0 and now_ms - self._lacking_since_ms < PATIENCE_MS:
             return False  # another replica may still supply the missing volumes
         if volumes.needs_volumes and len(partition.node.conf.voters) > 1:
-            # No replica has an intact copy of the damaged volumes. Another replica may still have the data
-            # that they replaced, but it must become the leader to compact that data.
+            # No replica has an intact copy of the damaged volume files. Another replica may still have the
+            # data from which they were built, so step down and let it compact that data again.
             self._lacking_since_ms = -1
             partition.node.step_down(now_ms)
             self._host.mark(partition)
@@ -636,8 +646,10 @@ class PartitionCompaction:
                 await self._compact_queues(*due)
 
     async def _recover_lost_volumes(self) -> None:
-        """Recover when no replica has the volume files that the state lists, by downloading them from the
-        archive or proposing replacements.
+        """Recover from the loss of volume files that the replicated state lists but that no replica has.
+
+        The files are downloaded from the archive if possible. Otherwise this leader proposes replacements
+        made from its own data.
         """
         volumes, machine = self._volumes, self._partition.machine
         named, end = machine.volumes, _end_of(machine)
@@ -667,7 +679,7 @@ class PartitionCompaction:
             made, others = files, _local_volumes((*rewrite.before, *rewrite.after))
             size = sum(each.length for each in (*files, *others))
             if self._host.archive is not None and size > self._volumes.volume_target_bytes:
-                # Keep large volumes only in the archive, because they may not fit on the disks.
+                # Keep large volume files only in the archive, because they may not fit on the brokers' disks.
                 made = [msgspec.structs.replace(each, is_archived=True) for each in files]
             await self._commit((*rewrite.before, *made, *rewrite.after), made, finished)
         except (ArchiveUnavailable, ArchiveRefused):
@@ -701,9 +713,10 @@ class PartitionCompaction:
     async def _commit(
         self, volumes: Sequence[Volume], made: Sequence[Volume], finished: RemovableTasks | None
     ) -> None:
-        """Commit ``SetVolumes``, and switch to these volume files.
+        """Commit a ``SetVolumes`` command for these volume files, and then switch this replica to them.
 
-        Do nothing if the files omit tasks that a queue now needs again.
+        The files may omit the tasks in ``finished``. If a task queue has since been created or reset and may
+        need those tasks, nothing is committed.
         """
         partition, command = self._partition, SetVolumes(tuple(volumes))
         staged = partition.check_serving()
@@ -729,10 +742,11 @@ class PartitionCompaction:
             self._propose(staged, command)
 
     async def _report_volumes_only(self, reached: int) -> None:
-        """Propose ``VolumesOnly``, which records the offset below which every replica reads only from volume
-        files.
+        """Record that all replicas have deleted their log segments below some offset, and read only volume
+        files there.
 
-        The proposed offset is at most ``reached``.
+        The leader asks each replica where its log starts, and proposes ``VolumesOnly`` with the lowest
+        offset. ``reached`` is an upper limit for that offset.
         """
         partition = self._partition
         staged = partition.check_serving()

@@ -54,11 +54,13 @@ class PowerFailureLosses:
         return self.has_forgotten or (self._flushes_by_interval and is_unclean and is_silent)
 
     def applied(self, entry: Entry) -> None:
-        """Clear ``has_forgotten`` once another leader has dealt with this replica's possible loss of records.
+        """Clear ``has_forgotten``, the flag which says that this replica may have lost acknowledged records.
 
-        Another leader either has all records, or has skipped the lost offsets with an offset gap. The flag is
-        therefore cleared when this replica, as a follower, applies an entry of the current term. It is also
-        cleared if a leader brought this replica up to date, even if this replica has become leader since.
+        The flag is no longer needed once another replica has been leader: that leader either had all records,
+        or skipped the lost offsets. There are two signs of this:
+
+        - This replica, as a follower, applies an entry of the current term.
+        - A leader has brought this replica up to date, even if this replica has become leader since.
         """
         node = self._node
         if node.has_caught_up_from_amnesia or (node.role is not Role.LEADER and entry.term == node.term):

@@ -39,8 +39,8 @@ class RecordReplica(AssignedReplica[PartitionState]):
         """
         found = await self.log.read(offset, self.node.applied, bytes_max)
         if offset < self.machine.volumes_only_offset and not isinstance(found, VolumeFrames):
-            # Volume files replaced these frames during a slow read, and the state no longer records which of
-            # them were aborted, so read again.
+            # Compaction replaced this part of the log during the read. The state no longer says which of the
+            # batches just read were aborted, so read again, from the compacted files.
             found = await self.log.read(offset, self.node.applied, bytes_max)
         return found
 

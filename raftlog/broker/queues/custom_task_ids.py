@@ -14,12 +14,15 @@ from raftlog.state.partition import PartitionState
 from raftlog.state.producers import ProducerState, RecentBatch
 
 _IN_FLIGHT_HEADROOM: Final = 200
-"""The number of producer slots kept free for tasks that are still in flight. Each task with a caller-supplied
-id takes one of the partition's producer slots.
+"""How many entries of a partition's producer table are reserved for tasks that are not committed yet.
+
+The table has a fixed size, and each task with a caller-supplied id takes one entry.
 """
 _EVICTION_LOOKAHEAD: Final = 10_000
-"""How many of the producers that are next in line for eviction the leader checks for unfinished tasks. This
-is more than the number of new producers that can arrive between two checks.
+"""How far ahead the leader looks for unfinished tasks whose ids are about to be forgotten.
+
+Each caller-supplied task id is stored as a producer, and a full producer table evicts its oldest entries. The
+leader checks this many upcoming evictions, which is more than can happen between two checks.
 """
 
 
@@ -45,15 +48,17 @@ class TaskIdKeeper:
     def __init__(self) -> None:
         self._newest = -1
         self._left = 0
-        """How many more producers may be marked as recently used (refreshed) until a new producer arrives.
-        The limit prevents endless refreshing when every producer belongs to an unfinished task.
+        """How many more task ids may be saved from eviction. The budget is reset when a new producer arrives.
+
+        Saving one id moves another to the front of the eviction order. Without a budget, that would never end
+        if all ids belonged to unfinished tasks.
         """
 
     def find_ids_to_refresh(self, state: PartitionState, before_ms: int | None) -> tuple[int, ...]:
-        """Return the producer ids that must be kept because their tasks are unfinished.
+        """Return the producer ids that stand for unfinished tasks and that the partition is about to forget.
 
-        Only producers that are about to be forgotten are considered: those next in line for eviction, and
-        those last used before the log time ``before_ms``.
+        A producer is about to be forgotten if it is next in line for eviction from the producer table, or was
+        last used before the log time ``before_ms``.
         """
         producers = state.producers
         if next(reversed(producers)) != self._newest:

@@ -43,12 +43,16 @@ CLAIM_MS: Final = 2_000
 CLAIM_MS_MAX: Final = 30_000
 """Maximum time that a new leader waits for claims, even if they are still arriving."""
 GAPS_MAX: Final = 1_000_000
-"""Limits the memory that a queue uses. Once the queue tracks this many separate ranges of finished tasks, or
-this many due times, only its oldest tasks are delivered.
+"""The maximum number of separate ranges of finished tasks, and also of distinct due times, that a task queue
+tracks.
+
+At this limit, the queue delivers only its oldest tasks, so that its memory use stops growing.
 """
 FAILED_MAX: Final = 100_000
-"""Limits the failed tasks that a queue tracks. At this number, only the queue's oldest tasks are delivered.
-At twice this number, a task that fails for the first time is not recorded as failed.
+"""A soft limit on the number of failed tasks that a task queue keeps track of, to bound its memory use.
+
+At the limit, the queue delivers only its oldest tasks. At twice the limit, it stops recording failures of
+tasks that have not failed before.
 """
 FILL_MAX: Final = 10_000
 """Maximum number of extra tasks that a worker gets because they are in the same batch as those it asked
@@ -60,7 +64,9 @@ _EXACT_COUNT_MAX: Final = 10_000
 _TIMER_S_MAX: Final = 60.0
 """Maximum timer delay, because the wall clock may be adjusted in the meantime."""
 _RESULT_BYTES_MAX: Final = 1 << 20
-"""No more results are added to a command once its results exceed this size."""
+"""A soft limit on the total size of the task results in one log entry. Further results go into the next
+entry.
+"""
 _UNAVAILABLE: Final = TaskState.NO_TASK, TaskState.HELD, TaskState.ENDING, TaskState.STAGED
 
 
@@ -84,14 +90,14 @@ class DeliveryRules(NamedTuple):
     attempts_max: int
     """The broker finishes a task once it has had this many attempts."""
     fills: bool = False
-    """Whether a worker may get the rest of the last batch, even if that exceeds the number of tasks it asked
-    for.
+    """True if a delivery may be extended to the end of its last record batch, even if the worker then gets
+    more tasks than it asked for.
     """
     exceeds: bool = True
     """Whether the first batch may exceed the worker's byte limit. Later batches must always fit."""
     write_dead_letters: Callable[[Runs], None] | None = None
-    """Dead-letters and finishes tasks that have no attempts left. They are first leased to the pseudo-worker
-    ``DEAD_LETTER_WRITER``.
+    """A callback for tasks that have no attempts left. It writes them to the dead-letter topic and finishes
+    them. Before the call, the tasks are leased to the pseudo-worker ``DEAD_LETTER_WRITER``.
     """
 
 
@@ -101,7 +107,9 @@ DEAD_LETTER_WRITER: Final = "dead letters"
 ERROR: Final = "error"
 LOST_WORKER: Final = "worker"
 TIME_LIMIT: Final = "time"
-"""The three values above are metric labels for the reason why an attempt failed."""
+"""The metric label for a task attempt that failed by exceeding its time limit. ``ERROR`` and ``LOST_WORKER``
+label the other two causes of failure.
+"""
 
 
 class Counts(Protocol):
@@ -125,7 +133,9 @@ class QueueListener(Protocol):
         """Notify a worker that it no longer holds these tasks."""
 
     def count_lost_attempts(self, worker: str, tasks: int) -> int:
-        """Return how many of the ``tasks`` tasks that a worker has lost should count as failed attempts."""
+        """Return how many failed attempts to record for a worker that has lost ``tasks`` tasks without
+        finishing them.
+        """
 
 
 class Deliveries:
@@ -164,7 +174,7 @@ class Deliveries:
         self._is_closed = False
         queue = self._queue
         self._start = queue.start
-        """All state for offsets below this one has been discarded."""
+        """The queue's start offset at the last cleanup. This object keeps no state for tasks below it."""
         self._finder = TaskFinder(replica, queue)
         self._table = TaskTable()
         self._table.move(queue.staged, TaskState.STAGED)
@@ -182,8 +192,8 @@ class Deliveries:
         here.
         """
         self._cancelling = Runs()
-        """Tasks that an open transaction finishes on behalf of a client that does not hold them, as in a
-        cancellation.
+        """The tasks that an open transaction is cancelling. Unlike other tasks in a transaction, they are not
+        leased to the client that runs it.
         """
         self._progress: dict[int, tuple[float, str]] = {}
         self._due = TaskTimes()
@@ -256,8 +266,11 @@ class Deliveries:
 
     @property
     def _withheld_below(self) -> int:
-        """Tasks below this offset are withheld until workers have claimed theirs. With per-key queues, all
-        tasks are withheld.
+        """The offset below which no tasks are delivered yet, because workers may still hold them from a
+        previous leader.
+
+        If tasks are ordered or rate-limited by key, no task at all is delivered until workers have reported
+        what they hold.
         """
         return OFFSET_MAX - 1 if self._claims_below and self.keys is not None else self._claims_below
 
@@ -487,10 +500,12 @@ class Deliveries:
         return picked.without(waiting)
 
     def _find_suspect(self, start: int, end: int, attempts_max: int) -> int | None:
-        """Return the first offset in this range that must be delivered alone, or None.
+        """Return the offset of the first task in this range that must be delivered alone, or None if there is
+        none.
 
-        If the broker counts attempts, this is a task with only one attempt left, which must not share its
-        fate with the worker's other tasks.
+        For raftlog's own workers, that is a task which may have crashed a worker. For Kafka share consumers
+        (``attempts_max`` is not 0), it is a task with only one attempt left, which another task's failure
+        must not use up.
         """
         if not attempts_max:
             return next((first for first, _ in self._suspects.within(start, end)), None)
@@ -510,7 +525,9 @@ class Deliveries:
         return Runs(self._free.within(start, end if suspect is None else suspect))
 
     async def measure(self) -> int:
-        """Return the size in bytes of the batches that one read returns, starting at the first free task."""
+        """Return the size in bytes of the next batches to deliver: those in one log read from the first
+        deliverable task.
+        """
         await self.scan(1)
         first = next(iter(self._free), None)
         if first is None or self._is_closed:
@@ -521,10 +538,11 @@ class Deliveries:
     async def _read_tasks(
         self, picked: Runs, covered: Runs, removed: Runs, bytes_max: int, rules: DeliveryRules | None
     ) -> list[Buffer]:
-        """Read the batches that contain the picked tasks.
+        """Read and return the record batches that contain the tasks in ``picked``.
 
-        Add the offsets that the reads covered to ``covered``, and those that compaction has deleted also to
-        ``removed``.
+        Args:
+            covered: updated in place with the offsets that have been read.
+            removed: updated in place with the picked offsets whose records compaction has deleted.
         """
         frames: list[Buffer] = []
         size = 0
@@ -574,10 +592,10 @@ class Deliveries:
             del self._progress[offset]
 
     def _drop_compacted(self, worker: str, removed: Runs) -> None:
-        """End the lease on tasks that compaction has deleted since they were scanned.
+        """End a worker's lease on tasks whose records compaction has deleted.
 
-        Their offsets are finished together with neighbouring tasks, and no longer block other tasks with the
-        same key.
+        From now on these offsets are not tasks. They no longer block other tasks with the same key, and are
+        marked as finished when an adjacent task finishes.
         """
         removed = self._table.outside(
             self._table.end_lease(worker, removed), TaskState.ENDING, TaskState.STAGED
@@ -592,11 +610,12 @@ class Deliveries:
     def claim(self, worker: str, held: Sequence[tuple[int, PackedRuns]], limit_ms: int) -> Runs:
         """Restore the leases on the tasks that a worker says it holds, and restart their time limit.
 
-        A claim is only accepted for the task's current attempt, so a worker that was replaced cannot take the
-        task back.
+        Workers make such claims after a leader change or a reconnect. ``held`` gives the attempt number of
+        each task. A claim for an outdated attempt is rejected, so that a worker cannot take back a task that
+        was redelivered.
 
         Returns:
-            The claimed tasks that the worker has lost.
+            The tasks whose claims were rejected.
 
         Raises:
             ValueError: ``held`` contains an invalid set of offsets.
@@ -720,7 +739,7 @@ class Deliveries:
 
     @property
     def delivered_end_offset(self) -> int:
-        """The offset from which no task has been delivered yet, as far as this leader knows."""
+        """The offset after the last task that has been delivered, as far as this leader knows."""
         queue = self._queue
         return max(queue.start, queue.done.end, self._table.leased.end, max(queue.returned, default=-1) + 1)
 
@@ -732,15 +751,17 @@ class Deliveries:
         answered: Done,
         results: Iterable[Result] = (),
     ) -> None:
-        """Finish a worker's tasks or return them to the queue.
+        """Record the outcomes that a worker reports: finish some of its tasks, and put others back into the
+        queue.
 
-        ``answered`` is called with the packed set of tasks that were rejected because the worker no longer
-        holds them. All outcomes that arrive in one event loop iteration are combined into one command.
+        All outcomes that arrive in one event loop iteration are combined into one log command.
 
         Args:
             worker: the worker that held the tasks, or NO_WORKER.
             done: the finished tasks.
-            returned: (offset, failed attempts, milliseconds until redelivery) for each returned task.
+            returned: (offset, failed attempts, milliseconds until redelivery) for each task to put back.
+            answered: the response callback. It receives the packed offsets of the tasks whose outcomes were
+                rejected because the worker no longer holds them.
             results: the results of finished tasks. A result is ignored if its task was already finished.
 
         Raises:
@@ -756,8 +777,8 @@ class Deliveries:
         end = self._replica.machine.next_offset
         accepted = Runs(done.without(refused).within(queue.start, end)).without(queue.done)
         counted = self._take_returned(worker, returned, accepted, refused)
-        # The worker drops the rejected tasks, so end its leases on them. A transaction that has reserved them
-        # may still abort, and they must then be delivered again.
+        # The worker forgets tasks whose outcomes are rejected, so end its leases on them. Such a task may
+        # belong to an open transaction, and must be deliverable again if that transaction aborts.
         self.take_back(worker, refused)
         if not accepted and not counted:
             # The tasks are already finished in the staged state, but that must commit before the response.
@@ -830,12 +851,15 @@ class Deliveries:
             self._table.move(extended.without(settlement.done), TaskState.DONE)
 
     def _extend_over_non_tasks(self, done: Runs) -> Runs:
-        """Extend these ranges over adjacent offsets that are not tasks, such as transaction markers."""
+        """Return the offset ranges in ``done``, widened to include adjacent offsets that hold no task (such
+        as transaction markers).
+        """
         others = self._table[TaskState.NO_TASK]
         return Runs((others.start_of(start), others.end_of(end)) for start, end in done) if others else done
 
     def _resume(self, tasks: Runs) -> None:
-        """Reopen tasks whose completion failed or was aborted.
+        """Mark tasks as unfinished again, because the log entry or transaction that was to finish them
+        failed.
 
         A task that is still leased stays with its worker. The others go back into the queue.
         """

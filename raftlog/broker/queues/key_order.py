@@ -106,12 +106,13 @@ class KeyOrder:
         return Runs.of(sorted(each for each in following if each is not None))
 
     def begin(self, tasks: Runs, now_ms: int, interval_ms: float) -> dict[int, int]:
-        """Apply the per-key rate limit, one task per key and ``interval_ms``, to tasks that are about to be
-        delivered.
+        """Apply the per-key rate limit to tasks that are about to be delivered.
+
+        The limit allows one task with each key to start every ``interval_ms``.
 
         Returns:
-            A dict from offset to earliest start time. It lists the given tasks that must wait, and any tasks
-            that have now moved to the front of their per-key queues.
+            The earliest start time, by offset, of each task that has to be delayed. Besides tasks from
+            ``tasks``, this includes any task that has just become next in line for its key.
         """
         times: dict[int, int] = {}
         for offset in tasks.among(self._names):

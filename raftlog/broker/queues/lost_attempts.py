@@ -15,7 +15,10 @@ from typing import Final
 LOSS_TASKS_MIN: Final = 100
 """Up to this many of a lost worker's tasks per partition always count as failed attempts."""
 LOSS_TASKS_MAX: Final = 10_000
-"""Each user's budget, per second, of failed attempts that are counted beyond ``LOSS_TASKS_MIN``."""
+"""The maximum number of failed attempts per second that are recorded for the lost workers of one user.
+
+The first ``LOSS_TASKS_MIN`` tasks of each worker are exempt from this limit.
+"""
 
 
 class LostAttempts:

@@ -34,8 +34,8 @@ QUEUE_COMPACTION_LEVEL: Final = 7
 below this level cannot continue archiving after such files.
 """
 GRACE_MS: Final = 10_000
-"""A task must hold back retention for this long before anything is rewritten. Most tasks finish by then, and
-the log start simply advances.
+"""How long an unfinished task must block retention before the finished tasks around it are compacted away.
+Most tasks finish within this time, and retention can then delete whole segments as usual.
 """
 SWEEP_MS: Final = 24 * 3_600_000
 """Interval, in log time, between sweeps that also rewrite files with only a few finished tasks."""
@@ -43,8 +43,8 @@ _KEPT_BYTES_PER_FREED_BYTE: Final = 3
 _SMALL_BYTES: Final = 1 << 20
 """A volume file up to this size is merged into the next one when that is rewritten."""
 _VOLUMES_PER_REWRITE_MAX: Final = 4
-"""One rewrite produces at most about this many full volume files, since it needs the disk space and delays
-other partitions.
+"""The approximate maximum output of one queue compaction, in full-size volume files. A larger rewrite would
+need too much spare disk space, and would delay other partitions.
 """
 
 
@@ -104,7 +104,9 @@ class QueueCompaction:
         self._volume_bytes = volume_bytes
         self._expired: tuple[int, TopicConfig | None] = 0, None
         self._last_check: _Check | None = None
-        """The last check that found nothing to rewrite, or None if no task is holding back retention."""
+        """The state at the last check that found no finished tasks worth removing, for comparison at the next
+        check. The value is None while retention is not blocked by an unfinished task.
+        """
         self._sweep_number: int | None = None
         """The log time of the last check divided by ``SWEEP_MS``. A new sweep starts when this number
         increases.
@@ -155,8 +157,9 @@ class QueueCompaction:
     def is_still_removable(self, finished: RemovableTasks) -> bool:
         """Return whether the finished tasks that were chosen for removal may still be removed.
 
-        A queue that was opened or reset in the meantime may need those records again. Such a queue is
-        recognised by being a new object. In all other queues, finished tasks stay finished.
+        A task queue that was created or reset since then may need those records again. Creating or resetting
+        a queue replaces its state object, so an identity check detects both. In all other queues, finished
+        tasks stay finished.
         """
         return finished.settings == self._partition.settings and all(
             any(queue is known for known in finished.queues) for queue in self._keeping_queues()
@@ -188,8 +191,8 @@ class QueueCompaction:
             if self._sweep_number is not None and sweeps > self._sweep_number:
                 self._sweep_offset = 0
             self._sweep_number = sweeps
-            # While the log start is advancing, it will soon pass the file that contains it, so rewriting that
-            # part gains nothing.
+            # If retention is still advancing through the oldest file, it will soon delete that file anyway.
+            # Do not count that space as a gain of the rewrite.
             counted_from = 0 if kept_from == last_check.kept_from else kept_from
             old = [each for each in segments if each.end_offset <= last_check.expired]
             rewrite = self._plan(volumes, old, finished.offsets, counted_from)
@@ -254,10 +257,10 @@ class QueueCompaction:
         return part.freed_bytes > 0 and (part.profit >= 0 or part.end_offset > self._sweep_offset)
 
     def _count_due(self, segments: Sequence[_FileEstimate]) -> int:
-        """Return how many of the oldest segments queue compaction should rewrite.
+        """Return how many of the oldest segments should be rewritten to remove their finished tasks.
 
-        The log cannot have holes. A segment without finished tasks is therefore included if rewriting the
-        segments after it frees enough space.
+        Only a prefix of the log can be rewritten. A segment that frees no space is therefore included if the
+        segments after it free enough.
         """
         best, found = 0.0, 0
         for count, profit in enumerate(accumulate(each.profit for each in segments), 1):
@@ -274,13 +277,16 @@ class QueueCompaction:
         which keeps the number of volumes small while each record is copied only a few times.
         """
         if volume.end_offset != following.base_offset:
-            return True  # the volume ends in the middle of the following segment
+            return True  # The volume file overlaps the next segment, so the two must be rewritten together.
         limit = _SMALL_BYTES if volume.is_archived else max(_SMALL_BYTES, 2 * kept_bytes)
         return not volume.is_lost and volume.length <= limit and volume.length < self._volume_bytes
 
 
 def _count_left(part: Volume | Segment, finished: Runs) -> int:
-    """Return the number of unfinished offsets in a volume file or segment, not counting offset gaps."""
+    """Return how many offsets of a volume file or segment are not in ``finished``.
+
+    Offset ranges that the partition skipped after losing records are not counted.
+    """
     return offsets_between(
         finished.count(part.base_offset, part.end_offset), part.end_offset - part.base_offset
     )

@@ -21,8 +21,8 @@ logger = logging.getLogger("raftlog.broker")
 _GRANT_WINDOW_S: Final = 0.05
 """Each grant covers at most this many seconds of permits, but at least one permit."""
 _PERMIT_LIFETIME_MS: Final = 100
-"""Unused permits expire after this time, or after one task's interval if that is longer. Saving them up would
-allow bursts.
+"""How long a broker may keep unused permits to start tasks under a queue's rate limit. Saving them up would
+allow bursts. If the rate is so low that starts are further apart than this, that interval applies instead.
 """
 _REQUEST_TIMEOUT_S: Final = 2.0
 _BACKOFF_S: Final = 0.2
@@ -72,7 +72,8 @@ class Permits:
         """
         if self._count > 0 and self._host.now_ms() <= self._until_ms:
             return self._count
-        # The pending request used a lower rate, and its permits may be an hour away.
+        # The rate limit was raised. Cancel the pending request: at the old rate, it could take an hour to
+        # complete.
         if self._request_task is not None and rate > self._rate:
             self._request_task.cancel()
             self._request_task = None

@@ -74,12 +74,13 @@ class ResultWriter:
         self._replica = replica
         self._producer_id = writer
         self._inherited = len(outbox.results)
-        """The number of results at the front of the outbox that must be sent with a previous leader's
-        producer id.
+        """The number of task results, at the front of the outbox of unsent results, that a previous leader
+        left behind. They are sent with that leader's producer id, so that the result topic can deduplicate
+        them.
         """
         self._written = 0
-        """The number of results at the front of the outbox that are in the result topic, but not yet recorded
-        as written in the log.
+        """The number of task results that were sent to the result topic, but are still in the outbox of
+        pending results. The next ``ResultsWritten`` command removes them.
         """
         self._progress_logged_ms = replica.host.now_ms()
         self._limit: tuple[Topic | None, int] = None, 0
@@ -168,9 +169,11 @@ class ResultWriter:
                     await self._changed.wait()
 
     async def _log_progress(self, *, is_own: bool) -> None:
-        """Propose ``ResultsWritten``, which removes the results that are in the result topic from the outbox.
+        """Remove the results that have reached the result topic from the outbox, by committing
+        ``ResultsWritten``.
 
-        If ``is_own`` is true, the remaining results will be sent with this leader's producer id.
+        The command also names the producer id for the remaining results: this leader's if ``is_own`` is true,
+        and otherwise the same as before.
         """
         outbox, count = self._replica.machine.queues.outbox, self._written
         if outbox.writer == self._producer_id and outbox.sequence > _SEQUENCE_MAX:
@@ -222,7 +225,9 @@ class ResultWriter:
             known = error.details.get("expected", 0) - first
             if known > 0:  # a previous leader has already sent some of these results
                 self._written += known
-            else:  # the topic was recreated, or has expired this producer
+            # The result topic no longer knows this producer id, because it expired or the topic was
+            # recreated.
+            else:
                 self._switch_producer_id()
         self._has_written.set()
         self._has_written.clear()

@@ -130,10 +130,11 @@ class Scheduler:
                     await self._woken.wait()
 
     def _after_ms(self, state: ScheduleState, now_ms: int) -> int:
-        """Return the time up to which a schedule's occurrences have been handled.
+        """Return the time up to which a schedule's tasks have already been added.
 
-        A clock correction is only logged with the next task. If this broker's clock is the wrong one and is
-        fixed before then, no task is added twice.
+        If the wall clock was set back by more than ``CORRECTION_MS``, the schedule continues from the new
+        time. The log records this only with the next task. No task is therefore added twice if the clock is
+        put right before then.
         """
         if state.after_ms <= now_ms + CORRECTION_MS:
             return state.after_ms

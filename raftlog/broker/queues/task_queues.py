@@ -64,8 +64,8 @@ _MARKS_MAX: Final = 5_000
 buffered.
 """
 _PRUNE_MARGIN: Final = 1_000
-"""Unused queue objects are pruned when the number of queue objects has doubled since the last pruning, plus
-this margin.
+"""Controls how often unused ``TaskQueue`` objects are discarded. A cleanup runs when their total reaches
+twice the number that the last cleanup left, plus this margin.
 """
 
 
@@ -137,7 +137,7 @@ class TaskQueue:
         :meth:`Deliveries.arrange`.
         """
         self._lost_workers: list[str] = []
-        """Lost workers that have not been reported to any other worker yet."""
+        """The ids of workers that have disappeared, queued to be reported to one of the surviving workers."""
 
     # -- workers ---------------------------------------------------------------------------------------------
 
@@ -305,9 +305,10 @@ class TaskQueue:
         asyncio.get_running_loop().call_later(delay_ms / 1000, self._check_unstarted, session, due_ms)
 
     def _check_unstarted(self, session: Session, due_ms: int) -> None:
-        """Take back the tasks that a worker has not started in time.
+        """Take back the tasks that a worker has received but has not started in time.
 
-        The worker is not notified, because it checks with the leader before it starts a task this late.
+        The worker needs no notification: after such a delay, it asks the leader whether it still holds a task
+        before starting it.
         """
         session.is_watched, now_ms = False, self._host.now_ms()
         if self._sessions.get(session.worker) is not session:
@@ -330,9 +331,11 @@ class TaskQueue:
         self._take_back_unstarted(session)
 
     def _finish_marked(self, session: Session) -> None:
-        """Finish the tasks that a worker marked as done but has not acknowledged.
+        """Finish the tasks that a worker has reported as done in a one-way message, but has not acknowledged
+        yet.
 
-        Like all task outcomes, this is deferred while an archive cut (cluster snapshot) is being taken.
+        Like all task outcomes, these are deferred while a snapshot of the cluster is being taken for the
+        archive.
         """
         if self._host.cut_participant.is_held:
             return
@@ -356,10 +359,11 @@ class TaskQueue:
             self._notify(session)
 
     def count_lost_attempts(self, worker: str, tasks: int) -> int:
-        """Return how many of a worker's lost tasks count as failed attempts.
+        """Return how many failed attempts to record for a worker that has lost ``tasks`` tasks.
 
-        All of them count for a worker without a session, because it holds few tasks and is promised exact
-        attempt counts.
+        For raftlog's own workers, the number is capped by a per-user budget. For a Kafka share consumer,
+        which has no session here, every task counts: it holds few tasks, and is promised exact attempt
+        counts.
         """
         session = self._sessions.get(worker)
         return tasks if session is None else self._attempts.grant(session.rights.principal, tasks)

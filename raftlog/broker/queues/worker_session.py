@@ -84,13 +84,19 @@ class Session:
         self.connection: ServerConnection | None = None
         self.poll: Poll | None = None
         self.lost: dict[int, Runs] = {}
-        """The tasks, by partition, that the worker has lost but has not been told about yet."""
+        """The tasks, by partition, whose leases were taken from this worker. The next response tells the
+        worker.
+        """
         self.errors: dict[int, WireError] = {}
-        """Errors to report to the worker, for partitions in which it must claim its tasks again."""
+        """The errors, by partition, to include in the next response. After such an error, the worker must
+        tell the partition's leader again which tasks it holds.
+        """
         self.timer: asyncio.TimerHandle | None = None
         """The timer that ends the session."""
         self.reports = False
-        """Whether the worker reports when it starts a task."""
+        """True if the worker reports each task that it starts, so that the broker can take back unstarted
+        ones.
+        """
         self.unstarted: dict[int, Runs] = {}
         """The tasks, by partition, that were delivered to the worker but not started. May include some that
         it has since returned.

@@ -11,8 +11,8 @@ import ctypes
 from typing import Final
 
 _KEPT_BYTES: Final = 64 << 20
-"""The amount of free memory to keep, equal to the size of the cache of recent log entries. Up to twice this
-amount is kept before the heap is trimmed.
+"""The amount of freed heap memory that glibc keeps for reuse. It equals the size of the broker's cache of
+recent log entries. Memory is returned to the operating system only once twice this amount is free.
 """
 _HEAP_BYTES: Final = 32 << 20
 """Buffers up to this size, the maximum that glibc allows, are allocated on the heap. Larger ones use mmap."""

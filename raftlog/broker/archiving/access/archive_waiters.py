@@ -15,10 +15,11 @@ Answer: TypeAlias = Callable[[Any, RaftlogError | None], None]
 """A callback that receives either a result or an error."""
 
 WAIT_S: Final = 7.0
-"""How long a response waits for the archive before the client is told to retry. Clients that get no response
-for ten seconds reconnect and resend everything. Their earlier requests would count against the broker's
-budget of unanswered bytes until the next archive cut, and would eventually block all its clients. This
-timeout is shorter, to prevent that.
+"""How long a response waits for its data to be archived before the client is told to retry.
+
+The value must stay below ten seconds, after which a client reconnects and resends everything. The abandoned
+requests would still count against the broker's limit on unanswered bytes, and would eventually block all of
+its clients.
 """
 
 

@@ -35,14 +35,17 @@ class KnownCuts(NamedTuple):
 
     newest: int = 0
     marked_s: float = 0.0
-    """The event loop time at which this broker recorded its log positions for the newest cut (cluster
-    snapshot).
+    """When this broker recorded its log positions for the newest cut (cluster snapshot), by the event loop's
+    clock. That cut does not reference objects that became unneeded before this time.
     """
     oldest: int = 0
     """The number of the oldest retained cut (cluster snapshot), or 0 if unknown."""
     taken: int = -1
     """The number of the cut (cluster snapshot) with which this cluster took over the archive, or -1 if
-    unknown. Removal markers with this or a lower number are ignored, because earlier clusters wrote them.
+    unknown.
+
+    A removal marker is an empty object which says that another object is unneeded from a given cut on.
+    Markers that name this cut or an earlier one are ignored, because previous clusters wrote them.
     """
 
 
@@ -78,8 +81,11 @@ class UnneededObjects:
         self._items: dict[str, _Item] = {}
 
     def note(self, unneeded_items: Mapping[str, set[int]]) -> None:
-        """Replace the set of unneeded items. ``unneeded_items`` maps each item's name to the cut numbers in
-        its existing markers.
+        """Replace the set of archive items that are waiting to be removed.
+
+        Args:
+            unneeded_items: Maps each item's name to the cut numbers in its removal markers. A marker is an
+                empty object that names the first cut (cluster snapshot) which does not need the item.
         """
         now_s = asyncio.get_running_loop().time()
         self._items = {

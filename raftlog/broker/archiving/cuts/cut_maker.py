@@ -18,7 +18,7 @@ A cut must be complete: every connected broker has to respond, and each Raft gro
 leader. After all positions (*marks*) are recorded, coordinators confirm that they still lead. If any of this
 fails, no cut is created, and another attempt follows soon.
 
-The newest cut and its archived log segments (*tails*) describe everything that the archive has. The next
+The newest cut and its archived log files (tails) describe everything that the archive has. The next
 metadata leader reads them, so brokers need not remember anything.
 """
 
@@ -85,21 +85,23 @@ SCAN_INTERVAL_S: Final = 600.0
 objects that no cut needs.
 """
 MERGE_AFTER_TAILS: Final = 100
-"""The number of new archived log segments (tails) at which they are merged. To merge them, the brokers upload
-their contents again in one go.
+"""Once this many new tails (files of log entries in the archive) have accumulated, the brokers merge them by
+uploading their contents again in one go.
 """
 TAILS_MAX: Final = 1000
-"""The limit on the archived log segments (tails) that one archive cut (cluster snapshot) refers to. Above the
-limit, the Raft groups that have data in the older half of the tails are uploaded again.
+"""The maximum number of archived log files (tails) that one cluster snapshot should refer to.
+
+When there are more, each Raft group with data in the older half of the files is uploaded again, so that those
+files become unnecessary.
 """
 HOLD_MS: Final = 100
 _HOLD_MS_MAX: Final = 2000
-"""The maximum time for which coordinators are paused for an archive cut. Up to this limit, a pause may last
-twice as long as the previous one did.
+"""The upper limit on how long group and transaction coordinators are paused for a cluster snapshot. Below
+this limit, each pause is allowed twice the time that the previous one took.
 """
 _RUN_TO_PAUSE_RATIO: Final = 20
-"""Between two archive cuts, coordinators run for at least this multiple of the time for which they were
-paused.
+"""Limits the share of time for which cluster snapshots pause the group and transaction coordinators. After a
+pause, the next snapshot waits at least this many times as long as the pause took.
 """
 _RETRY_S: Final = 1.0
 _RETRY_S_MAX: Final = 30.0
@@ -127,42 +129,47 @@ class CutMaker:
         self._part = part
         self._loop = asyncio.get_running_loop()
         self._term = 0
-        """The Raft term of the metadata group in which this broker read the newest cut (cluster snapshot)
-        from the archive. The value 0 forces another read, because the archive may have a newer cut.
+        """The metadata group's Raft term at the time when this broker last read the newest cut (cluster
+        snapshot).
+
+        In any other term the cut is read again, because the archive may have a newer one. Setting this to 0
+        forces such a read.
         """
         self._attempt = 0
         self._newest: Cut | None = None
         self._pieces: CutIndex | None = None
-        """An index of the parts of each Raft group's log that the newest archive cut (cluster snapshot)
-        contains.
+        """Says which log entries of each Raft group are already archived, as of the newest cluster
+        snapshot.
         """
         self._marks: dict[Group, MarkedGroup] = {}
         """The log position of each Raft group in the newest archive cut."""
         self._made_s = 0.0
         self._recent: list[Tail] = []
-        """The archived log segments (tails) that were written under this leader and have not been
+        """The archived log files (tails) that were written under this leader and have not been
         merged yet.
         """
         self._tails_max = TAILS_MAX
         self._held_s = 0.0
         self._attempt_timeout_s = _TRY_S
         self._is_writing = False
-        """True once an attempt to create a cut (cluster snapshot) has asked the brokers to upload log
-        segments. The flag is cleared when the next attempt begins.
+        """True if the current attempt at a cut (cluster snapshot) has reached its upload step. A failure in
+        that step is expensive, so the next attempt is delayed for longer.
         """
         assert host.archive is not None, "creating cuts requires an archive"
         self._url = host.archive.bucket.url
         self._kept = KeptCuts(host.archive.bucket)
         self._scrub = Scrub[Tail]()
         self._image = host.image
-        """The metadata at the time when the log positions for the latest cut were recorded."""
+        """A copy of the cluster metadata, consistent with the log positions in the latest cluster
+        snapshot.
+        """
         self._spare_metadata_index = 0
         """The metadata index of the spare copy of the metadata that was last written to the archive."""
         self._scanned_s = -SCAN_INTERVAL_S
         self._lost: set[Tail] = set()
-        """The archived log segments (tails) of the newest cut that are damaged or missing."""
+        """The archived log files (tails) of the newest cut that are damaged or missing."""
         self._rewritten: set[Tail] = set()
-        """The lost log segments (tails) whose contents the next cut will save again."""
+        """The lost archived log files (tails) whose contents the next cut will save again."""
         self._silent_since: dict[int, float] = {}
         self._leaderless_since: dict[Group, float] = {}
         self._unreadable_since: dict[Group, float] = {}
@@ -191,7 +198,8 @@ class CutMaker:
                     "broker %d: could not create an archive cut, will retry: %s", self._host.broker_id, error
                 )
                 if self._is_writing and isinstance(error, TimeoutError):
-                    self._attempt_timeout_s *= 2  # Without more time, a large upload might never finish.
+                    # Double the timeout, or a large upload might time out on every attempt.
+                    self._attempt_timeout_s *= 2
                 is_costly = self._is_writing or isinstance(error, ArchiveUnavailable)
                 pause_s = min(2 * max(min_pause_s, _RETRY_S), _RETRY_S_MAX) if is_costly else _RETRY_S
                 min_pause_s = pause_s
@@ -278,7 +286,7 @@ class CutMaker:
             self._scanned_s = self._loop.time()
             self._host.spawn(self._scan_archive(archive, pieces.copy()))
             self._spare_metadata_index = (
-                0  # The spare copy of the metadata may be missing too, so write it again.
+                0  # The archive may have lost its backup copy of the metadata too, so force a rewrite.
             )
         await self._write_spare(archive.bucket, newest, pieces)
 
@@ -298,8 +306,8 @@ class CutMaker:
         self._check_owner(bucket, self._newest)
         pieces = await CutIndex.read(bucket, self._newest, lost)
         self._rewrite(archive, lost)
-        # The cut with which this cluster took over the archive may still hold the previous cluster's
-        # metadata, so the metadata has to be uploaded again.
+        # A cut (cluster snapshot) that records a takeover may still hold the previous cluster's metadata.
+        # Forget the archived metadata log, so that it is uploaded again.
         if self._newest.kind == TAKEOVER:
             pieces.forget(lambda group: group != METADATA_LOG)
         return pieces
@@ -362,7 +370,7 @@ class CutMaker:
             self._spare_metadata_index = index
 
     async def _scan_archive(self, archive: Archive, pieces: CutIndex) -> None:
-        """Check the archive for missing or damaged log segments, and remove the objects that no cut needs.
+        """Check the archive for missing or damaged log files, and remove the objects that no cut needs.
 
         Args:
             pieces: The log pieces of the newest cut.
@@ -381,7 +389,7 @@ class CutMaker:
             )
 
     def _forget_lost(self, pieces: CutIndex) -> None:
-        """Forget the lost log segments (tails), so that the next cut saves their contents again."""
+        """Forget the lost archived log files (tails), so that the next cut saves their contents again."""
         lost, self._lost = self._lost & set(pieces.tails), set()
         if lost:
             assert self._host.archive is not None, "lost tails can only be found in an archive"
@@ -402,7 +410,7 @@ class CutMaker:
     # -- the brokers -----------------------------------------------------------------------------------------
 
     def _archived(self, newest: Cut, left_out: int) -> ArchivedRequest:
-        """Build the request which tells brokers that the log positions of this attempt are now in the
+        """Build the request that notifies brokers that the current cut (cluster snapshot) is in the
         archive.
         """
         kept = self._kept
@@ -459,7 +467,7 @@ class CutMaker:
         except BaseException:
             self._abort_attempt(brokers, term)
             raise
-        # Cap at ``hold_ms``: after that time, brokers have resumed their coordinators by themselves.
+        # Record how long the coordinators were paused. Brokers resume them after ``hold_ms`` at the latest.
         finally:
             self._held_s = min(self._loop.time() - began_s, hold_ms / 1000)
 
@@ -501,7 +509,7 @@ class CutMaker:
 
         Args:
             pieces: The log pieces that the archive already has.
-            merged: The archived log segments (tails) whose contents are to be merged.
+            merged: The archived log files (tails) whose contents are to be merged.
         """
         wanted: dict[int, list[WantedPiece]] = {}
         again: set[Group] = set()
@@ -522,7 +530,7 @@ class CutMaker:
     async def _write(
         self, brokers: list[int], term: int, wanted: Mapping[int, list[WantedPiece]]
     ) -> tuple[list[tuple[Tail, list[Piece]]], set[Group]]:
-        """Tell the brokers to resume their coordinators and upload their log segments (tails).
+        """Tell the brokers to resume their coordinators and upload their archived log files (tails).
 
         Returns the uploaded tails, and the groups whose logs are damaged.
         """

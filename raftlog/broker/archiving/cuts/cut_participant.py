@@ -49,18 +49,19 @@ from raftlog.storage.snapshot_file import LogSnapshot, parse_snapshot
 logger = logging.getLogger("raftlog.broker")
 
 TAIL_BYTES: Final = 32 << 20
-"""The approximate maximum size of an archived log segment (tail). A broker splits larger uploads into several
+"""The approximate maximum size of an archived log file (tail). A broker splits larger uploads into several
 tails.
 """
 CUT_NEAR_S: Final = 3.0
-"""An archive cut (cluster snapshot) counts as near if it is due within this time. A busy broker can build and
-upload its volume files in that time.
+"""How many seconds before a cut (cluster snapshot) a broker starts to archive its active segments early.
+
+A busy broker can build and upload its volume files (files of older records) in this time.
 """
 _READ_BYTES: Final = 1 << 20
 _SNAPSHOT_CHUNK_BYTES: Final = 4 << 20
 _UNARCHIVED_SEGMENTS_MAX: Final = 4
-"""If a partition has more sealed segments than this that are not in volume files yet, the archive cut waits
-until they are.
+"""The maximum number of sealed, unarchived segments that a cut (cluster snapshot) uploads for one partition.
+With a larger backlog, the cut waits for regular archiving to catch up.
 """
 _REQUEST_INTERVAL_S: Final = 1.0
 
@@ -81,17 +82,20 @@ class _Mark:
 class CutParticipant:
     """Performs one broker's share of each archive cut (cluster snapshot).
 
+    For a cut, the broker pauses its coordinators, records the log position of each Raft group that it leads,
+    and uploads the entries up to those positions.
+
     Args:
         host: The broker.
         replicas: The replicas that run on the broker.
 
     Attributes:
         is_held: True while coordinators and the metadata leader are paused and apply no entries.
-        saved_s: The event loop time of the latest log positions that are known to be in the archive, or None
-            if none are known.
-        claimed_s: The time of the log positions in the newest cut that was actually created. In an idle
-            cluster this is earlier than ``saved_s``.
-        kept: What is known about the retained cuts.
+        saved_s: The event loop time up to which this broker's logs are known to be in the archive, or None if
+            that is unknown.
+        claimed_s: The event loop time at which the positions in the newest cut were recorded. An idle cluster
+            skips cuts, so this can be earlier than ``saved_s``.
+        kept: What this broker knows about the cuts that the archive retains.
         held_s: How long the coordinators were paused the last time.
         left_out: The number of partitions whose newest records are missing from the newest cut.
         is_wanted: Set on the metadata leader when a client is waiting for a cut.
@@ -109,7 +113,9 @@ class CutParticipant:
         self._replicas = replicas
         self._loop = asyncio.get_running_loop()
         self._current_attempt = 0, 0
-        """The (term, attempt) of the newest cut attempt that this broker has been asked to take part in."""
+        """Identifies the newest attempt at a cut (cluster snapshot) that this broker knows of, as (metadata
+        leader's term, attempt number). Requests from older attempts are rejected.
+        """
         self._marks: dict[Group, _Mark] = {}
         self._marked_s = 0.0
         self._opened_s = self._loop.time()
@@ -122,10 +128,11 @@ class CutParticipant:
 
     @property
     def unsaved_s(self) -> float:
-        """The number of seconds of acknowledged writes that the archive lacks, and that would be lost with
-        all disks.
+        """How many seconds the archive lags behind. Writes from this period would be lost if all disks
+        failed.
 
-        If no cut is known, this is the broker's uptime, and the true value may be much higher.
+        Until this broker learns of a cut (cluster snapshot), the value is its uptime, and the true lag may be
+        much higher.
         """
         return self._loop.time() - (self._opened_s if self.saved_s is None else self.saved_s)
 
@@ -203,7 +210,7 @@ class CutParticipant:
         (step 3 of a cut).
 
         Returns:
-            The uploaded log segments (tails), and the groups that could not be read completely.
+            The uploaded archived log files (tails), and the groups that could not be read completely.
 
         Raises:
             Busy: The coordinators were resumed too early, or a group cannot be uploaded yet.
@@ -242,7 +249,8 @@ class CutParticipant:
             except DamagedData as error:
                 logger.warning("%s cannot be archived completely: %s", mark.replica.name, error)
                 unreadable.append((wanted.topic_id, wanted.partition))
-                # Drop the mark, so that no client is told that the archive has this partition's records.
+                # Forget the recorded log position, so that no client is told that this partition's records
+                # are archived.
                 self._marks.pop(unreadable[-1], None)
         if parts:
             written.append(await self._write(archive, parts))
@@ -263,8 +271,8 @@ class CutParticipant:
                 self._host.archive.taken_by = request.taken_by
             return
         if (request.term, request.attempt) == self._current_attempt and self._marks:
-            # If nothing changed since the previous cut, the upload step was skipped and the coordinators are
-            # still paused.
+            # Resume the coordinators. The upload step normally does that, but it is skipped if nothing has
+            # changed since the previous cut (cluster snapshot).
             self._release()
             if self._host.archive is not None:
                 # Other brokers may have uploaded what this broker could not.
@@ -394,9 +402,10 @@ def _goes_to_volumes(replica: Replica[Any]) -> bool:
 
 
 def _base_snapshot_index(mark: _Mark) -> int:
-    """Return the index of the snapshot from which the archived copy of this log can start.
+    """Return the index of the Raft snapshot at which the archived copy of this log can start, or 0 if there
+    is none.
 
-    The archive needs no log entries below that snapshot. The result is 0 if there is no such snapshot.
+    Log entries before that snapshot do not have to be uploaded.
     """
     log = mark.replica.log
     volumes_end = mark.volumes[-1].last_index if mark.volumes else 0

@@ -81,8 +81,8 @@ class ArchiveClaim:
                 f"{shell_word(requested_url)})",
             )
         try:
-            # An empty folder may be an unmounted mount point. Archive cuts (cluster snapshots) written there
-            # would get lower numbers than the ones that appear once the file system is mounted.
+            # The folder may be empty only because its file system is not mounted. Do not write there: the new
+            # cuts (cluster snapshots) would get lower numbers than those in the real archive.
             if current_url and not await list_cuts(bucket):
                 raise ArchiveUnavailable(
                     f"{bucket.url} is empty, but the cluster had its archive there: is the file system "

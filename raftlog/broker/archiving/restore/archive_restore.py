@@ -87,11 +87,12 @@ async def restore_broker(
     metadata = restored_metadata(MetadataState.restore(before.data), plan.cluster_id, plan.metadata_members)
     is_copy = archive not in (None, metadata.archive)
     metadata.archive = archive or metadata.archive
-    # If a restore was interrupted, ``cut`` is the one with which this cluster took over the archive. In that
-    # case, check whether the cut before it was a clean stop.
+    # Check whether the data comes from a clean stop. After an interrupted restore, ``cut`` is this cluster's
+    # own takeover record, and ``follows_stop`` says whether a clean stop preceded it.
     is_last = cut.kind == CLEAN_STOP or (cut.follows_stop and cut.cluster_id == plan.cluster_id)
-    # After a clean stop no records are lost, so no new timeline is needed. A copy of the archive is the
-    # exception: it may not show that the cluster was restarted after that stop.
+    # A clean stop loses no records, so the logs can continue without a jump in terms and offsets (a new
+    # timeline). A copy of the archive is the exception: the original cluster may have been restarted after
+    # the copy was made.
     timelines = 0 if is_last and not is_copy else await count_restores(bucket, cut, plan.cluster_id)
     if timelines and metadata.feature_level >= GAPS_LEVEL:
         metadata.gaps = {
@@ -170,7 +171,7 @@ async def finish_restore(disk: Disk, plan: FoundingPlan, broker_id: int) -> None
 
 
 async def is_complete(bucket: Bucket, tails: Sequence[Tail]) -> bool:
-    """Return whether these archived log segments (tails) cover the metadata and every partition of the
+    """Return whether these archived log files (tails) cover the metadata and every partition of the
     cluster.
     """
     cut = Cut(0, b"", "", 0, 0, 0, tuple(tails))
@@ -225,17 +226,17 @@ async def _append(
 def _begin_timeline(
     spec: ReplicaSpec, contents: GroupContents, timelines: int, gaps: int, offset: int | None, now_ms: int
 ) -> GroupContents:
-    """Return ``contents`` with the first entries of a new timeline appended.
+    """Return ``contents`` followed by the entries that start a new timeline after a restore.
 
-    Records written after the archive cut (cluster snapshot) are lost. The new timeline starts at a much
-    higher Raft term, from which consumers detect the loss.
+    Records written after the restored cut (cluster snapshot) are lost. A *timeline* is a stretch of the log
+    that starts at a much higher Raft term, from which consumers detect such a loss. With each timeline, a
+    partition also skips a range of offsets (a *gap*).
 
     Args:
         timelines: The number of clusters that have been restored from these contents, including this one.
-        gaps: The number of offset gaps (skipped offset ranges) in the data that the restore abandons. See
-            :attr:`Cut.gaps`. Each gap came with a new timeline.
+        gaps: The number of gaps in the data that the restore discards. See :attr:`Cut.gaps`.
         offset: The end offset of the partition, or None for an internal Raft group, which has no records.
-        now_ms: The leader time to give the first entry if the log is empty.
+        now_ms: The timestamp for the first entry if the log is empty.
     """
     snapshot, entries = contents
     last = entries[-1] if entries else snapshot

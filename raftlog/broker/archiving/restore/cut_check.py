@@ -1,7 +1,7 @@
 """Reads and verifies an archive cut (cluster snapshot) before a new cluster takes over the archive.
 
 A damaged or missing object loses only the data that it held. What remains of each affected Raft group is
-written to a new archived log segment (tail). As a result, all brokers restore from the same, intact cut.
+written to a new archived log file (tail). As a result, all brokers restore from the same, intact cut.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ async def check_cut(bucket: Bucket, cut: Cut, *, repair: bool) -> Cut:
             written, so the result cannot be restored from if anything is missing.
 
     Returns:
-        The cut with ``ends`` and ``missing`` filled in, and with only intact log segments (tails).
+        The cut with ``ends`` and ``missing`` filled in, and with only intact archived log files (tails).
 
     Raises:
         DamagedData: The cluster metadata is lost.
@@ -100,9 +100,12 @@ async def check_cut(bucket: Bucket, cut: Cut, *, repair: bool) -> Cut:
 def max_abandoned_gaps(cuts: Mapping[int, Cut | None], checked: Cut) -> int:
     """Return an upper bound on the number of offset gaps that any partition may have had.
 
-    An offset gap is a range of offsets that a partition skips after losing records. The bound starts from the
-    gaps recorded in ``checked``, and in each cut (cluster snapshot) with which a cluster took over the
-    archive. It adds one for each damaged cut, and one for a possible forced recovery or power failure.
+    An offset gap is a range of offsets that a partition skips after losing records. A restore must skip past
+    all of them, so that no offset is reused. The bound is computed as follows:
+
+    - Take the highest count recorded in ``checked``, or in a cut (cluster snapshot) that records a takeover.
+    - Add one for each damaged cut.
+    - Add one for a possible forced recovery or power failure.
     """
     max_gaps, begun = _gaps_in(checked), set[str]()
     for number, cut in cuts.items():
@@ -124,7 +127,7 @@ class _CutCheck:
     """Holds the state of one run of :func:`check_cut`.
 
     Args:
-        indexes: Maps each archived log segment (tail) of the cut to its pieces, or to None if it is damaged
+        indexes: Maps each archived log file (tail) of the cut to its pieces, or to None if it is damaged
             or missing.
     """
 
@@ -137,15 +140,17 @@ class _CutCheck:
         self._pieces = CutIndex(bucket)
         self._lost = [tail for tail, pieces in indexes.items() if pieces is None]
         self._tails_after_loss: set[Tail] = set()
-        """The archived log segments (tails) that are not continued by a lost one. If a Raft group's log ends
-        in one of these segments, the end of that log is intact.
+        """The archived log files that were written after the last lost file, or all intact files after a
+        clean stop.
+
+        If a Raft group's log ends in one of these files, its newest entries cannot have been lost.
         """
         for tail, pieces in indexes.items():
             if pieces is not None:
                 self._pieces.add(tail, pieces)
                 self._tails_after_loss.add(tail)
-            # A clean stop stores each Raft group in a single segment, so losing one segment does not affect
-            # the groups in the others.
+            # A lost file may have continued any log in the earlier files. A clean stop is the exception,
+            # because it stores each Raft group in a single file.
             elif not (cut.kind == CLEAN_STOP or cut.follows_stop):
                 self._tails_after_loss.clear()
         self._damaged = {tail.name for tail in self._lost}
@@ -215,7 +220,7 @@ class _CutCheck:
         incomplete.
         """
         if not self._pieces.has(*group):
-            # The group had no leader yet, or all of its data was in a lost segment.
+            # The group had no leader yet, or all of its data was in a lost archived log file.
             return GroupContents(None, [])
         try:
             return await self._pieces.contents(*group)
@@ -225,7 +230,7 @@ class _CutCheck:
             return None
 
     def _may_lack_end(self, group: Group) -> bool:
-        """Return whether the end of the group's log may have been in a lost archived log segment (tail)."""
+        """Return whether the end of the group's log may have been in a lost archived log file (tail)."""
         chain = self._pieces.chain(group)
         return bool(self._lost) and not (chain and chain[-1][0] in self._tails_after_loss)
 
@@ -271,7 +276,8 @@ class _CutCheck:
         else:
             spare = None
         what = "changes of topics, users and permissions"
-        # A clean stop does not update the spare copy of the metadata.
+        # The archive's backup copy of the metadata is refreshed only while the cluster runs, and not at a
+        # clean stop.
         is_current = spare is not None and self._cut.kind == RUNNING
         if not is_current or has_holes(salvaged) or self._is_truncated(_METADATA, salvaged):
             self._report_loss(_METADATA, salvaged, "the metadata", what)
@@ -341,10 +347,10 @@ def _last_index(contents: GroupContents) -> int:
 def _without_holes(
     kind: type[MetadataState | GroupsState | TransactionsState], salvaged: GroupContents
 ) -> GroupContents:
-    """Return the salvaged log in a form that has no missing entries.
+    """Return a salvaged Raft log in a form that a replica can load, that is, with consecutive entries.
 
-    If entries are missing, the remaining ones are applied to the state machine, and the result is a snapshot
-    of that state. Entries that can no longer be applied are skipped.
+    If entries are missing, the surviving ones are applied to a state machine of type ``kind``, and the result
+    is a snapshot of its state. Entries that can no longer be applied are skipped.
     """
     if not has_holes(salvaged):
         return salvaged

@@ -7,7 +7,7 @@
 
 A Raft log cannot have holes, but a partition's volumes (immutable files of older records) can. A volume
 marked as *lost* is a placeholder for records that no longer exist, and readers are notified of the loss. All
-remaining records are therefore moved from the archived log segments (tails) into volumes, and the partition
+remaining records are therefore moved from the archived log files (tails) into volumes, and the partition
 continues from a snapshot after them, as it does after a clean stop.
 """
 
@@ -52,8 +52,8 @@ class Salvaged(NamedTuple):
     made: dict[str, list[Buffer]]
     """The contents of the new volume files that must be written to the archive, by name."""
     may_lack_end: bool = False
-    """True if log entries are missing after the last record. Only a later batch would show whether those
-    entries contained records.
+    """True if the partition's newest records may have been lost. Log entries are missing after the last
+    salvaged record, and there is no later batch to show whether they contained records.
     """
 
 
@@ -99,7 +99,7 @@ class PartitionSalvage:
         self._listed = listed
         self._new_volumes: dict[str, list[Buffer]] = {}
         self.state, self._batches = _replay(contents)
-        """The partition's state and batches, as far as they can be replayed from the remaining log."""
+        """The partition's state and record batches, rebuilt by replaying the log entries that survived."""
         volumes = self.state.volumes
         self._is_archived = volumes[-1].is_archived if volumes else not is_compacted
         last = contents.entries[-1] if contents.entries else contents.snapshot
@@ -156,7 +156,8 @@ class PartitionSalvage:
     def _snapshot(self, volumes: Sequence[Volume], end: int) -> LogSnapshot:
         state = self.state
         index, term, crc = max([self._last, *map(_last_entry_of, volumes)])
-        state.skip(index, end)  # Records of open transactions are dropped: no volume contains them.
+        # This drops the records of open transactions, because they were never written to a volume file.
+        state.skip(index, end)
         return LogSnapshot(index, term, crc, ConfState(), state.snapshot(), state.next_offset, self._time_ms)
 
     # -- volumes ---------------------------------------------------------------------------------------------
@@ -181,10 +182,11 @@ class PartitionSalvage:
         return found
 
     def _is_abandoned(self, volume: Volume) -> bool:
-        """Return whether the volume file holds records that were abandoned by an earlier restore.
+        """Return whether the volume file holds records that an earlier restore discarded.
 
-        A restore abandons whatever the previous cluster wrote after the restored snapshot. A volume has such
-        records if a later Raft term starts before the volume's end.
+        A restore discards everything that the previous cluster wrote after the restored snapshot, and
+        continues at a higher Raft term. A file is therefore affected if the log has such a term at or before
+        the file's last index.
         """
         return any(term > volume.last_term and at <= volume.last_index for term, at in self._terms.items())
 
@@ -262,9 +264,10 @@ async def is_volume_usable(bucket: Bucket, group: Group, volume: Volume) -> bool
 
 
 def _first_replaced(named: Sequence[Volume], found: Sequence[Volume], log_start: int) -> int:
-    """Return the index of the first volume file in ``named`` that the ``found`` volumes can replace.
+    """Return the list index from which the volume files in ``named`` can be replaced by those in ``found``.
 
-    From that index on, the found volumes cover the same offsets. A later compaction may have written them.
+    ``named`` are the files that the partition's state lists. ``found`` are other files in the archive, such
+    as the output of a later compaction. From the returned index on, both cover the same offsets.
     """
     at = named[-1].end_offset if named else 0
     for volume in reversed(found):
@@ -283,10 +286,11 @@ def _last_entry_of(volume: Volume) -> tuple[int, int, int]:
 def _consecutive_batches(
     batches: Iterable[_Batch], start: int, stop: int, *, is_first: bool
 ) -> Iterator[_Batch]:
-    """Yield the consecutive batches that begin at offset ``start`` and end at or below ``stop``.
+    """Yield batches from offset ``start`` on, and stop at the first gap or at a batch that extends past
+    ``stop``.
 
-    For the first volume file (``is_first``), ``start`` may lie inside the first batch, because the log can
-    start in the middle of a batch.
+    If ``is_first`` is true, the batches are for the partition's first volume file. The first batch may then
+    begin before ``start``, because the log start offset can lie inside a batch.
     """
     for batch in batches:
         header = batch.header
@@ -319,7 +323,8 @@ def _replay(contents: GroupContents) -> tuple[PartitionState, list[_Batch]]:
             starts.popleft()
         if entry.index != state.applied_index + 1:
             offset = starts[0][1] if starts else state.next_offset
-            # If the offsets match, no batch or transaction marker is missing.
+            # Log entries are missing here. They held records or transaction markers only if the offsets jump
+            # too.
             if offset != state.next_offset:
                 state.skip(entry.index - 1, offset)
                 undecided.clear()

@@ -107,8 +107,8 @@ class Takeover:
             newest = found
         if self._newest.number in (verified.number, newest.number) or self._number is not None:
             return newest
-        # The previous cluster was still alive and created more cuts (cluster snapshots). It is fenced now, so
-        # there is time to verify its last cut and restore from that one.
+        # The previous cluster was still alive, and created newer cuts (cluster snapshots) than the one that
+        # was verified. It can no longer create any, so verify its last cut and restore from that instead.
         last = await self._create(await check_cut(self._bucket, self._newest, repair=True), newest, now_ms)
         if last.cluster_id != self._cluster_id:
             raise ArchiveInUse(

@@ -31,8 +31,8 @@ logger = logging.getLogger("raftlog.broker")
 SCAN_INTERVAL_S: Final = 600.0
 FIRST_SCAN_S: Final = 60.0
 _REQUEST_S: Final = 30.0
-"""The minimum pause after an archive scan, per request that the scan sent. Requests cost money, so a large
-archive is scanned less often.
+"""After a scan of the archive, the next scan waits at least this many seconds for each request that was sent.
+Requests cost money, so a large archive is scanned less often.
 """
 _REMOVAL_S: Final = 60.0
 _MISSING_LISTED_MAX: Final = 1000
@@ -61,7 +61,7 @@ class Metadata(Protocol):
 def missing_objects(archive: Archive | None, upkeeps: Upkeeps) -> list[str]:
     """Return the objects that this broker knows to be missing from the archive.
 
-    These are archived log segments (tails) of cuts, and volume files of the partitions that it leads. The
+    These are archived log files (tails) of cuts, and volume files of the partitions that it leads. The
     list of volumes is truncated if it is very long.
     """
     if archive is None:
@@ -95,7 +95,9 @@ class ArchiveUpkeep:
         self._deleted = UnneededObjects(archive)
         """The deleted topics whose volume files are still in the archive."""
         self._term = 0
-        """The term in which this broker led the metadata group when it recorded the deleted topics."""
+        """The metadata group's Raft term in which ``_deleted`` was filled. The list is discarded when the
+        term changes.
+        """
 
     async def run(self) -> None:
         """Scan the archive periodically, until cancelled."""
@@ -156,13 +158,15 @@ class ArchiveUpkeep:
     async def _note_deleted(self, topics: dict[str, set[int]]) -> None:
         """Find the deleted topics that still have files in the archive, and queue those files for removal.
 
-        ``topics`` maps the id of each topic in the archive, in hexadecimal, to the cut numbers in the topic's
-        removal markers.
+        Args:
+            topics: Maps the hexadecimal id of each topic in the archive to the cut numbers in its removal
+                markers. A marker is an empty object that names the first cut (cluster snapshot) which does
+                not need the topic.
         """
         metadata = self._metadata
         if metadata.staged is None:
             return
-        # This guarantees that the local metadata knows every topic in the listing.
+        # A deposed leader's metadata may lack a new topic, which would then be mistaken for a deleted one.
         await metadata.confirm_leadership()
         if self._term != metadata.node.term:
             self._deleted, self._term = UnneededObjects(self._archive), metadata.node.term

@@ -44,8 +44,10 @@ logger = logging.getLogger("raftlog.broker")
 SEGMENT_BYTES: Final = 32 << 20
 """The leader rolls the active segment at this size, so that its records reach the archive soon."""
 SEGMENT_FRACTION_BEFORE_CUT: Final = 0.5
-"""Shortly before an archive cut (cluster snapshot), a segment is rolled at this fraction of the usual size.
-This keeps its records from being uploaded twice: first with the cut, and later in a volume file.
+"""Shortly before a cut (cluster snapshot), the active segment is rolled at this fraction of its usual size.
+
+The segment is then archived in time. Otherwise its records would be uploaded twice: once as part of the cut,
+and again when the segment is archived.
 """
 SEGMENT_MS: Final = 3_600_000
 """The leader also rolls a segment at this age, if it has at least ``SEGMENT_BYTES_MIN``."""
@@ -97,7 +99,9 @@ class PartitionArchiving:
             partition, compaction, lambda: self._host.archive, lambda: self._host.cut_participant.kept
         )
         self.archived_droppable_index = _NO_LIMIT
-        """Log entries up to this index may be deleted, provided that volume files cover them."""
+        """The highest log index that archiving allows this replica to delete from its disk. An entry is
+        deleted only if a volume file also has its records.
+        """
         self._last_segment_position = 0, 0
         """The base index and size of the active segment when :meth:`grows_fast` was last called."""
 
@@ -145,7 +149,8 @@ class PartitionArchiving:
         """
         listed, start = self._log.volumes.listed, self._log.start_offset
         volumes = listed[bisect_right(listed, start, key=lambda volume: volume.end_offset) :]
-        # No archive check is needed, because a replica only lists local volumes that it has on disk.
+        # All remaining volume files are on this replica's own disk, so there is no need to check the archive
+        # before deleting the log that they replace.
         if not any(volume.is_archived for volume in volumes):
             self.archived_droppable_index = listed[-1].last_index if listed else _NO_LIMIT
             return
@@ -255,7 +260,8 @@ class PartitionArchiving:
         """Upload the next sealed segments to the archive, and return whether there were any."""
         partition = self._partition
         async with self._compaction.changing:
-            # Archiving frees disk space, so use the check that also passes when the disk is full.
+            # Check leadership only, and not free disk space: archiving must continue on a full disk, because
+            # it frees space.
             segments = self._choose_segments(partition.check_leading())
             if not segments:
                 return False

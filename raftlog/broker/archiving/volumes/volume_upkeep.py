@@ -114,13 +114,17 @@ class VolumeUpkeep:
         self._damaged: set[Volume] = set()
         """Volume files in which this replica has found damage that it has not yet marked in the archive."""
         self._needs_full_check = False
-        """True if the archive may be missing a volume file, so that a full check is needed."""
+        """True if the archive seems to have lost a volume file. The next check then covers all of the
+        partition's files, and not only those that overlap the local segments.
+        """
         self._last_check = -FRESH_S, 0
         """The result of the last archive check, as (time, log index). The archive had all volume files up to
         that index.
         """
         self._is_check_requested = False
-        """True if segments are waiting for an archive check before they can be deleted."""
+        """True if local segments are due for deletion, but the archive must first be listed to confirm that
+        it has their records.
+        """
         self._paused_until_s = 0.0
 
     # -- archive state ---------------------------------------------------------------------------------------
@@ -156,10 +160,10 @@ class VolumeUpkeep:
             self._damaged.add(volume)
 
     def compare(self, found: Mapping[str, int]) -> None:
-        """Compare the expected volume files with a listing of the whole archive.
+        """Check a broker-wide listing of the archive for this partition's volume files.
 
-        If any seem to be missing, schedule this replica's own check, because they may have been uploaded
-        since.
+        A file that is absent may have been uploaded after the listing was made. This method therefore only
+        schedules a fresh check for such files.
 
         Args:
             found: maps the name of each object in the partition's folder to its size.
@@ -186,10 +190,10 @@ class VolumeUpkeep:
     # -- before segments are deleted -------------------------------------------------------------------------
 
     def confirmed(self, index: int) -> int:
-        """Return the log index up to which local segments can safely be deleted, which is at most ``index``.
+        """Return the highest log index, at most ``index``, up to which local segments can safely be deleted.
 
-        Segments are safe to delete if a recent check found their records in the archive. A new check is
-        scheduled if one is needed.
+        A segment is safe to delete if a recent listing of the archive showed its records. If the last listing
+        is too old, a new one is scheduled.
         """
         if index < self._log.segments[0].last_index:
             return index  # no segment would be deleted
@@ -302,8 +306,8 @@ class VolumeUpkeep:
         if segments[0].base_offset > volume.base_offset:
             return None
         async with self._compaction.changing:
-            # The volume omits the records below the log start at the time it was built. That offset is
-            # unknown, so try the two likely values.
+            # A rebuilt volume file must match the original byte for byte. The original omitted the records
+            # below the log start offset of that time, which is unknown, so try the two likely values.
             for log_start in {0, machine.log_start}:
                 with self._compaction.reporting_damage():
                     copies = await log.volumes.copy_for_archive(
@@ -360,7 +364,7 @@ class VolumeUpkeep:
         for name in found:
             object_name, number = split_marker(name.removesuffix(_DAMAGED))
             if object_name >= f"{self._folder}/{end:016x}":
-                continue  # this volume may be added to the state soon
+                continue  # Keep this file: it may be a new upload that the leader is about to commit.
             if object_name in found and object_name not in needed:
                 unneeded.setdefault(object_name, set()).update([number] if number else [])
             elif number or object_name not in found:
