@@ -316,7 +316,7 @@ def _numpy_to_column(given: Any, what: str) -> pa.LargeBinaryArray:
     if given.ndim == 0 or given.dtype.hasobject or given.dtype.kind == "U":
         shape = f"{given.dtype} of shape {given.shape}"
         raise InvalidRecord(
-            f"an array of {what}s must have a row of numbers or bytes for each record, not {shape}"
+            f"a numpy array of {what}s must hold numbers or bytes, with one row per record, got {shape}"
         )
     # numpy's fixed-width byte strings are padded with zeros, which numpy strips from each item.
     if given.dtype.kind == "S" and given.ndim == 1:

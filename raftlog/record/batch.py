@@ -73,7 +73,9 @@ def compression_named(name: str | None) -> Compression:
     """
     kind = _WRITABLE_COMPRESSIONS.get("none" if name is None else name)
     if kind is None:
-        raise ConfigError(f"compression {name!r} is not one of {', '.join(_WRITABLE_COMPRESSIONS)}")
+        raise ConfigError(
+            f"compression {name!r} is not supported: expected one of {', '.join(_WRITABLE_COMPRESSIONS)}"
+        )
     return kind
 
 
@@ -115,8 +117,8 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
         except struct.error:
             left = max(0, len(buffer) - position)
             raise CorruptBatch(
-                f"{left} bytes are too few for a record batch header, which has {_HEADER.size}: the "
-                "batch is truncated"
+                f"{left} bytes are too few for a record batch, whose header alone has {_HEADER.size} "
+                "bytes: the batch is truncated"
             ) from None
 
     @property
@@ -197,11 +199,14 @@ def check_batch(buffer: Buffer, bytes_max: int = BATCH_BYTES_LIMIT) -> BatchHead
     size = len(buffer)
     if size > bytes_max:
         raise RecordTooLarge(
-            f"record batch of {size} bytes is above the limit of {bytes_max}", limit=bytes_max
+            f"record batch of {size} bytes is above the limit of {bytes_max} bytes", limit=bytes_max
         )
     header = BatchHeader.parse(buffer)
     if header.magic != MAGIC:
-        raise CorruptBatch(f"record batch has magic {header.magic}; only {MAGIC} is accepted")
+        raise CorruptBatch(
+            f"record batch has magic {header.magic} (its format version), but only version {MAGIC} is "
+            "accepted"
+        )
     if header.batch_length + LENGTH_END != size:
         raise CorruptBatch(
             f"record batch has {size} bytes, but its header says {header.batch_length + LENGTH_END}"
@@ -210,9 +215,9 @@ def check_batch(buffer: Buffer, bytes_max: int = BATCH_BYTES_LIMIT) -> BatchHead
     _check_attributes(header.attributes)
     if header.record_count < 1 or header.record_count != header.last_offset_delta + 1:
         raise CorruptBatch(
-            f"record batch of {header.record_count} records has last offset delta "
-            f"{header.last_offset_delta}; expected at least one record, and a delta of one less than the "
-            "count"
+            f"invalid record batch header: it has {header.record_count} records and last offset delta "
+            f"{header.last_offset_delta}, but the count must be at least 1 and the delta must be the "
+            "count minus 1"
         )
     _check_producer(header)
     return header
@@ -230,8 +235,8 @@ def _check_attributes(attributes: int) -> None:
         ]
         what = ", ".join(names) or "unknown bits"
         raise CorruptBatch(
-            f"record batch attributes {attributes & 0xFFFF:#06x} are not accepted here, because a "
-            f"producer must not set these flags: {what}"
+            f"record batch attributes {attributes & 0xFFFF:#06x} include flags that a producer must not "
+            f"set: {what}"
         )
     compression = attributes & COMPRESSION_MASK
     if compression > Compression.ZSTD:

@@ -361,9 +361,8 @@ def decode_batch(
     header = BatchHeader.parse(buffer)
     if header.magic != MAGIC or header.size != len(buffer):
         raise CorruptBatch(
-            f"expected exactly one record batch of magic {MAGIC} (the format version) in these "
-            f"{len(buffer)} bytes, but the header has magic {header.magic} and a size of {header.size} "
-            "bytes"
+            f"invalid record batch: expected one batch of {len(buffer)} bytes with magic {MAGIC} (the "
+            f"format version), but its header says {header.size} bytes and magic {header.magic}"
         )
     if check:
         check_crc(buffer, header)
@@ -383,11 +382,14 @@ def decode_batch(
             ]
     except _DECODE_ERRORS as error:
         _reraise_if_out_of_memory(error, plain)
-        raise CorruptBatch(f"records at offset {header.base_offset} do not decode: {error}") from error
+        raise CorruptBatch(
+            f"cannot decode the records of the batch at offset {header.base_offset}: {error}"
+        ) from error
     if len(records) != header.record_count or len(records) > header.last_offset_delta + 1:
         raise CorruptBatch(
-            f"found {len(records)} records at offset {header.base_offset}, but the header says "
-            f"{header.record_count} and a last offset delta of {header.last_offset_delta}"
+            f"the batch at offset {header.base_offset} contradicts its header: it has {len(records)} "
+            f"records, but the header says {header.record_count} records with last offset delta "
+            f"{header.last_offset_delta}"
         )
     if header.has_gaps:
         offsets = (header.base_offset - 1, *(each.offset for each in records), header.next_offset)
@@ -433,12 +435,13 @@ def check_records_decode(batch: Buffer) -> int:
             last = record.offset
     except _DECODE_ERRORS as error:
         _reraise_if_out_of_memory(error, plain)
-        raise CorruptBatch(f"record {found} does not decode: {error}") from error
+        raise CorruptBatch(f"cannot decode record {found} of the batch: {error}") from error
     if found != header.record_count:
         raise CorruptBatch(f"the header says {header.record_count} records, but the batch has {found}")
     if last != header.base_offset + found - 1:
         raise CorruptBatch(
-            f"the last of {found} records has offset delta {last - header.base_offset}, expected {found - 1}"
+            f"invalid record batch: the last of its {found} records has offset delta "
+            f"{last - header.base_offset}, expected {found - 1}"
         )
     return greatest
 
@@ -463,7 +466,9 @@ def decode_keys(batch: Buffer, header: BatchHeader) -> list[tuple[bytes | None, 
         found = [(each.key, each.value is None) for each in DefaultRecordBatch(plain)]
     except _DECODE_ERRORS as error:
         _reraise_if_out_of_memory(error, plain)
-        raise CorruptBatch(f"records at offset {header.base_offset} do not decode: {error}") from error
+        raise CorruptBatch(
+            f"cannot decode the records of the batch at offset {header.base_offset}: {error}"
+        ) from error
     if len(found) != header.record_count:
         raise CorruptBatch(f"the header says {header.record_count} records, but the batch has {len(found)}")
     return found

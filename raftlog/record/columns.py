@@ -70,9 +70,8 @@ def decode_columns(
     header = BatchHeader.parse(buffer)
     if header.magic != MAGIC or header.size != len(buffer):
         raise CorruptBatch(
-            f"expected exactly one record batch of magic {MAGIC} (the format version) in these "
-            f"{len(buffer)} bytes, but the header has magic {header.magic} and a size of {header.size} "
-            "bytes"
+            f"invalid record batch: expected one batch of {len(buffer)} bytes with magic {MAGIC} (the "
+            f"format version), but its header says {header.size} bytes and magic {header.magic}"
         )
     if check:
         check_crc(buffer, header)
@@ -91,7 +90,9 @@ def decode_columns(
     try:
         fields = _decode(records, count)
     except (IndexError, CorruptBatch) as error:  # IndexError: a length points beyond the end
-        raise CorruptBatch(f"records at offset {header.base_offset} do not decode: {error}") from error
+        raise CorruptBatch(
+            f"cannot decode the records of the batch at offset {header.base_offset}: {error}"
+        ) from error
     if fields is None:
         return columns_of(
             decode_batch(buffer, topic, partition, check=False, uncompressed_bytes_max=uncompressed_bytes_max)
@@ -294,7 +295,7 @@ def _varied_records(view: memoryview, data: Bytes, at: int, count: int) -> _Fiel
     if headers.any():
         return None
     if not np.array_equal(places, ends):
-        raise CorruptBatch("a record's fields do not add up to its length")
+        raise CorruptBatch("invalid record: the sizes of its fields do not add up to its declared length")
     return _Fields(deltas, offset_at, *key, *value)
 
 
@@ -323,7 +324,7 @@ def _varints(data: Bytes, at: Integers) -> tuple[Integers, Integers]:
     shift = 7
     while unfinished.size:
         if shift > _VARINT_BITS_MAX:
-            raise CorruptBatch("a varint has more than 64 bits")
+            raise CorruptBatch("invalid record batch: a varint in one of its records has more than 64 bits")
         byte = data[at[unfinished]]
         raw[unfinished] |= (byte & 0x7F).astype(np.uint64) << np.uint64(shift)
         at[unfinished] += 1
@@ -339,7 +340,8 @@ def _field(data: Bytes, at: Integers) -> tuple[Booleans, Integers, Integers]:
     lengths, begins = _varints(data, at)
     if lengths.min() < _NULL or lengths.max() > len(data):
         raise CorruptBatch(
-            f"invalid key or value length: found lengths from {lengths.min()} to {lengths.max()} bytes"
+            f"invalid record batch: its key or value lengths range from {lengths.min()} to "
+            f"{lengths.max()}, but a length must be -1 (null) or fit in the batch"
         )
     return lengths == _NULL, begins, begins + np.maximum(lengths, 0)
 

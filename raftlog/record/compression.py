@@ -122,7 +122,7 @@ def decompress(kind: int, data: Buffer, bytes_max: int = UNCOMPRESSED_BYTES_MAX)
             return _decompress_snappy(data, bytes_max)
     except (RuntimeError, zstandard.ZstdError, zlib.error, cramjam.DecompressionError) as error:
         # lz4.frame raises RuntimeError for invalid data
-        raise CorruptBatch(f"records do not decompress: {error}") from error
+        raise CorruptBatch(f"cannot decompress the batch's records: {error}") from error
     raise CorruptBatch(f"records use unsupported compression {kind}")
 
 

@@ -113,7 +113,10 @@ def decode_marker(batch: Buffer, header: BatchHeader) -> Marker:
         CorruptBatch: the batch is not a marker in the format of :func:`encode_marker`.
     """
     if header.attributes != TRANSACTIONAL | CONTROL or len(batch) != CONTROL_BATCH_BYTES:
-        raise CorruptBatch(f"batch at offset {header.base_offset} is not a transaction marker")
+        raise CorruptBatch(
+            f"the batch at offset {header.base_offset} is not a transaction marker: its attributes or "
+            "its size are wrong"
+        )
     *start, key_version, kind, value_length, value_version, coordinator_epoch, headers = _RECORD.unpack_from(
         batch, BATCH_HEADER_BYTES
     )

@@ -47,5 +47,5 @@ def find_time(batch: Buffer, timestamp_ms: int, start: int = 0) -> tuple[int, in
                     return offset, timestamp
             at += length
     except IndexError:
-        raise CorruptBatch(f"records at offset {header.base_offset} do not decode") from None
+        raise CorruptBatch(f"cannot decode the records of the batch at offset {header.base_offset}") from None
     return None

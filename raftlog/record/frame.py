@@ -135,8 +135,8 @@ def parse_frame(buffer: Buffer, position: int = 0, *, check: bool = True) -> Fra
     left = len(buffer) - position
     if left < FRAME_HEADER_BYTES:
         raise CorruptFrame(
-            f"the log frame is truncated: {left} bytes are too few for a frame header, which has "
-            f"{FRAME_HEADER_BYTES}"
+            f"the log frame is truncated: its header needs {FRAME_HEADER_BYTES} bytes, but only {left} "
+            "bytes are left"
         )
     header = FrameHeader(buffer, position)
     if not FRAME_HEADER_BYTES <= header.length <= FRAME_BYTES_MAX:

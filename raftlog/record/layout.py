@@ -49,7 +49,7 @@ def read_varint(data: Buffer, at: int) -> tuple[int, int]:
             return (raw >> 1) ^ -(raw & 1), at
         shift += 7
         if shift > _SHIFT_MAX:
-            raise CorruptBatch("a varint has more than 64 bits")
+            raise CorruptBatch("invalid record batch: a varint in one of its records has more than 64 bits")
 
 
 def record_bytes(key_length: int, value_length: int, delta_bytes: int) -> tuple[int, int]:

@@ -91,8 +91,8 @@ def count_records(records: Buffer, at: int = 0) -> int:
         length = (raw >> 1) ^ -(raw & 1)
         if not RECORD_BYTES_MIN - 1 <= length <= end - at:
             raise CorruptBatch(
-                f"record {count} claims {length} bytes, but a record has at least "
-                f"{RECORD_BYTES_MIN - 1} and {end - at} are left in the batch"
+                f"record {count} of the batch has an invalid length of {length} bytes: the minimum is "
+                f"{RECORD_BYTES_MIN - 1}, and the batch has {end - at} bytes left"
             )
         at += length
         count += 1

@@ -113,7 +113,10 @@ def keys_of(batch: Buffer, header: BatchHeader) -> Iterator[tuple[int, bytes | N
             if not has_gaps:
                 delta = number
             if not 0 <= delta <= header.last_offset_delta or place + key_length > len(records):
-                raise CorruptBatch("a record's key or offset is outside of its batch")
+                raise CorruptBatch(
+                    "invalid record: its key extends past the end of the batch, or its offset is "
+                    "outside the batch's range"
+                )
             yield header.base_offset + delta, None if key_length < 0 else records[place : place + key_length]
             at = body + length
     except IndexError:

@@ -82,7 +82,8 @@ def split_if_unsized(
             key_chunk += itertools.islice(right, 1)  # Read one more key, to detect leftover keys.
         if key_chunk is not None and len(key_chunk) != len(value_chunk):
             raise InvalidRecord(
-                f"there are {'more' if len(key_chunk) > len(value_chunk) else 'fewer'} keys than values"
+                "expected one key per value, but there are "
+                f"{'more' if len(key_chunk) > len(value_chunk) else 'fewer'} keys than values"
             )
         if value_chunk or not has_more:
             yield value_chunk, key_chunk

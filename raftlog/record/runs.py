@@ -79,12 +79,14 @@ class Runs:
             ValueError: the numbers are not a valid packed set.
         """
         if len(packed) % 2:
-            raise ValueError("a packed set of offsets must have an even count of numbers")
+            raise ValueError(
+                "cannot decode a set of offsets: expected pairs of numbers, got an odd number of them"
+            )
         made = cls()
         if packed:
             if packed[0] < 0 or min(packed[1:]) < 1:
                 raise ValueError(
-                    "the ranges of a packed set of offsets must not be negative, empty or adjacent"
+                    "cannot decode a set of offsets: its ranges must not be negative, empty or adjacent"
                 )
             borders = list(accumulate(packed))
             if borders[-1] > OFFSET_MAX:

@@ -121,7 +121,8 @@ def parse_resource(kind: str, name: str | None = None, *, prefix: bool = False) 
     if kind in _PLURAL_KEYWORDS:
         if name is not None or prefix:
             raise ConfigError(
-                f"{kind!r} means all {kind} and takes no name: for one, write '{kind[:-1]} {name or 'NAME'}'"
+                f"{kind!r} means all {kind} and takes no name: to select a single {kind[:-1]}, write "
+                f"'{kind[:-1]} {name or 'NAME'}'"
             )
         return _PLURAL_KEYWORDS[kind], ANY_NAME
     found = _KINDS.get(kind)
@@ -161,7 +162,7 @@ def parse_operations(text: str, resource: Resource) -> list[Operation]:
         word = describe_operation(operation)
         if word not in applicable:
             raise ConfigError(
-                f"{word} does not apply to a {_KEYWORD_BY_RESOURCE[resource]}: the operations are "
+                f"{word} does not apply to a {_KEYWORD_BY_RESOURCE[resource]}: the valid operations are "
                 f"{', '.join(applicable)}"
             )
     return found
@@ -207,7 +208,9 @@ def parse_acls(
         words = list(operations)
     for each in (*words, resource, name or "", host):
         if not isinstance(each, str):
-            raise ConfigError(f"the parts of an ACL must be strings, got {each!r}")
+            raise ConfigError(
+                f"an ACL's operations, resource type, resource name and host must be strings, got {each!r}"
+            )
     kind, resource_name = parse_resource(resource, name, prefix=prefix)
     pattern = Pattern.PREFIXED if prefix else Pattern.LITERAL
     principal, address = parse_principal(user), parse_host(host)

@@ -82,7 +82,9 @@ class Authority:
         followed by the name.
         """
         if not 1 <= len(name) <= 64:
-            raise ConfigError(f"the name in a certificate must have 1 to 64 characters, got {name!r}")
+            raise ConfigError(
+                f"cannot issue a client certificate: the user name must have 1 to 64 characters, got {name!r}"
+            )
         return self._sign(name, now, x509.oid.ExtendedKeyUsageOID.CLIENT_AUTH)
 
     def _sign(

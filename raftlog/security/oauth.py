@@ -213,7 +213,7 @@ def read_keys(source: str) -> list[Key]:
         with open(source, "rb") as file:
             data = file.read(KEYS_BYTES_MAX + 1)
     if len(data) > KEYS_BYTES_MAX:
-        raise ValueError(f"the key set has more than {KEYS_BYTES_MAX} bytes")
+        raise ValueError(f"the JSON Web Key Set is too large: the limit is {KEYS_BYTES_MAX} bytes")
     try:
         keys = json.loads(data)["keys"]
         signing = [each for each in keys if each.get("use", "sig") == "sig" and "verify" in _operations(each)]
@@ -221,7 +221,7 @@ def read_keys(source: str) -> list[Key]:
     except (AttributeError, TypeError, KeyError) as error:
         raise ValueError(f"the content is not a valid JSON Web Key Set: {error!r}") from error
     if not found:
-        raise ValueError("the key set has no key for signatures")
+        raise ValueError("the JSON Web Key Set has no supported key for verifying signatures")
     return found
 
 

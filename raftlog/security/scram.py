@@ -111,7 +111,8 @@ def check_verifier(mechanism: str, verifier: Verifier) -> None:
     size = hashlib.new(HASHES[mechanism]).digest_size
     if len(verifier.stored_key) != size or len(verifier.server_key) != size or not verifier.salt:
         raise ConfigError(
-            f"the verifier is not valid for {mechanism}: a key has the wrong size, or the salt is empty"
+            f"the password verifier is not valid for {mechanism}: its stored key or server key has the "
+            "wrong size, or its salt is empty"
         )
     if len(verifier.salt) > SALT_BYTES_MAX:
         raise ConfigError(f"a salt must have at most {SALT_BYTES_MAX} bytes, got {len(verifier.salt)}")
@@ -172,8 +173,8 @@ class ScramServer:
             nonce.encode(), self._nonce.encode()
         ):
             raise AuthenticationFailed(
-                "SCRAM: this proof is not for this login: its nonce or channel binding differs from the "
-                "earlier messages"
+                "SCRAM: the client's proof is not for this login: its nonce or channel binding differs "
+                "from the earlier messages"
             )
         transcript = f"{self._transcript},{begin}".encode()
         stored_key = self.verifier.stored_key
@@ -273,7 +274,9 @@ def _values(text: str, *names: str) -> list[str]:
     """
     given = text.split(",")
     if len(given) < len(names):
-        raise AuthenticationFailed(f"SCRAM: a message lacks attributes: expected {', '.join(names)}")
+        raise AuthenticationFailed(
+            f"SCRAM: a message lacks attributes: it must begin with the attributes {', '.join(names)}"
+        )
     for name, each in zip(names, given, strict=False):
         if not each.startswith(f"{name}=") or len(each) < 3:
             raise AuthenticationFailed(f"SCRAM: a message lacks attribute {name}")
@@ -284,7 +287,9 @@ def _bytes(encoded: str) -> bytes:
     try:
         return base64.b64decode(encoded, validate=True)
     except (binascii.Error, ValueError):
-        raise AuthenticationFailed("SCRAM: an attribute is not base64") from None
+        raise AuthenticationFailed(
+            "SCRAM: a message has an attribute whose value is not valid base64"
+        ) from None
 
 
 def _xor(left: bytes, right: bytes) -> bytes:

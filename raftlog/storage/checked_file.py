@@ -46,7 +46,11 @@ def checked_section_length(magic: bytes, data: Buffer, path: str) -> int:
         )
     found, _, _, length = _HEAD.unpack_from(data)
     if found != magic:
-        raise DamagedData(f"{path} begins with {found!r} instead of {magic!r}", path=path, position=0)
+        raise DamagedData(
+            f"{path} is damaged or is another kind of file: it begins with {found!r} instead of {magic!r}",
+            path=path,
+            position=0,
+        )
     return CHECKED_HEADER_BYTES + int(length)
 
 
@@ -73,10 +77,15 @@ def decode_checked(magic: bytes, version: int, data: Buffer, path: str, *, exact
     crc = _CRC.unpack_from(data, _HEAD.size)[0]
     body = view[CHECKED_HEADER_BYTES:size]
     if crc32c(body, crc32c(view[: _HEAD.size])) != crc:
-        raise DamagedData(f"{path}: its checksum is wrong", path=path, position=0)
+        raise DamagedData(
+            f"{path} is damaged: its checksum does not match its content", path=path, position=0
+        )
     found = _HEAD.unpack_from(data)[1]
     if found > version:
-        raise IncompatibleVersion(f"{path} has version {found}; this release reads up to {version}")
+        raise IncompatibleVersion(
+            f"{path} has version {found}, but this release reads only format versions up to {version}: "
+            "upgrade raftlog"
+        )
     return body
 
 
@@ -91,4 +100,6 @@ def decode_checked_as(
         return msgspec.msgpack.decode(body, type=kind)
     # The checksum is correct, but this release never writes such a body.
     except msgspec.DecodeError as error:
-        raise DamagedData(f"{path}: {error}", path=path, position=0) from error
+        raise DamagedData(
+            f"{path}: cannot decode the file's content: {error}", path=path, position=0
+        ) from error

@@ -118,7 +118,7 @@ class RealFile:
 
     def _check_open(self) -> None:
         if self._closed:
-            raise StorageFailed(f"{self._path} is closed")
+            raise StorageFailed(f"cannot access {self._path}: the file is closed")
 
     def acquire(self) -> None:
         """Keep the file open for an operation until :meth:`release`. Call this on the event loop's thread."""

@@ -492,8 +492,8 @@ class ReplicaLog:
                 self.volumes.check_not_lost(offset)
                 return await self.volumes.read(offset, bytes_max)
             raise OffsetOutOfRange(
-                f"offset {offset} of {self.spec.topic}/{self.spec.partition} was dropped while it was "
-                "being read",
+                f"cannot read offset {offset} of {self.spec.topic}/{self.spec.partition}: it was removed "
+                "from the log during the read",
                 start=self.start_offset,
                 end=self.end_offset,
             ) from error

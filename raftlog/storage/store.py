@@ -589,7 +589,9 @@ class BrokerStore:
                 await read_snapshot(self._disk, replica_id, index)
             except DamagedData as error:
                 self.damage.add_damaged_snapshot(replica_id, index)
-                raise StorageFailed(f"the snapshot at {index} cannot be sent: {error}") from error
+                raise StorageFailed(
+                    f"the snapshot at index {index} cannot be sent to a follower: {error}"
+                ) from error
             except FileNotFoundError:
                 if index == log.first_index - 1:
                     self.damage.add_damaged_snapshot(replica_id, index)

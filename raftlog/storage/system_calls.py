@@ -185,7 +185,9 @@ def open_second_descriptor(full: Path, path: str) -> int:
     try:
         return os.open(full, os.O_RDWR | os.O_CLOEXEC)
     except OSError as error:
-        raise StorageFailed(f"{path}: {error.strerror}", path=path, errno=error.errno) from error
+        raise StorageFailed(
+            f"cannot open {path} for writing: {error.strerror}", path=path, errno=error.errno
+        ) from error
 
 
 def open_file(root: Path, path: str, create: bool, allocate: int) -> int:
@@ -314,5 +316,6 @@ def _take_lock(fd: int, root: Path) -> None:
             raise
         holder = os.pread(fd, 64, 0).decode(errors="replace").strip() or "unknown"
         raise DataDirLocked(
-            f"{root} is in use by process {holder}: stop it or choose another directory", holder=holder
+            f"the data directory {root} is in use by process {holder}: stop it or choose another directory",
+            holder=holder,
         ) from error

@@ -23,6 +23,6 @@ def importing(function: str, extras: str) -> Iterator[None]:
         if not isinstance(missing, ImportError) or (missing.name or "").partition(".")[0] == "raftlog":
             raise
         raise ConfigError(
-            f"raftlog.{function} needs more packages on every node ({missing}): "
+            f"raftlog.{function} needs optional packages that are missing ({missing}): on every node, run "
             f"pip install 'raftlog[{extras}]'"
         ) from missing

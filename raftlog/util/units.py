@@ -104,7 +104,9 @@ def number_in(unit: Unit, given: Any, name: str) -> Any:
         return scaled / (_FIXED_POINT_SCALE * 1000)
     whole = (scaled + _FIXED_POINT_SCALE // 2) // _FIXED_POINT_SCALE
     if scaled and not whole:
-        raise ConfigError(f"{name}={given!r} is less than {format_quantity(unit, 1)}")
+        raise ConfigError(
+            f"{name}={given!r} is less than {format_quantity(unit, 1)}, and would be rounded to 0"
+        )
     return whole
 
 

@@ -562,7 +562,8 @@ class Journal:
             except StorageFull as error:
                 if self._closing:
                     raise StorageFailed(
-                        f"the journal was closed while the device was full: {error.message}"
+                        "cannot finish a journal write, because storage was closed while the device was "
+                        f"full: {error.message}"
                     ) from error
                 if not full:
                     full = True

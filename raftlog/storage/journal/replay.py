@@ -63,7 +63,8 @@ def replay(scan: JournalScan) -> dict[int, ReplayedReplica]:
             continue
         if kind not in _KNOWN_KINDS:
             raise IncompatibleVersion(
-                f"the journal has a record of kind {kind}, which this release does not know"
+                f"cannot replay the journal: it has a record of kind {kind}, which this release does not "
+                "know; start the broker with the release that wrote it"
             )
         replica = replicas.get(record.replica_id)
         if replica is None:

@@ -162,8 +162,8 @@ async def _load_chain(
         raise BrokenLog.at(reached, what, {(checkpoint.index, checkpoint.crc)})
     if reached is not None and reached.last_index == checkpoint.index and reached.last_crc != checkpoint.crc:
         raise DamagedData(
-            f"{reached.path}: entry {checkpoint.index} is not the one in the journal's checkpoint: their "
-            "checksums differ",
+            f"{reached.path}: the segment contradicts the journal: entry {checkpoint.index} has a "
+            "different checksum than the journal's checkpoint recorded",
             path=reached.path,
             position=0,
         )

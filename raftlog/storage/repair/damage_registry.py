@@ -290,7 +290,11 @@ class DamageRegistry:
         snapshot = parse_snapshot(data, index, path)
         log = self._logs.get(replica_id)
         if log is not None and index == log.first_index - 1 and snapshot.crc != log.prev_crc:
-            raise DamagedData(f"{path}: the peer's snapshot belongs to another log", path=path, position=0)
+            raise DamagedData(
+                f"cannot repair {path}: the snapshot received from a peer belongs to another log",
+                path=path,
+                position=0,
+            )
         await self._disk.replace_file(path, bytes(data))
         if log is not None and index not in log.snapshots:
             log.snapshots.append(index)

@@ -184,8 +184,8 @@ class ReplicaVolumes:
             return self.listed[number]
         spec = self._spec
         raise DamagedData(
-            f"replica {spec.replica_id} of {spec.topic}-{spec.partition} lacks the volume with offset "
-            f"{offset}: it will be fetched from other replicas",
+            f"cannot read offset {offset} of {spec.topic}-{spec.partition} yet: replica {spec.replica_id} "
+            "lacks the volume file that holds it, and will fetch that file from other replicas",
             replica_id=spec.replica_id,
         )
 

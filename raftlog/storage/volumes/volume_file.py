@@ -239,7 +239,7 @@ def decode_trailer(data: Buffer, path: str, position: int) -> tuple[Trailer, int
         crc = _CRC.unpack_from(data, _TRAILER.size)[0]
         if crc32c(data[: _TRAILER.size]) == crc:
             return Trailer(*_TRAILER.unpack_from(data)), crc
-    raise DamagedData(f"{path}: the trailer is corrupt", path=path, position=position)
+    raise DamagedData(f"{path}: the volume file's trailer is corrupt", path=path, position=position)
 
 
 ReadPart: TypeAlias = Callable[[int, int], Awaitable[Buffer]]
