@@ -211,7 +211,10 @@ async def newest_cut(bucket: Bucket) -> Cut | None:
         name = found[-1].name
         with suppress(FileNotFoundError):  # The object has just been removed, or the listing was stale.
             return await read_cut(bucket, name)
-    raise ArchiveUnavailable(f"{bucket.url}/{name} appears in the listing, but does not exist")
+    raise ArchiveUnavailable(
+        f"cannot read the newest cut (cluster snapshot): {bucket.url}/{name} appears in the store's "
+        "listing, but does not exist"
+    )
 
 
 async def newest_readable_cut(bucket: Bucket, cluster_id: str) -> Cut | None:
@@ -661,7 +664,9 @@ def _parse_entries(data: Buffer, position: int, tail: Tail) -> Iterator[Entry]:
         try:
             entry = Entry.parse(data, position)
         except CorruptFrame as error:
-            raise DamagedData(f"{tail.name}: {error}", path=tail.name, position=position) from error
+            raise DamagedData(
+                f"the archived log file {tail.name} is damaged: {error}", path=tail.name, position=position
+            ) from error
         yield entry
         position += len(entry.frame)
 

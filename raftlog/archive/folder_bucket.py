@@ -98,8 +98,10 @@ class FolderBucket:
             raise
         except OSError as error:
             if isinstance(error, _PERMANENT_ERRORS) or error.errno == errno.EROFS:
-                raise ArchiveRefused(f"{self.url}: {error}") from error
-            raise ArchiveUnavailable(f"{self.url}: {error}", indeterminate=True) from error
+                raise ArchiveRefused(f"cannot access the archive {self.url}: {error}") from error
+            raise ArchiveUnavailable(
+                f"cannot access the archive {self.url}: {error}", indeterminate=True
+            ) from error
 
     def _checked(self, work: Callable[..., T], *arguments: object) -> T:
         if self._exists and not self._folder.is_dir():
@@ -127,7 +129,9 @@ class FolderBucket:
             # temporary file.
             error.filename = str(path)
             if isinstance(error, FileNotFoundError):  # The folder was removed during the write.
-                raise ArchiveUnavailable(f"{self.url}: {error}", indeterminate=True) from error
+                raise ArchiveUnavailable(
+                    f"cannot write to the archive {self.url}: {error}", indeterminate=True
+                ) from error
             raise
         finally:
             # The file has its final name by now, or else the original error is the one to report.

@@ -92,7 +92,7 @@ class ObjectStoreBucket:
             self._open(_settings(url))
         except (BaseError, ValueError) as error:
             why = translate_error(self._url, "", error).message
-            raise ConfigError(f"archive={redact_address(url)!r}: {why}") from error
+            raise ConfigError(f"cannot open archive={redact_address(url)!r}: {why}") from error
 
     def _open(self, settings: dict[str, Any]) -> None:
         parts = urlsplit(self._url)

@@ -38,8 +38,8 @@ def open_bucket(url: str, argument: str = "archive", private: bool = True, exist
         raise ConfigError(f"{given} is not a valid URL: expected {_EXAMPLES}") from None
     if parts.query or parts.fragment or "@" in parts.netloc or has_password(url):
         raise ConfigError(
-            f"{given}: an archive URL must not contain credentials or parameters; these come from each "
-            "node's environment or role"
+            f"{given}: an archive URL must not contain credentials or query parameters; remove them, and "
+            "provide them through each node's environment or role"
         )
     if parts.scheme == "file" and parts.netloc in ("", "localhost") and parts.path.strip("/"):
         return FolderBucket(Path(unquote(parts.path)), private, exists)

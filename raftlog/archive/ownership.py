@@ -85,14 +85,17 @@ async def find_cut(
     if cut.moved_to and not take_over:
         where = "no archive" if cut.moved_to == NO_ARCHIVE else f"the archive {cut.moved_to}"
         raise ArchiveInUse(
-            f"cluster {cut.cluster_id} stopped using {bucket.url} ({cut.time}), and continued with {where}",
+            f"cannot restore from {bucket.url}: cluster {cut.cluster_id} stopped using this archive "
+            f"({cut.time}), and continued with {where}",
             hint="pass take_over=True (--take-over) to restore the data that it had archived until then",
         )
     if cut.kind != CLEAN_STOP and cut.cluster_id != cluster_id and not take_over:
         waits()
         cut = await _wait_for_end(bucket, cut)
     if not cut.tails and cut.missing:
-        raise DamagedData(f"{bucket.url}: {cut.missing[-1]}", path=bucket.url, position=0)
+        raise DamagedData(
+            f"cannot restore from the archive {bucket.url}: {cut.missing[-1]}", path=bucket.url, position=0
+        )
     if not cut.tails:
         raise ArchiveInUse(
             f"cluster {cut.cluster_id} has used the archive {bucket.url} but never saved anything there, "
@@ -208,7 +211,7 @@ async def take(
             take_over and found.kind == RUNNING and newest and found.cluster_id == newest.cluster_id
         ):
             raise ArchiveInUse(
-                f"cannot claim the archive, because cluster {found.cluster_id} uses the archive {bucket.url}"
+                f"cannot claim the archive {bucket.url}, because cluster {found.cluster_id} is using it"
             )
         # If this number was already taken, the previous cluster is still alive and creating cuts (cluster
         # snapshots). Try the next number.
@@ -253,8 +256,8 @@ async def record_archive_move(bucket: Bucket, cluster_id: str, moved_to: str, no
             # one.
             return
     raise ArchiveUnavailable(
-        f"{bucket.url}: cannot create a cut (cluster snapshot), because other cuts keep taking the next "
-        "number; try again"
+        f"cannot record the archive's new location in {bucket.url}: another writer keeps taking the next "
+        "number for a cut (cluster snapshot); try again"
     )
 
 
@@ -297,8 +300,8 @@ async def save(bucket: Bucket, cluster_id: str, level: int, tails: Sequence[Tail
             # one.
             return
     raise ArchiveUnavailable(
-        f"{bucket.url}: cannot create a cut (cluster snapshot), because other cuts keep taking the next "
-        "number; try again"
+        f"cannot save the final cut (cluster snapshot) to {bucket.url}: another writer keeps taking the "
+        "next cut number; try again"
     )
 
 

@@ -70,7 +70,9 @@ async def check_bucket(bucket: Bucket) -> AsyncIterator[Step]:
         async for part in bucket.list(FOLDER):
             if any((each.name, each.size) == (name, len(data)) for each in part):
                 return
-        raise _StoreMisbehaved("an object that was written is not in the listing")
+        raise _StoreMisbehaved(
+            "the store accepted a test object, but does not list it with the size that was written"
+        )
 
     async def replace() -> None:
         await bucket.put(name, data[:10])
@@ -88,7 +90,8 @@ async def check_bucket(bucket: Bucket) -> AsyncIterator[Step]:
             await bucket.remove([name])
         except ArchiveRefused as error:
             raise _StoreMisbehaved(
-                f"without permission to delete, old cuts pile up: {error.message}"
+                "the store rejected a deletion; grant the permission to delete, or old cuts pile up (a "
+                f"cut is a snapshot of the cluster): {error.message}"
             ) from error
         try:
             await bucket.read(name)

@@ -38,8 +38,8 @@ async def read_successor_offsets(bucket: Bucket, cluster_id: str) -> dict[Group,
     said = [cut.ends for cut in takeovers if cut.ends is not None]
     if not said:
         raise DataNotFound(
-            f"the archive {bucket.url} does not say which records the next cluster started with when it "
-            "took over",
+            f"cannot tell which records exist only in this cluster: the archive {bucket.url} does not say "
+            "which offsets the cluster that took it over started with",
             path=bucket.url,
             hint="that cluster started from its own disks, or ran an older release",
         )

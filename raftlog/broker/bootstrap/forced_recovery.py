@@ -84,7 +84,8 @@ async def examine(
         broker_id = store.identity.broker_id
         if broker_id in stores:
             raise RecoveryRefused(
-                f"{name} is a second directory of broker {broker_id}; expected one directory per broker"
+                f"cannot recover: {name} is a second directory of broker {broker_id}; pass only one "
+                "directory per broker"
             )
         stores[broker_id], by_broker[broker_id] = store, disk
     check_same_cluster({broker_id: store.identity for broker_id, store in stores.items()})

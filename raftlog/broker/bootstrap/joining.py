@@ -112,7 +112,10 @@ async def _disk_id(disk: Disk, random: Random) -> bytes:
     if await disk.exists(JOINING_PATH):
         return bytes(decode_checked(_MAGIC, _VERSION, await disk.read_file(JOINING_PATH), JOINING_PATH))
     if await disk.exists(MANIFEST_PATH):
-        raise ForeignDataDir("the data directory has data but no identity: move its contents away")
+        raise ForeignDataDir(
+            "cannot join the cluster: the data directory has data but no identity file that says which "
+            "broker it belongs to; move its contents away"
+        )
     disk_id = random.randbytes(16)
     await disk.replace_file(JOINING_PATH, encode_checked(_MAGIC, _VERSION, disk_id))
     return disk_id

@@ -159,7 +159,10 @@ def metadata_source(stores: Mapping[int, OfflineStore]) -> int:
     }
     if not found:
         reasons = "; ".join(what for store in stores.values() for _, what in store.unusable.values())
-        raise DamagedData(f"no directory has usable metadata: {reasons or 'the brokers never ran'}")
+        raise DamagedData(
+            "cannot recover the cluster, because no directory has usable metadata: "
+            f"{reasons or 'the brokers never ran'}"
+        )
     return max(found, key=lambda broker_id: _last_term_and_index(found[broker_id]))
 
 
@@ -178,9 +181,9 @@ def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAsse
         known = image.brokers.get(broker_id)
         if known is None or known.disk_id != store.identity.disk_id:
             raise RecoveryRefused(
-                f"the newest metadata has no broker {broker_id} with this directory: the broker was "
-                "removed, or had only just joined. Leave the directory out and move it away; the broker "
-                "can rejoin with an empty one"
+                f"cannot recover with the directory of broker {broker_id}: the newest cluster metadata "
+                "does not list it, because the broker was removed, or had only just joined. Leave the "
+                "directory out and move it away; the broker can rejoin with an empty one"
             )
     members = {store.identity.metadata_replica: broker_id for broker_id, store in stores.items()}
     spec = next(

@@ -141,7 +141,10 @@ class DeletedTopics:
         frozen.
         """
         if self._loop.time() > self._current_until_s:
-            raise Busy(f"broker {self._host.broker_id} does not know yet which topics were deleted")
+            raise Busy(
+                f"broker {self._host.broker_id} cannot accept writes, because it has just started or "
+                "was frozen and does not know yet which topics were deleted; try again"
+            )
 
     async def catch_up_after_freezes(self, catch_up: Callable[[], Awaitable[None]]) -> None:
         """Detect whenever the broker has been frozen, and call ``catch_up`` afterwards.

@@ -259,7 +259,12 @@ class ReplicaRepair:
         """
         is_only = await self._is_only_copy(spec)
         if is_only is None and not isinstance(damage, BrokenLog):
-            raise NotLeader("the metadata group has no leader yet", leader=None, term=0)
+            raise NotLeader(
+                "cannot repair the replica yet: the metadata group has no leader to say whether the "
+                "partition has other replicas",
+                leader=None,
+                term=0,
+            )
         if not is_only or not await self._damage.skip_lost_entries(damage, spec.replica_id):
             return False
         what = f"continues without some records that no other replica has: {damage.message}"
@@ -464,7 +469,9 @@ class ReplicaRepair:
     async def serve_snapshot(self, request: SnapshotBytesRequest) -> tuple[SnapshotBytesResponse, bytes]:
         """Return a chunk of a snapshot to a broker that is repairing its replica."""
         if not (0 < request.index < 1 << 64 and 0 <= request.position < SNAPSHOT_BYTES_MAX):
-            raise ProtocolError(f"snapshot index or position is out of range: {request}")
+            raise ProtocolError(
+                f"invalid request for a snapshot: index or position is out of range: {request}"
+            )
         for replica_id in self._damage.replicas_of(request.topic_id, request.partition):
             data, total = await self._damage.read_snapshot_chunk(
                 replica_id, request.index, request.position, max(0, min(request.bytes_max, CHUNK_BYTES))

@@ -115,7 +115,10 @@ class ReplicaTable:
         """
         found = self.find(topic_id, partition)
         if not isinstance(found, PartitionReplica | GroupReplica):
-            raise InvalidTopic(f"{found.name} does not accept transaction markers")
+            raise InvalidTopic(
+                f"cannot write a transaction marker to {found.name}: only data partitions and group "
+                "coordinators accept transaction markers"
+            )
         return found
 
     def coordinators(self) -> list[TransactionReplica]:

@@ -514,7 +514,11 @@ class PartitionCompaction:
             if archive is not None and not await volumes.has(volume):
                 source = archive.open_volume(self._log.spec, volume)
                 if not await volumes.restore(volume, [source.read]):
-                    raise DamagedData(f"{source.path} is damaged", path=source.path, position=0)
+                    raise DamagedData(
+                        f"cannot download the volume file {source.path} from the archive: it is damaged",
+                        path=source.path,
+                        position=0,
+                    )
 
     def stop(self) -> None:
         """Cancel any running compaction, because this replica is no longer the leader."""

@@ -572,7 +572,8 @@ class Deliveries:
                     break
             if position == start:
                 raise Busy(
-                    f"{self._replica.name}: the record at offset {start} cannot be read now; try again"
+                    f"cannot deliver tasks from {self._replica.name}: the record at offset {start} cannot "
+                    "be read now; try again"
                 )
         return frames
 
@@ -727,8 +728,8 @@ class Deliveries:
         lost = Runs(named.within(queue.start, OFFSET_MAX)).without(own)
         if lost:
             raise TaskLost(
-                f"{self._replica.name}: worker {worker!r} does not hold {lost.size} of these tasks, "
-                f"starting at offset {next(lost.offsets())}",
+                f"cannot acknowledge tasks in {self._replica.name}: worker {worker!r} does not hold "
+                f"{lost.size} of them, starting at offset {next(lost.offsets())}",
                 offsets=list(lost.packed()),
             )
 
@@ -915,7 +916,8 @@ class Deliveries:
             lost = tasks.without(self._table.of(worker)).common(self._table.leased)
             if lost:
                 raise TaskLost(
-                    f"{self._replica.name}: another worker holds {lost.size} of these tasks",
+                    f"cannot add tasks of {self._replica.name} to the transaction: another worker holds "
+                    f"{lost.size} of them",
                     offsets=list(lost.packed()),
                 )
         if before is not None:

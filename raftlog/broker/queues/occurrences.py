@@ -42,11 +42,14 @@ def check_timing(schedule: Schedule, now_ms: int) -> None:
         raise ConfigError("a schedule must have either a cron expression or an interval, but not both")
     if not 0 <= schedule.missed_max <= MISSED_MAX:
         raise ConfigError(
-            f"the number of missed tasks that a schedule catches up on must be from 0 to {MISSED_MAX}"
+            f"a schedule's limit on catching up on missed tasks must be from 0 to {MISSED_MAX}, got "
+            f"{schedule.missed_max}"
         )
     if not cron:
         if not EVERY_MS_MIN <= schedule.every_ms <= EVERY_MS_MAX:
-            raise ConfigError("the interval of a schedule must be from 1 second to 366 days")
+            raise ConfigError(
+                f"the interval of a schedule must be from 1 second to 366 days, got {schedule.every_ms} ms"
+            )
         if schedule.timezone != "UTC":
             raise ConfigError(
                 "a schedule with an interval cannot have a time zone",
@@ -54,7 +57,9 @@ def check_timing(schedule: Schedule, now_ms: int) -> None:
             )
         return
     if len(cron) > _CRON_CHARS_MAX:
-        raise ConfigError(f"a cron expression must have at most {_CRON_CHARS_MAX} characters")
+        raise ConfigError(
+            f"a cron expression must have at most {_CRON_CHARS_MAX} characters, got {len(cron)}"
+        )
     if len(cron.split()) != 5:
         raise ConfigError(
             f"a cron expression must have five fields, got {cron!r}",

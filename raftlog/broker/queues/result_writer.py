@@ -102,9 +102,15 @@ class ResultWriter:
         replica, host = self._replica, self._replica.host
         _, bytes_max = self._find_topic()
         if largest + _RECORD_OVERHEAD_BYTES > bytes_max:
-            raise RecordTooLarge(f"a result of {largest} bytes is too large for topic {self.topic!r}")
+            raise RecordTooLarge(
+                f"a task result of {largest} bytes is too large for topic {self.topic!r}: return a "
+                "smaller result, or raise the topic's max_message_bytes"
+            )
         if replica.check_leading().queues.outbox.size > OUTBOX_BYTES_MAX:
-            raise Busy(f"{replica.name} cannot write results to {self.topic!r} as fast as they arrive")
+            raise Busy(
+                f"cannot accept more task results now: {replica.name} cannot write results to "
+                f"{self.topic!r} as fast as they arrive; try again"
+            )
         if host.store.is_behind or not host.has_room(host.broker_id):
             raise Busy(
                 f"broker {host.broker_id} cannot accept results now, because its disk is full or cannot "

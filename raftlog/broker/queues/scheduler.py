@@ -173,7 +173,10 @@ class Scheduler:
         replica, host = self._replica, self._host
         staged = replica.check_serving()
         if host.store.is_behind:
-            raise Busy(f"the disk of broker {host.broker_id} cannot keep up")
+            raise Busy(
+                f"cannot add a scheduled task now: the disk of broker {host.broker_id} cannot keep up "
+                "with writes"
+            )
         host.deleted_topics.check_current()
         host.check_archive_is_mine()
         batch = self._batch(schedule, due_ms)

@@ -224,7 +224,8 @@ class TaskQueue:
             try:
                 if replica is None:
                     raise NotLeader(
-                        f"broker {self._host.broker_id} does not lead partition {held.partition}",
+                        f"cannot renew the worker's leases: broker {self._host.broker_id} does not lead "
+                        f"partition {held.partition}",
                         leader=None,
                         term=None,
                     )
@@ -236,7 +237,9 @@ class TaskQueue:
             except RaftlogError as error:
                 session.errors[held.partition] = wire_error(error)
             except ValueError as error:
-                raise ConfigError(f"a worker sent an invalid set of offsets: {error}") from error
+                raise ConfigError(
+                    f"a worker's request lists the tasks that it holds as an invalid set of offsets: {error}"
+                ) from error
 
     def report(self, request: ReportTasksRequest, queue: Deliveries, begun: Runs) -> Runs:
         """Record that a worker has started tasks or made progress. Return the started tasks that it no longer

@@ -62,7 +62,8 @@ class Archive:
         """
         if sum(map(len, data)) != volume.length:
             raise DamagedData(
-                "cannot archive a volume: its data does not have the expected length",
+                f"cannot archive a volume file: its data has {sum(map(len, data))} bytes, expected "
+                f"{volume.length}",
                 path=self.open_volume(spec, volume).path,
                 position=0,
             )

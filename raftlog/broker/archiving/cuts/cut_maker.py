@@ -348,7 +348,9 @@ class CutMaker:
             try:
                 found = await read_cut(bucket, cut_name(number))
             except FileNotFoundError:
-                raise ArchiveUnavailable(f"{bucket.url}: cut {number} was not created: {error}") from error
+                raise ArchiveUnavailable(
+                    f"cannot write cut {number} (a cluster snapshot) to the archive {bucket.url}: {error}"
+                ) from error
             if found.token != cut.token:
                 self._check_owner(bucket, found)
                 raise Busy(
@@ -437,7 +439,7 @@ class CutMaker:
         self._silent_since = {each: self._silent_since.get(each, now_s) for each in silent}
         for broker_id, since_s in self._silent_since.items():
             if now_s - since_s < _DEAD_AFTER_TIMEOUTS * host.config.election_timeout_ms / 1000:
-                raise Busy(f"broker {broker_id} is not responding")
+                raise Busy(f"cannot take a cut (cluster snapshot) yet: broker {broker_id} is not responding")
         return sorted(brokers - silent)
 
     async def _mark(self, brokers: list[int], term: int) -> tuple[_Leaders, set[Group], set[Group]]:
@@ -591,7 +593,8 @@ def _find_leaders(answers: Mapping[int, MarkResponse]) -> _Leaders:
             group = mark.topic_id, mark.partition
             if group in leaders:
                 raise Busy(
-                    f"brokers {leaders[group][0]} and {broker_id} both claim to lead the same partition"
+                    f"cannot take a cut (cluster snapshot) yet: brokers {leaders[group][0]} and "
+                    f"{broker_id} both claim to lead the same partition"
                 )
             leaders[group] = broker_id, mark
     return leaders

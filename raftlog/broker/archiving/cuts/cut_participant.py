@@ -227,15 +227,19 @@ class CutParticipant:
         marks = dict(self._marks)
         self._release()
         if archive is None or request.archive not in ("", archive.bucket.url):
-            raise ArchiveRefused(f"broker {self._host.broker_id} does not use the archive yet")
+            raise ArchiveRefused(
+                f"broker {self._host.broker_id} cannot upload its logs, because it has not switched to "
+                "the cluster's archive yet"
+            )
         await asyncio.gather(*(_confirm(mark) for mark in marks.values() if mark.replica.log.spec.internal))
         written, parts, size, unreadable = [], [], 0, list[Group]()
         for wanted in request.wanted:
             mark = marks.get((wanted.topic_id, wanted.partition))
             if mark is None:
                 raise Busy(
-                    "a requested partition was not marked for the cut (cluster snapshot): this broker "
-                    "did not record its log position when the cut began"
+                    f"broker {self._host.broker_id} cannot upload partition {wanted.partition} of a "
+                    "requested topic: it did not record the partition's log position when the cut "
+                    "(cluster snapshot) began"
                 )
             try:
                 async for part in _read_parts(mark, wanted):
@@ -360,7 +364,10 @@ async def _read_parts(mark: _Mark, wanted: WantedPiece) -> AsyncIterator[GroupTo
     if isinstance(mark.replica, PartitionReplica) and not mark.replica.archiving.upkeep.has_copies(
         mark.volumes
     ):
-        raise Busy(f"not all volumes of {mark.replica.name} are in the archive yet")
+        raise Busy(
+            "cannot take a cut (cluster snapshot) yet: some files with older records of "
+            f"{mark.replica.name} are not in the archive"
+        )
     start, snapshot_index = wanted.last_index + 1, _base_snapshot_index(mark)
     continues = 0 < wanted.last_index <= mark.index and await _has_entry(
         mark.replica, wanted.last_index, wanted.last_crc
@@ -369,7 +376,10 @@ async def _read_parts(mark: _Mark, wanted: WantedPiece) -> AsyncIterator[GroupTo
         start = snapshot_index + 1
         complete = sum(each.sealed and each.base_index >= start for each in log.segments)
         if complete > _UNARCHIVED_SEGMENTS_MAX and _goes_to_volumes(mark.replica):
-            raise Busy(f"{mark.replica.name} has {complete} segments that are not in the archive yet")
+            raise Busy(
+                f"cannot take a cut (cluster snapshot) yet: {mark.replica.name} has {complete} segments "
+                "that must be archived first"
+            )
     elif start > mark.index:
         return
     snapshot: LogSnapshot | None = None

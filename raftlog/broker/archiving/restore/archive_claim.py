@@ -76,7 +76,8 @@ class ArchiveClaim:
         bucket = self._open_folder(current_url or requested_url)
         if requested_url and self._open_folder(requested_url).url != bucket.url:
             raise ConfigError(
-                f"the cluster's archive is {current_url}, but {requested_url} was given",
+                f"cannot start with the archive {requested_url}, because the cluster's archive is "
+                f"{current_url}",
                 hint=f"to switch to that archive, pass move_archive={requested_url!r} (--move-archive "
                 f"{shell_word(requested_url)})",
             )
@@ -123,7 +124,8 @@ class ArchiveClaim:
             return await self.keep(url, now_ms)
         if level < command.needs_level:
             raise NeedsUpgrade(
-                f"moving an archive needs feature level {command.needs_level}; the cluster runs at {level}",
+                f"cannot move the archive: this needs feature level {command.needs_level}, but the "
+                f"cluster runs at level {level}",
                 level=level,
                 needed=command.needs_level,
                 hint="start the cluster without moving the archive (with take_over=True or --take-over "

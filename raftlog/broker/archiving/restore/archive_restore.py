@@ -261,6 +261,10 @@ async def _download_volumes(
             name = volume_name(spec.topic_id, spec.partition, volume)
             source = ArchivedFile(ChunkCache(bucket, _CACHE_BYTES), name, volume.length)
             if not await restore_volume(disk, spec, volume, [source.read]):
-                raise DamagedData(f"{bucket.url}/{name} is damaged", path=name, position=0)
+                raise DamagedData(
+                    f"cannot restore from the archive: the volume file {bucket.url}/{name} is damaged",
+                    path=name,
+                    position=0,
+                )
     if volumes:
         await store_volume_list(disk, spec.replica_id, volumes)

@@ -73,8 +73,8 @@ def check_level(bucket: Bucket, cut: Cut) -> None:
     """Raise IncompatibleVersion if the archive cut (cluster snapshot) was written by a newer release."""
     if cut.level > FEATURE_LEVEL_MAX:
         raise IncompatibleVersion(
-            f"{bucket.url} was written at feature level {cut.level}, but this release supports only up to "
-            f"{FEATURE_LEVEL_MAX}"
+            f"cannot read the archive {bucket.url}: a newer release wrote it at feature level "
+            f"{cut.level}, but this release supports only up to {FEATURE_LEVEL_MAX}; upgrade raftlog"
         )
 
 
@@ -265,9 +265,9 @@ class _CutCheck:
                 )
         elif salvaged.snapshot is None and (not salvaged.entries or salvaged.entries[0].index != 1):
             raise DamagedData(
-                f"{self._bucket.url} has lost the names and settings of all topics "
-                f"({', '.join(sorted(self._damaged))}), so no cluster can be restored from cut "
-                f"{self._cut.number}",
+                f"cannot restore from cut {self._cut.number} (a cluster snapshot): the archive "
+                f"{self._bucket.url} has lost the names and settings of all topics, because of missing or "
+                f"damaged files ({', '.join(sorted(self._damaged))})",
                 path=self._bucket.url,
                 position=0,
                 hint="the archive was not taken over: start the cluster from its disks, or from a copy "

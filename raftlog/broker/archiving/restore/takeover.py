@@ -50,7 +50,8 @@ class Takeover:
         older = cuts.get(number)
         if older is None or not older.tails:
             raise DataNotFound(
-                f"{self._bucket.url} has no cut {number} to restore from",
+                f"the archive {self._bucket.url} has no cut {number} to restore from (a cut is a numbered "
+                "snapshot of the cluster)",
                 path=self._bucket.url,
                 hint="`raftlog archive cuts` lists the cuts of the last hour",
             )
@@ -74,7 +75,8 @@ class Takeover:
         )
         if verified.missing != newest.missing or not (number is None or asked.startswith(f"cut {number} ")):
             raise DataDirError(
-                f"an earlier start was interrupted while restoring different data from {self._bucket.url}",
+                f"cannot resume the restore from {self._bucket.url}: an earlier start was interrupted "
+                "while restoring different data than this start would restore",
                 hint="remove the brokers' directories, and start with take_over=True (--take-over)",
             )
         self._verified = newest

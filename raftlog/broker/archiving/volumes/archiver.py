@@ -235,7 +235,7 @@ class PartitionArchiving:
         """
         partition, archive, log = self._partition, self._host.archive, self._log
         if archive is None:
-            raise ArchiveRefused("the cluster has no archive")
+            raise ArchiveRefused("cannot archive the partition's records, because the cluster has no archive")
         if partition.settings.is_compacted:
             await self._compaction.finish()
             return
@@ -248,8 +248,8 @@ class PartitionArchiving:
                 return
             if machine.last_stable_offset < machine.next_offset:
                 raise Busy(
-                    f"cannot finish archiving while a transaction is open in {partition.name}, see "
-                    "`raftlog transactions list`"
+                    f"cannot finish archiving {partition.name} while a transaction is open in it; find "
+                    "the transaction with `raftlog transactions list`"
                 )
             if not await self._archive_segments(archive):
                 partition.end_segment()
