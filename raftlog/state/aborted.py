@@ -34,11 +34,18 @@ class AbortedRange(NamedTuple):
     first_offset: int
     marker_offset: int
     stable: int
-    """The last stable offset after the marker."""
+    """The partition's last stable offset just after this transaction's abort marker was applied.
+
+    Searches use this value to stop early, because all transactions that are aborted later begin at or above
+    it.
+    """
 
 
 class AbortedRanges:
-    """The aborted ranges that end above the log start offset, packed into 34 bytes each."""
+    """The offset ranges of a partition's aborted transactions, packed into 34 bytes each.
+
+    A range is dropped once retention has removed its abort marker.
+    """
 
     __slots__ = ("_packed",)
 

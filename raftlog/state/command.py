@@ -19,7 +19,9 @@ from raftlog.util.ensure import ensure
 
 
 class ApplyHalted(AssertionError):
-    """The entry cannot be applied: the replica must halt, and must not skip the entry."""
+    """A committed log entry cannot be applied. The replica must stop, because skipping the entry would make
+    it diverge.
+    """
 
 
 class ApplyMismatch(ApplyHalted):
@@ -132,7 +134,13 @@ S = TypeVar("S", bound=SnapshotStruct)
 
 
 def decode_snapshot(data: Buffer, cls: type[S], version: int, newer: Mapping[int, type[S]] = {}) -> S:
-    """Decode a snapshot of ``version`` as ``cls``, or a snapshot of a version in ``newer`` as that class.
+    """Decode a state machine's snapshot into the struct class for its format version.
+
+    Args:
+        data: The encoded snapshot.
+        cls: The class for snapshots of ``version``.
+        version: The oldest supported format version.
+        newer: The classes for later format versions, by version.
 
     Raises:
         UnknownSnapshot: The data has another version, or is not a snapshot of this state machine.

@@ -108,9 +108,9 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     session_timeout_ms: int
     rebalance_timeout_ms: int
     epoch: int = 0
-    """The group epoch whose target assignment the member has reached or is moving to.
+    """The member epoch (KIP-848), which never decreases. Offset commits must carry this epoch.
 
-    Offset commits must carry this epoch. It never decreases.
+    The member epoch catches up with the group epoch once the member has given up its revoked partitions.
     """
     previous_epoch: int = 0
     """The member's previous epoch, which it still sends if the last heartbeat response was lost."""
@@ -137,9 +137,10 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
     """
     assignor: str = ""
     topics: dict[str, tuple[bytes, int]] = {}
-    """The topics for which the targets were computed, as name -> (topic id, partition count).
+    """The topics from which the members' target assignments were computed, as name -> (topic id, partition
+    count).
 
-    An empty group keeps the topics of its last members.
+    The value is kept when the last member leaves.
     """
     topics_version: int = 0
     """The metadata version that ``topics`` was taken from. Older metadata is ignored."""
@@ -181,7 +182,10 @@ class ClassicMember(msgspec.Struct, frozen=True, array_like=True):
     session_timeout_ms: int
     rebalance_timeout_ms: int
     subscription: bytes
-    """The subscription that the member sent for the group's chosen assignor, for the group leader."""
+    """The member's encoded subscription for the assignor that the group has chosen.
+
+    The coordinator forwards it to the group leader, which computes the assignment.
+    """
     assignment: bytes = b""
     """The assignment that the group leader computed for this member."""
 
@@ -209,10 +213,10 @@ class Offset(msgspec.Struct, frozen=True, array_like=True):
     time_ms: int
     """The log time of the commit."""
     index: int
-    """The log index of the entry that contains this offset.
+    """The index of the log entry that contains this offset, which orders commits for the same partition.
 
-    Of two commits, the one with the higher index wins, even if the other belongs to a transaction whose
-    marker comes later.
+    A transactional commit takes effect later, at its marker. It does not overwrite an offset with a higher
+    index.
     """
     member_epoch: int = -1
     """The epoch of the member that committed the offset, or -1 if the client was not a member."""
@@ -220,11 +224,11 @@ class Offset(msgspec.Struct, frozen=True, array_like=True):
     """The client's sequence number for this commit, or 0 if it is unknown."""
 
     def is_newer_than(self, order: int, member_epoch: int = -1) -> bool:
-        """Return True if this stored offset is newer than the same member's commit with the sequence number
-        ``order``.
+        """Return True if this stored offset supersedes an incoming commit that arrived out of order.
 
-        A partition changes owner only when the group epoch changes, so two commits with the same member epoch
-        come from the same member.
+        That is the case if both come from the same member, and the incoming commit has the lower sequence
+        number (``order``). Equal member epochs imply the same member, because a partition changes owner only
+        when the group epoch changes.
         """
         return 0 < order < self.order and member_epoch == self.member_epoch
 
@@ -257,7 +261,10 @@ class Ended(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ChangeGroup(CommandStruct, frozen=True):
-    """Apply all changes that one coordinator decision makes to a group, creating the group if necessary."""
+    """Change the epoch, members or topics of a KIP-848 consumer group in one atomic step.
+
+    The group is created if it does not exist.
+    """
 
     type = 1
     group_id: str
@@ -286,9 +293,9 @@ class ChangeStaticMember(CommandStruct, frozen=True):
 
 
 class ChangeMixedGroup(CommandStruct, frozen=True):
-    """Change a KIP-848 group whose classic members are new or changed.
+    """Change a KIP-848 consumer group, and add or update members that use the classic protocol.
 
-    If the group was purely classic before, the change lists all its members.
+    When a classic group is converted to KIP-848, this command lists all of its members.
     """
 
     type = 10
@@ -350,10 +357,10 @@ class StageNumberedOffsets(StageOffsets, frozen=True):
 
 
 class EndOffsets(CommandStruct, frozen=True):
-    """Apply a transaction marker to all groups of this partition, committing or dropping pending offsets.
+    """End a transaction: commit or drop the offsets that it has pending in this ``__groups`` partition.
 
-    An abort also ends the producer's transactions of lower epochs. The result is True if the marker was not
-    applied before.
+    This command is the transaction's marker. An abort also ends the producer's transactions of lower epochs.
+    The result is False if the marker is a duplicate, and True otherwise.
     """
 
     type = 4
@@ -759,7 +766,8 @@ class GroupsState:
     def _end(self, command: EndOffsets, time_ms: int) -> bool:
         producer_id = command.producer_id
         is_new = not self.is_ended(command)
-        # An abort that fences the producer has a higher epoch, and also ends the older epoch's transaction.
+        # Look up the pending offsets by producer id alone. A marker that fences the producer has a higher
+        # epoch than the transaction that it aborts.
         pending = self.pending.pop(producer_id, None)
         if pending is not None and command.commit:
             for (group_id, topic_id, partition), new in pending.offsets.items():

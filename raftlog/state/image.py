@@ -18,9 +18,10 @@ Member: TypeAlias = tuple[int, int]
 REPLICATION_AUTO: Final = 3
 """The default replication factor, which applies as soon as the cluster has this many brokers."""
 _INTERNAL_REPLICATION_MAX: Final = 5
-"""The highest replication factor of internal topics, equal to the metadata group's number of voters.
+"""The highest replication factor of the internal topics ``__groups`` and ``__transactions``.
 
-More would not help, because the cluster cannot survive more broker failures than the metadata group does.
+The metadata group has at most this many voters, and the cluster needs a majority of them. More replicas would
+therefore not let the cluster survive more failures.
 """
 
 
@@ -51,10 +52,10 @@ class Partition(msgspec.Struct, frozen=True, array_like=True):
     leaving: tuple[Member, ...]
     """Replicas that are no longer wanted, but may still be in the Raft configuration."""
     initial_members: tuple[int, ...]
-    """The replica ids of the initial voters of the partition's Raft group.
+    """The replica ids of the voters with which the partition's Raft group was created.
 
-    A replica that is added later also starts from this configuration. Since it is not a member of it, it
-    cannot vote until the log that it receives makes it one.
+    Every replica starts with this Raft configuration, even one that is added later. Such a replica is not in
+    the list, so it cannot vote until it receives the configuration change that adds it.
     """
     version: int = 1
     """The version of this replica assignment, incremented with every change."""
@@ -108,10 +109,10 @@ class Topic(msgspec.Struct, frozen=True, array_like=True):
     internal: bool
     partitions: tuple[Partition, ...]
     replication: int = 0
-    """The replication factor, or 0 for automatic.
+    """The replication factor, or 0 to choose it automatically.
 
-    Automatic means three, or the number of brokers if that is lower. It never reduces the number of replicas
-    that a partition already has.
+    The automatic factor is three, or the number of brokers if there are fewer. With the automatic factor, a
+    partition's existing replicas are never reduced.
     """
 
     def with_partition(self, index: int, partition: Partition) -> Topic:

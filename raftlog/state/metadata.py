@@ -95,7 +95,9 @@ _ARCHIVED_SNAPSHOT_VERSION: Final = 4
 _GROUPED_SNAPSHOT_VERSION: Final = 5
 """The snapshot version that adds group settings, which need feature level 6."""
 _GAPS_SNAPSHOT_VERSION: Final = 6
-"""The snapshot version that adds the offset gaps of topics (``MetadataState.gaps``)."""
+"""The snapshot version that adds ``MetadataState.gaps``, which keeps new partitions of a restored cluster
+from reusing offsets.
+"""
 GAPS_LEVEL: Final = 7
 
 
@@ -188,10 +190,12 @@ class MetadataState:
         self.topics: dict[str, Topic] = {}
         self._topics_by_id: dict[bytes, Topic] = {}
         self.gaps: dict[bytes, int] = {}
-        """For each topic id, the number of offset gaps that a newly added partition starts with.
+        """For each topic id, how many times a newly added partition must skip ahead in its offsets before its
+        first record.
 
-        When a cluster is restored after losing all its disks, a partition with the same number may have
-        existed and been lost. The gaps keep the new partition from reusing its offsets.
+        This matters in a cluster that was restored from its archive after losing all its disks. The lost
+        cluster may already have had a partition with the same number, which the archive did not record.
+        Skipping ahead keeps the new partition from reusing that partition's offsets.
         """
         self.deletion_revision = 0
         """The log index of the most recent topic deletion."""
@@ -267,8 +271,10 @@ class MetadataState:
         """
         refusal = self._validate(command)
         if refusal is None and isinstance(command, SetFeatureLevel) and command.level > self.level_max:
-            # This check is not in _validate, which also runs on apply. A newer release would apply the
-            # command, so a replica of this release must halt at it rather than reject it.
+            # Only the leader makes this check, before it proposes the command. The check must not be in
+            # _validate, which also runs when the entry is applied. If a newer leader has committed the
+            # command, this replica must halt, because rejecting what other replicas apply would make it
+            # diverge.
             return ConfigError(
                 f"feature level {command.level} needs a newer release: this one supports up to "
                 f"{self.level_max}"

@@ -141,7 +141,10 @@ class CompletePartition(CommandStruct, frozen=True):
     topic_id: bytes
     partition: int
     assignment: int
-    """The ``Partition.version`` whose wanted replicas the Raft configuration now matches."""
+    """The version of the replica assignment (``Partition.version``) that the leader has finished applying.
+
+    The command is rejected if the assignment has changed since.
+    """
 
 
 class AddBroker(CommandStruct, frozen=True):

@@ -22,9 +22,11 @@ _RESULT_OVERHEAD_BYTES: Final = 100
 
 
 class ResultsWritten(CommandStruct, frozen=True):
-    """Remove the first ``count`` results from the outbox, because they are now in the results topic.
+    """Record that the oldest ``count`` pending task results have reached the results topic, so that they can
+    be dropped here.
 
-    If ``writer`` is a new producer id, the remaining results are renumbered from sequence 0.
+    ``writer`` is the id of the idempotent producer that writes the results. If that id changes, the sequence
+    numbers of the remaining results restart at 0.
     """
 
     type = 13
@@ -56,7 +58,9 @@ class Outbox:
         self.add(() if row is None else row.results)
 
     def __bool__(self) -> bool:
-        """Return True if the outbox has ever been used."""
+        """Return True if there is any state to store: pending results, or the producer id that writes
+        them.
+        """
         return self.writer != NO_WRITER or bool(self.results)
 
     def add(self, results: Iterable[Result]) -> None:

@@ -124,9 +124,10 @@ class KeepProducers(CommandStruct, frozen=True):
 
 
 class SetVolumes(CommandStruct, frozen=True):
-    """Replace the start of the log with these volumes (compacted segment files), up to their end offset.
+    """Replace the oldest part of the log with compacted segment files (volumes).
 
-    Each replica drops the replaced data once it has the volumes.
+    The files cover the log up to the end offset of the last one. Each replica deletes its original data for
+    that range once it has the files.
     """
 
     type = 4
@@ -136,28 +137,30 @@ class SetVolumes(CommandStruct, frozen=True):
 
 
 class VolumesOnly(CommandStruct, frozen=True):
-    """Record that all replicas now serve the offsets below ``offset`` from volumes (compacted segment files).
+    """Record that every replica has switched to compacted segment files (volumes) for the records below
+    ``offset``.
 
-    Readers then no longer see aborted records there, or values that compaction has removed. The offset never
-    decreases.
+    From then on, no reader can get aborted records from that range, or values that compaction has removed.
+    The offset never decreases.
     """
 
     type = 5
     needs_level = 2
     offset: int
     expired_ms: int
-    """A log time. Earlier VolumesOnly commands that were logged before this time are expired, and need not be
-    remembered.
+    """The log time before which the state machine may forget earlier VolumesOnly commands.
 
-    Readers that started before this time are assumed to have read past the offsets of those commands.
+    Those commands are remembered to protect slow readers from missing a tombstone. A reader that started
+    before this time is assumed to have passed their offsets by now.
     """
 
 
 class AdmitProducer(CommandStruct, frozen=True):
-    """Open the next transaction of a producer that keeps its epoch across transactions.
+    """Open a new transaction for a classic Kafka producer, which uses one epoch for many transactions.
 
-    The leader logs this just before the transaction's first batch, once the coordinator has confirmed that
-    the partition is enlisted. ``number`` counts the transactions of this epoch that have already ended.
+    The partition's leader first asks the coordinator whether the partition is part of the transaction. It
+    then logs this command just before the transaction's first batch. ``number`` is how many transactions of
+    this epoch have already ended.
     """
 
     type = 6
@@ -315,10 +318,12 @@ class PartitionState:
         their end.
         """
         self.volumes_only: tuple[tuple[int, int], ...] = ()
-        """The history of :class:`VolumesOnly` commands, as (offset, log time) pairs in ascending order.
+        """When the replicas switched to compacted segment files (volumes), as (offset, log time) pairs in
+        ascending order.
 
-        Each pair says that since that time, all replicas have served the records below that offset from
-        volume files. Only the newest of the expired pairs is kept.
+        A pair means that since that time, every replica has served the records below that offset from
+        compacted files. Each :class:`VolumesOnly` command adds a pair. Of the pairs that are older than its
+        ``expired_ms``, only the newest is kept.
         """
 
     # -- look up ---------------------------------------------------------------------------------------------
@@ -349,8 +354,9 @@ class PartitionState:
 
     @property
     def volumes_only_offset(self) -> int:
-        """The offset below which records are read only from volume files, and aborts are no longer
-        tracked.
+        """The offset below which every replica serves records from compacted segment files (volumes).
+
+        Those files contain no aborted records, so aborted transactions below this offset are not tracked.
         """
         return self.volumes_only[-1][0] if self.volumes_only else 0
 
@@ -358,9 +364,10 @@ class PartitionState:
         """Return the offset below which all replicas were already serving compacted data before the log time
         ``time_ms``.
 
-        Compaction uses this offset to decide which tombstones it may remove. A reader that started after
-        ``time_ms`` never saw the deleted values below the offset. Once all earlier readers have passed the
-        offset, no reader can see a value but miss its tombstone.
+        Compaction uses this offset to decide which tombstones it may remove. A reader that has seen a value
+        must also see the tombstone that deletes it. Readers that started after ``time_ms`` cannot have seen
+        deleted values below this offset. The tombstones there can therefore be removed once all older readers
+        have passed it.
         """
         return max((offset for offset, since_ms in self.volumes_only if since_ms < time_ms), default=0)
 
@@ -414,9 +421,10 @@ class PartitionState:
     def _check_while_open(
         self, opened: OpenTransaction, known: ProducerState | None, header: BatchHeader
     ) -> Duplicate | None:
-        """Check a batch from a producer that has an open transaction.
+        """Decide whether to append a batch from a producer that has an open transaction in this partition.
 
-        The checks are, in order: duplicate, open transaction, epoch and sequence.
+        A transactional batch of that epoch or an older one gets the usual epoch and sequence checks. Any
+        other batch is rejected with InvalidTransaction, except for a duplicate.
         """
         assert known is not None, "a producer with an open transaction is never forgotten"
         if header.attributes & TRANSACTIONAL and header.producer_epoch <= opened.epoch:
@@ -430,15 +438,16 @@ class PartitionState:
         return duplicate
 
     def check_admission(self, header: BatchHeader) -> Duplicate | None:
-        """Decide whether to ask the coordinator about a batch that would open a transaction in this
-        partition.
+        """Check the epoch and sequence number of a batch that would open a transaction in this partition.
+
+        The leader calls this first, so that it need not ask the transaction coordinator about duplicate or
+        invalid batches.
 
         Returns:
-            None if the coordinator should be asked, or a Duplicate if the batch is already in the log.
+            None if the batch is new, or a Duplicate if it is already in the log.
 
         Raises:
-            UnknownProducer, ProducerFenced, OutOfOrderSequence, DuplicateSequence: The batch is rejected
-            regardless of the coordinator.
+            UnknownProducer, ProducerFenced, OutOfOrderSequence, DuplicateSequence: The batch is invalid.
         """
         known = self.producers.get(header.producer_id)
         if known is not None and known.epoch == header.producer_epoch:
@@ -446,11 +455,11 @@ class PartitionState:
         return check_sequence(known, header)
 
     def check_not_aborted(self, header: BatchHeader) -> None:
-        """Raise OutOfOrderSequence if a batch looks like a duplicate, but its producer's last transaction was
-        aborted.
+        """Raise OutOfOrderSequence if the producer's last transaction was aborted. Call this for a batch that
+        looks like a duplicate.
 
-        Such a batch may hold new records, because a client that has given up on some batches may reuse their
-        sequence numbers.
+        After an abort, a client may reuse the sequence numbers of batches that it gave up on. The batch may
+        therefore hold new records, and must not be acknowledged as a duplicate.
         """
         known = self.producers.get(header.producer_id)
         if known is not None and known.outcome is Outcome.ABORTED:
@@ -462,15 +471,16 @@ class PartitionState:
     def check_marker(self, marker: Marker) -> bool:
         """Decide whether to append a transaction marker.
 
-        A marker is appended even if the producer has no records here, so that its late batches are rejected.
-        That is unnecessary for the second and later transactions of an epoch, because the coordinator must
-        admit their first batch.
+        A marker is normally appended even if the transaction wrote no records here, so that batches that
+        arrive late are rejected. The exception is a producer that reuses its epoch for further transactions.
+        Its late batches are caught when the leader checks them with the coordinator.
 
         Returns:
             True if the marker should be appended, encoded by :func:`~raftlog.record.control.encode_marker`.
-            False if the transaction has already ended here with the same outcome, or has nothing here. In
-            that case the caller reports success, but only once the earlier marker is committed. That is
-            certain when all currently proposed entries have been applied.
+
+            False if no marker is needed, for example because the transaction has already ended here with the
+            same outcome. The caller then reports success. It must first wait until all proposed entries are
+            applied, because the earlier marker may be among them.
 
         Raises:
             StaleCoordinator: A newer coordinator has already sent a marker.
@@ -521,8 +531,11 @@ class PartitionState:
         return None
 
     def _check_epoch(self, command: StageTasks) -> RaftlogError | None:
-        """Return an error if this epoch's transaction has already ended here, or an earlier one is still
-        open.
+        """Return an error if the command's producer epoch does not allow it to finish tasks in this
+        partition.
+
+        That is the case if the epoch is fenced, its transaction has ended, or a transaction of an earlier
+        epoch is still open.
         """
         opened = self.transaction(command.producer_id)
         if opened is not None and opened.epoch < command.epoch:
@@ -545,10 +558,10 @@ class PartitionState:
         return None
 
     def _check_volumes(self, volumes: tuple[Volume, ...]) -> RaftlogError | None:
-        """Return an error unless the volume files cover a valid, contiguous offset range.
+        """Return an error if these segment files (volumes) cannot replace the oldest part of the log.
 
-        The range must begin at or below the log start, and end between the end of the current volumes and the
-        last stable offset.
+        The files must cover consecutive offsets, beginning at or below the log start offset. They must reach
+        at least as far as the current volumes, but not beyond the last stable offset.
         """
         ends = [volume.end_offset for volume in volumes]
         min_end = self.volumes[-1].end_offset if self.volumes else 0
@@ -605,10 +618,11 @@ class PartitionState:
         self.queues.forget_transactions()
 
     def apply_after_lost_entries(self, entry: Entry) -> None:
-        """Apply an entry that follows lost entries, tolerating the inconsistencies that the loss causes.
+        """Apply an entry although earlier entries of the log are lost, without halting on the resulting
+        inconsistencies.
 
-        An unknown producer's sequence number is assumed to be correct. The marker of a forgotten transaction
-        only uses up its offset.
+        If a batch comes from an unknown producer, its sequence number is accepted. If a marker belongs to an
+        unknown transaction, it only advances the next offset.
         """
         if entry.kind == BATCH:
             header = BatchHeader.parse(entry.frame, FRAME_HEADER_BYTES)

@@ -74,7 +74,9 @@ class Duplicate(msgspec.Struct, frozen=True, gc=False):
 
 
 class Outcome(IntEnum):
-    """The outcome of an epoch's transaction at a partition."""
+    """Whether a producer's transaction was committed or aborted, according to the marker in this
+    partition.
+    """
 
     NONE = 0
     """The transaction has not ended, or there is none."""
@@ -96,7 +98,9 @@ class ProducerState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     coordinator_epoch: int = -1
     """The highest coordinator epoch among the producer's markers, or -1 if it has had none."""
     outcome: Outcome = Outcome.NONE
-    """How the transaction of ``epoch`` ended. Unless this is NONE, new batches of the epoch are rejected."""
+    """How the transaction of this producer epoch ended. Once it has ended, new batches with this epoch are
+    rejected.
+    """
 
     @property
     def batches(self) -> tuple[RecentBatch, ...]:
@@ -248,8 +252,8 @@ def resumed_producer(epoch: int, sequence: int, timestamp_ms: int) -> ProducerSt
     """Return a new state for a producer that the partition has forgotten, so that it can continue at
     ``sequence``.
 
-    The state's window of recent batches holds only a placeholder, which matches no real batch. Earlier
-    batches therefore count as duplicates with an unknown offset.
+    The producer's earlier batches are not known. If one is sent again, it is recognised as a duplicate, but
+    its original offset cannot be reported.
     """
     before = (sequence - 1) % SEQUENCE_MODULUS
     return ProducerState(epoch, _BATCH.pack(NO_SEQUENCE, before, -1, timestamp_ms), timestamp_ms)

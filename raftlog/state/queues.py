@@ -45,7 +45,9 @@ class OpenQueue(CommandStruct, frozen=True):
     keeps: bool
     """If True, retention keeps unfinished tasks. This also turns the option on for an existing queue."""
     moves: bool
-    """If True, an existing queue restarts at ``start`` and forgets which tasks finished or failed."""
+    """If True and the queue already exists, reset it to offset ``start`` and forget which tasks have finished
+    or failed.
+    """
 
 
 class SettleTasks(CommandStruct, frozen=True):
@@ -107,13 +109,15 @@ class QueueRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TransactionTasks(msgspec.Struct, frozen=True, array_like=True):
-    """The tasks that an open transaction will finish if it commits."""
+    """The queue tasks that an open transaction has acknowledged. They count as finished only if it
+    commits.
+    """
 
     epoch: int
     start_ms: int
     """The log time at which the transaction reserved its first task."""
     tasks: dict[str, PackedRuns]
-    """The offsets of the tasks, by queue name."""
+    """The offsets of the tasks as packed ranges, by the name of their task queue."""
 
 
 class QueueState:

@@ -1,4 +1,6 @@
-"""Pure functions that compute the initial state of a cluster that is restored from another one."""
+"""Pure functions that compute the initial state of a new cluster from the saved state of a previous
+cluster.
+"""
 
 from __future__ import annotations
 

@@ -40,7 +40,9 @@ class SetSchedule(CommandStruct, frozen=True):
     needs_level = 7
     schedule: Schedule
     now_ms: int
-    """The leader's wall-clock time. A new or retimed schedule only fires after this time."""
+    """The leader's wall-clock time. If the schedule is new or its timing has changed, occurrences up to this
+    time are skipped.
+    """
 
 
 class DeleteSchedule(CommandStruct, frozen=True):
@@ -52,7 +54,10 @@ class DeleteSchedule(CommandStruct, frozen=True):
 
 
 class AnnounceOccurrence(CommandStruct, frozen=True):
-    """Announce that the next batch, if it has this ``crc``, is the schedule's task for time ``due_ms``."""
+    """Announce that the next batch in the log is the task that a schedule creates for time ``due_ms``.
+
+    The schedule advances when that batch is applied, provided that its checksum equals ``crc``.
+    """
 
     type = 22
     needs_level = 7

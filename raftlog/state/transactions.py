@@ -132,8 +132,9 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     identity: Identity
     """The producer id and epoch that may write now.
 
-    When a transaction ends, this already becomes the identity for the next one, and the producer receives it
-    in the response. If the cause was FENCED, no producer receives it.
+    As soon as a transaction ends, this field holds the pair for the next transaction, which the response
+    passes to the producer. If the transaction ended because its producer was fenced, the new pair is not
+    given to any producer.
     """
     phase: Phase
     timeout_ms: int
@@ -154,10 +155,11 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     ended: Ended | None = None
     """The last transaction that ended, or None if none has since the current producer opened the id."""
     before: Ended | None = None
-    """The second most recent transaction that has ended, the one before ``ended``.
+    """The outcome of the transaction before ``ended``, or None.
 
-    A transaction can begin together with the previous one's commit, and be aborted before the producer has
-    received a response about either. Both outcomes must then be remembered.
+    One command can commit a transaction and begin the next. That next one may be aborted before the producer
+    has received the response to its commit. The producer then retries the commit, so both outcomes must be
+    remembered.
     """
     topics_version: int = 0
     """A metadata version in which all enlisted topics exist.
@@ -165,9 +167,11 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     A topic that is missing from this or a later version has been deleted.
     """
     history: int = 0
-    """The timeline (the log since bootstrap or the last forced recovery) that allocated the producer id.
+    """The timeline in which the producer id was allocated. Each forced recovery of the cluster starts a new
+    timeline.
 
-    See ``raftlog.broker.replication.timelines``.
+    The coordinator uses this to recognise producer ids whose latest state may have been lost. See
+    ``raftlog.broker.replication.timelines``.
     """
     number: int = 0
     """The transaction's number within the producer epoch: how many transactions of this epoch ended before
@@ -226,9 +230,11 @@ class _Snapshot(SnapshotStruct, frozen=True):
 
 
 def _is_valid_successor(old: Transaction, new: Transaction) -> bool:
-    """Return True if the producer id, epoch and transaction number change in a valid way.
+    """Return True if the change from ``old`` to ``new`` follows the rules for producer id, epoch and
+    transaction number.
 
-    They may change only when a transaction ends or a new producer opens the id, and must then move forward.
+    These values may change only when a transaction ends, or when a new producer takes over the transactional
+    id. With the same producer id, the pair (epoch, number) must then increase.
     """
     before, after = (*old.identity, old.number), (*new.identity, new.number)
     is_later = new.identity.producer_id != old.identity.producer_id or after > before

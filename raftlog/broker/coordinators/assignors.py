@@ -137,10 +137,10 @@ class _AssignmentBuilder:
     # -- equal subscriptions ---------------------------------------------------------------------------------
 
     def trim_to_quotas(self) -> None:
-        """Take partitions away from members that have more than their share.
+        """Take partitions away from members that have more than an equal share.
 
-        The members with the most partitions get the larger shares, because any other choice would move at
-        least as many partitions.
+        If the partitions do not divide evenly, some members may keep one extra. Those are the members that
+        have the most partitions now, which minimises the number of moves.
         """
         if not self._names:
             return
@@ -257,8 +257,10 @@ class _AssignmentBuilder:
                 move_costs[member] = self._move_costs(member)
 
     def _move_costs(self, source: int) -> dict[int, int]:
-        """Return, for each possible recipient, the lowest cost of moving one of ``source``'s partitions
-        to it.
+        """Return the cost of moving one partition from member ``source`` to each member that could take one.
+
+        The cost is that of the cheapest partition: -1 if it returns to its previous owner, 1 if it leaves its
+        previous owner, and 0 otherwise.
         """
         best: dict[int, int] = {}
         own: set[bytes] = set()

@@ -176,8 +176,9 @@ class _Member:
     sync: Waiter | None = None
     """The member's SyncGroup request that is waiting for a response, if any."""
     mixed_group_epoch: int | None = None
-    """The epoch that this member had while the group also had KIP-848 members, or None. The member keeps
-    sending this epoch as its generation until it rejoins.
+    """The member's epoch from before the group switched back to the classic protocol, or None.
+
+    Until the member rejoins, it sends this epoch in place of the generation.
     """
     knows_id: bool = True
     """False while the member is still waiting for the response that tells it its member id."""
@@ -312,7 +313,7 @@ class _Group:
 
 
 class _DecisionBuilder:
-    """Collects the effects of one decision about a group while the decision is being made."""
+    """Collects the responses and state changes that result from one request or timer of a classic group."""
 
     def __init__(self, staged: GroupsState, group: _Group, now_ms: int) -> None:
         self.staged = staged
@@ -555,7 +556,10 @@ class ClassicGroupCoordinator:
     def _replace_static_member(
         self, step: _DecisionBuilder, former: _Member, request: JoinRequest, waiter: Waiter
     ) -> None:
-        """Let a restarted static member take its former place under a new member id."""
+        """Replace a static member's old entry with a new one, after the consumer has restarted.
+
+        The new entry has a new member id, and inherits the old assignment.
+        """
         group = step.group
         member = _new_member(f"{request.name.instance_id}-{self._new_suffix()}", request, None)
         member.assignment = former.assignment
@@ -583,7 +587,8 @@ class ClassicGroupCoordinator:
         answer = group.joined(member)
         if answer.members and request.supports_skip_assignment:
             answer = replace(answer, skip_assignment=True)
-        # Older clients cannot skip the assignment, so pretend that another member leads.
+        # An older client would compute a new assignment if it were told that it is the group leader. Name its
+        # former member id as the leader instead.
         elif answer.members:
             answer = replace(answer, leader=former_leader, members=())
         step.answer(waiter, answer)
@@ -673,10 +678,10 @@ class ClassicGroupCoordinator:
             self._restore(staged, group_id, now_ms)
 
     def renew_sessions(self, now_ms: int) -> None:
-        """Restart all timeouts, so that nothing expires now.
+        """Restart all timeouts, so that no member expires now.
 
-        This is used after the event loop has stalled, when requests may still be unread, and while nothing
-        can be logged.
+        Call this when missing heartbeats are not the members' fault. That is the case after the event loop
+        has stalled, and while the disk rejects writes.
         """
         self._timers.clear()
         for group in self._groups.values():
@@ -709,11 +714,12 @@ class ClassicGroupCoordinator:
         return [] if group is None else list(_waiters(group))
 
     def adopt_group(self, staged: GroupsState, group_id: str, epochs: Mapping[str, int], now_ms: int) -> None:
-        """Load a mixed group that has just become classic. Its members must rejoin, but may commit before
-        that.
+        """Take over a group whose last KIP-848 member has left, so that only classic members remain.
+
+        The members must rejoin. Until they do, they may still commit offsets with their old epochs.
 
         Args:
-            epochs: The epoch that each member had in the mixed group, by member id.
+            epochs: The epoch that each member had under the KIP-848 protocol, by member id.
         """
         self._groups.pop(group_id, None)
         self._restore(staged, group_id, now_ms)

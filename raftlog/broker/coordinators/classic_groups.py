@@ -53,7 +53,10 @@ _TIMER_NAME: Final = "classic groups"
 _TIMER_INTERVAL_S: Final = 0.01
 """The minimum interval of the expiry timer. A timeout may be handled late by up to this time."""
 _STALLED_MS: Final = 1_000
-"""A timer that fires this late means that the event loop stalled, so requests may still be unread."""
+"""If the expiry timer fires more than this late, the event loop is assumed to have stalled.
+
+Heartbeats may then still be unread, so sessions are renewed instead of expired.
+"""
 
 
 _FEATURE_CHECK_COMMAND: Final = PutClassicGroup("", 0, ClassicGroup("", "", "", is_assigned=False))
@@ -90,10 +93,10 @@ class ClassicGroups:
             _complete_waiter(waiter, error)
 
     def release_group(self, group_id: str) -> None:
-        """Tell the members with waiting requests to rejoin, because the group is leaving the classic
-        protocol.
+        """Stop serving a consumer group that is switching from the classic protocol to KIP-848.
 
-        Call this after the switch of protocol has been proposed.
+        Its waiting JoinGroup and SyncGroup requests fail with an error that makes the members rejoin. Call
+        this after the switch has been proposed.
         """
         waiters = self._coordinator.release_group(group_id)
         if waiters:
@@ -168,8 +171,8 @@ class ClassicGroups:
             )
             await confirmed
         else:
-            # A successful heartbeat needs no quorum check. A new leader gives each member a full session, so
-            # a response from a leader that does not yet know it was deposed does no harm.
+            # The heartbeat is answered without confirming this replica's leadership. A response from a
+            # deposed leader does no harm, because the new leader restarts every member's session timeout.
             self._schedule()
 
     async def leave(self, group_id: str, names: Sequence[MemberName]) -> list[GroupRefusal | None]:
@@ -222,12 +225,12 @@ class ClassicGroups:
     ) -> None:
         """Store offsets that take effect when the transaction commits (TxnOffsetCommit).
 
-        A client that names no member may do this even while the group has members.
+        If the request has no member id, instance id or generation, the group's membership is not checked.
 
         Raises:
             GroupRefusal, ConfigError, StaleMember: As for :meth:`commit`.
             ProducerFenced, TransactionTimedOut, TransactionAborted, InvalidTransaction,
-                UnknownTransactionalId: The group is not enlisted in an open transaction of the producer.
+            UnknownTransactionalId: The group is not enlisted in an open transaction of the producer.
             Busy: The transaction's coordinator does not respond.
         """
         self._check_group(group_id)
@@ -258,7 +261,8 @@ class ClassicGroups:
     ) -> None:
         """Call ``decide``, log the commands that it returns, and wait until they are applied.
 
-        If ``decide`` raises an error, the error is passed on once a quorum has confirmed this leader.
+        If ``decide`` raises an error, first confirm with a quorum that this replica is still the leader, and
+        then raise the error. A deposed leader could have decided on stale state.
         """
         staged = self._check_group(group_id)
         logged: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -385,7 +389,8 @@ class ClassicGroups:
         now_ms = self._replica.now_ms()
         try:
             staged = self._replica.check_serving()
-        except RaftlogError as error:  # the disk rejects writes, so heartbeats are failing too
+        # The disk rejects writes. Heartbeats fail for the same reason, so members must not expire.
+        except RaftlogError as error:
             logger.info("%s: member expiry is suspended: %s", self._replica.name, error)
             self._coordinator.renew_sessions(now_ms)
         else:

@@ -135,7 +135,10 @@ _LEAVE_RESPONSE: Final = GroupHeartbeatResponse(LEAVE_EPOCH, 0, {}, 0)
 
 @dataclass(frozen=True, slots=True)
 class OwnedPartitions:
-    """The partitions that a Kafka client reports as owned, which it sends instead of a revision.
+    """The partitions that a Kafka client says it owns in a heartbeat.
+
+    The coordinator uses them to see whether the client has given up its revoked partitions. raftlog's own
+    client reports that by echoing the version number of its assignment instead.
 
     Args:
         keys: The owned partitions, or None if they are unchanged since the previous heartbeat.
@@ -158,7 +161,7 @@ class _Session:
     connection: Hashable = None
     rebalance_timeout_ms: int = 0
     revision: int = 0
-    """The assignment revision that the ``revoke_by_ms`` deadline applies to."""
+    """The version of the member's assignment that it must adopt before the deadline ``revoke_by_ms``."""
     revoke_by_ms: int | None = None
     rejoin_deadline_ms: int | None = None
     """The deadline for a classic member to send the JoinGroup or SyncGroup that the group is waiting for."""
@@ -355,7 +358,8 @@ class GroupCoordinator:
         while (
             owned is not None and after.state == MemberState.UNREVOKED and owned.are_within_assignment(after)
         ):
-            after = update.reconcile(after)  # the client never owned the partitions to revoke
+            # The client does not own any of the partitions to revoke, so there is no need to wait for it.
+            after = update.reconcile(after)
         if after != before:
             update.members[name] = after
         return update.members[name]
@@ -378,8 +382,9 @@ class GroupCoordinator:
         return Decision(update.commands(), _LEAVE_RESPONSE)
 
     def is_up_to_date(self, staged: GroupsState, group_id: str, member_id: str) -> bool:
-        """Return True if the member has its full target assignment, so that its delayed heartbeat can keep
-        waiting.
+        """Return True if the member already owns all the partitions that the coordinator intends it to have.
+
+        There is then nothing to tell the member, so the response to its heartbeat can be delayed further.
         """
         group = staged.groups.get(group_id)
         member = group.members.get(member_id) if group is not None else None
@@ -417,11 +422,13 @@ class GroupCoordinator:
     def start_rejoin_timeout(
         self, group_id: str, member_id: str, now_ms: int, *, is_next: bool = False
     ) -> None:
-        """Give a classic member its rebalance timeout to send JoinGroup or SyncGroup.
+        """Set the deadline by which a classic-protocol member must send its next JoinGroup or SyncGroup.
+
+        The member gets its rebalance timeout, counted from now.
 
         Args:
-            is_next: True to restart the timeout, because the member has sent JoinGroup and SyncGroup is due
-                next. Otherwise a timeout that is already running continues.
+            is_next: True if the member has just sent JoinGroup, and gets a new deadline for SyncGroup. If
+                False, an existing deadline is kept.
         """
         session = self._sessions[group_id, member_id]
         if session.rejoin_deadline_ms is None or is_next:
@@ -534,12 +541,11 @@ def has_reached_target(member: Member, epoch: int) -> bool:
 def _check_instance(
     update: GroupUpdate, request: GroupHeartbeatRequest, instance_id: str, protocols: Protocols | None
 ) -> StaticMember | None:
-    """Return the static member that holds the request's instance id, or None. Raise if the sender may not use
-    the id.
+    """Check that the sender may use ``instance_id``, and return the static member that has this id, or None.
 
-    A sender that is not the holder may use the id only to join, and only after the holder has left. Classic
-    members do not announce a temporary leave, so the holder counts as having left if it or the sender is a
-    classic member.
+    If another member has the id, the sender may take it over only by joining, and only after that member has
+    left. The classic protocol has no way to announce a temporary leave. If either of the two uses that
+    protocol, the old member is therefore assumed to have left.
     """
     member_id, static = request.member_id, update.static.get(instance_id)
     is_joining = request.member_epoch == JOIN_EPOCH

@@ -71,7 +71,9 @@ class Decision(Generic[A]):
     commands: tuple[Command, ...]
     answer: A
     has_update: bool = True
-    """True if the response contains something that the member does not know yet."""
+    """True if a heartbeat response has news for the member. If False, the response may be delayed (long
+    poll).
+    """
 
 
 def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]:
@@ -149,12 +151,13 @@ def stage_numbered(
     transaction: Identity,
     number: int,
 ) -> tuple[Command, ...]:
-    """Return the commands that store offsets until the transaction with this number commits.
+    """Return the commands that store offsets as pending, to take effect when a transaction commits.
 
     The caller has already checked the client's membership.
 
     Args:
         epoch: The member's epoch or generation, or -1 if the client is not a member.
+        number: How many transactions the producer has already ended in its current epoch.
 
     Raises:
         ConfigError: As for :func:`commit`.
@@ -249,10 +252,15 @@ def subscribed_topic_ids(staged: GroupsState, group_id: str, find: FindTopic) ->
 def expire(staged: GroupsState, before_ms: int, producers_before_ms: int) -> tuple[Command, ...]:
     """Return the commands that delete expired offsets, groups and transactions. Call this periodically.
 
-    An offset expires when it is older than ``before_ms`` and either its group has been empty since then or no
-    member subscribes to its topic. Offsets that an open transaction is about to replace are kept, because the
-    group must still exist when the transaction ends (https://github.com/redpanda-data/redpanda/issues/31483).
-    A group without members or offsets is deleted too. Groups with classic members keep their offsets.
+    An offset that is older than ``before_ms`` expires in two cases:
+
+    - Its group has had no members since ``before_ms``.
+    - Its group has members, but none of them subscribes to the topic. This rule does not apply to groups that
+      use the classic protocol.
+
+    Offsets that an open transaction is about to replace are kept, because the group must still exist when the
+    transaction ends (https://github.com/redpanda-data/redpanda/issues/31483). A group without members or
+    offsets is deleted too.
 
     Args:
         before_ms: The log time before which offsets count as old.
@@ -342,9 +350,9 @@ def _check_member(
 def _drop_superseded(
     new: Iterable[NewOffset], last: Callable[[Key], Offset | None], order: int, member_epoch: int
 ) -> tuple[NewOffset, ...]:
-    """Return the offsets in ``new``, leaving out those that a later commit from the same member has
-    superseded.
+    """Filter out the offsets of a commit request that arrived out of order.
 
+    An offset in ``new`` is dropped if the same member has already committed a later one for that partition.
     ``last`` looks up the stored offset of a partition.
     """
     return tuple(

@@ -79,7 +79,10 @@ class GroupUpdate:
         self.group = group
         self._committed = committed
         self._added_partitions: dict[Key, None] = {}
-        """The partitions that were added to the group's topics after it began reading them."""
+        """Partitions that were added to a topic while the group was already subscribed to it.
+
+        The group gets a committed offset of 0 for each, so that it reads them from the first record.
+        """
         self.static = dict(static)
         self.classic_members = dict(classic_members)
         self.changed_static: dict[str, StaticMember] = {}
@@ -148,8 +151,11 @@ class GroupUpdate:
         return any(view.find(name) != self.topics.get(name) for name in names)
 
     def reconcile(self, member: Member) -> Member:
-        """Move a member one step towards its target assignment, once it has adopted its current
-        assignment.
+        """Return the member after one step of KIP-848 reconciliation towards its target assignment.
+
+        If the member has partitions that are not in its target, the step revokes them. Otherwise the step
+        assigns the target partitions that no other member owns. Call this only after the member has
+        acknowledged its current assignment.
         """
         if member.state == MemberState.STABLE and member.epoch == self.epoch:
             return member
@@ -177,10 +183,10 @@ class GroupUpdate:
         )
 
     def reconcile_absent(self, member_id: str) -> None:
-        """Give a static member that is temporarily away its target assignment, without waiting for a
-        heartbeat.
+        """Update the assignment of a static member that has left temporarily and therefore sends no
+        heartbeats.
 
-        Partitions that other members have not released yet are left out.
+        The member moves to its target assignment at once, except for partitions that other members still own.
         """
         member = self.reconcile(self.members[member_id])
         self.members[member_id] = self.reconcile(member) if member.state == MemberState.UNREVOKED else member
@@ -214,11 +220,11 @@ class GroupUpdate:
         return self.commands()
 
     def commands(self) -> tuple[Command, ...]:
-        """Return the commands that log the changes. The group's changes, if any, are a single command.
+        """Return the commands that write this update to the log.
 
-        If partitions were added to the subscribed topics, a command that commits offset 0 for them comes
-        first. The group thus reads new partitions from their first record, wherever its members would
-        otherwise start.
+        All changes to the group itself form a single command. If a subscribed topic has new partitions,
+        another command comes first and commits offset 0 for them. The group then reads those partitions from
+        their first record, regardless of its members' offset reset policy.
         """
         added = tuple(NewOffset(*key, 0) for key in self._added_partitions if key not in self._committed)
         begun = (PutOffsets(self.group.group_id, added),) if added else ()
@@ -246,9 +252,10 @@ class GroupUpdate:
         return (change,)
 
     def _become_classic(self) -> BecomeClassicGroup:
-        """Convert the group to a classic group, because only classic members are left.
+        """Return the command that switches the group back to the classic protocol, after its last KIP-848
+        member has left.
 
-        The members keep the epoch that they know until they rejoin.
+        The remaining members keep using their current epochs until they rejoin.
         """
         names = {topic[0]: name for name, topic in (*self.group.topics.items(), *self.topics.items())}
         instances = {each.member_id: instance_id for instance_id, each in self.static.items()}

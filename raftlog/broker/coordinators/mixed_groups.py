@@ -226,7 +226,11 @@ class MixedGroupCoordinator:
 
 
 def _member_id(staged: GroupsState, group_id: str, name: MemberName, members: Container[str]) -> str:
-    """Resolve ``name`` to a member id, and raise GroupRefusal unless it is one of ``members``."""
+    """Return the member id of a request's sender. A static member is looked up by its instance id.
+
+    Raises:
+        GroupRefusal: The id is not in ``members``, or another client has taken over the instance id.
+    """
     member_id = name.member_id
     if name.instance_id is not None:
         known: StaticMember | None = staged.static.get(group_id, {}).get(name.instance_id)
@@ -239,10 +243,13 @@ def _member_id(staged: GroupsState, group_id: str, name: MemberName, members: Co
 
 
 def _must_rejoin(update: GroupUpdate, member: Member) -> bool:
-    """Return True if a classic member should rejoin.
+    """Return True if a classic-protocol member must send JoinGroup again to learn its new assignment.
 
-    That is the case if it is behind the group epoch, must give up partitions, or would now get all the
-    partitions that it is waiting for.
+    Any one of these reasons is enough:
+
+    - The member's epoch is lower than the group epoch.
+    - The member must give up partitions.
+    - All partitions that the member is waiting for have become free.
     """
     if member.epoch < update.epoch or member.state == MemberState.UNREVOKED:
         return True
@@ -250,9 +257,10 @@ def _must_rejoin(update: GroupUpdate, member: Member) -> bool:
 
 
 def _check_protocols(staged: GroupsState, request: JoinRequest) -> None:
-    """Raise GroupRefusal unless all classic members support one of the request's assignors and there is room.
+    """Raise GroupRefusal if the joining member is incompatible with the group, or the group is full.
 
-    A common assignor is needed when the group becomes classic again.
+    The member must share at least one assignor with all other classic-protocol members. They will need that
+    assignor if the group switches back to the classic protocol.
     """
     name, group_id = request.name, request.group_id
     former = staged.static.get(group_id, {}).get(name.instance_id or "")

@@ -27,9 +27,10 @@ from raftlog.state.groups import Assignment
 MEMBERS_MAX: Final = 200
 """The maximum number of members in one share group, as in Kafka."""
 PARTITIONS_MAX: Final = 64
-"""A member whose topics have more partitions than this gets only a subset of them.
+"""The number of subscribed partitions up to which a share group member is assigned all of them.
 
-The limit exists because each ShareFetch checks all of the member's partitions.
+Above this number, each member gets only a subset, because every ShareFetch request checks all of the member's
+partitions.
 """
 
 

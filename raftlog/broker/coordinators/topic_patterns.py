@@ -24,8 +24,8 @@ PATTERNS_MAX: Final = 100
 EXPRESSION_CHARS_MAX: Final = 10_000
 """The maximum length of a regular expression in a user's request.
 
-Length and number (``PATTERNS_MAX``) are limited because each expression is compiled and matched against every
-topic name.
+The broker compiles each expression and matches it against every topic name, which takes time. For the same
+reason, ``PATTERNS_MAX`` limits the number of expressions.
 """
 
 

@@ -139,9 +139,11 @@ class Decision(NamedTuple):
     command: Command | None = None
     answer: Identity | None = None
     begun: bool = False
-    """True if a new transaction has begun under the producer id and epoch in ``answer``."""
+    """True if this decision also begins the producer's next transaction, with the producer id and epoch in
+    ``answer``.
+    """
     error: RaftlogError | None = None
-    """An error to respond with instead of ``answer``, for a decision that logs a command nonetheless."""
+    """The error to send to the client instead of ``answer``. The decision's command is still logged."""
 
 
 class Participants(NamedTuple):
@@ -271,7 +273,8 @@ class TransactionCoordinator:
         if (old.is_ending and not begun) or self._may_have_lost_records(old):
             raise _concurrent_error(old)
         if is_classic and not begun and self._predates_forced_recovery(old):
-            # After a forced recovery, partitions may have seen later transactions of this epoch.
+            # The recovery may have lost the coordinator's record of transactions that partitions have already
+            # seen, so their numbers could be used twice.
             raise UnknownTransactionalId(
                 f"transactional id {transactional_id!r} was opened before data was lost in a forced "
                 "recovery: its producer needs a new id"
@@ -353,10 +356,11 @@ class TransactionCoordinator:
         identity: Identity,
         commit: bool,
     ) -> Decision:
-        """End the transaction of a producer that keeps its epoch.
+        """Commit or abort the transaction of a classic Kafka producer, which uses one epoch for many
+        transactions.
 
-        A repeated request cannot be distinguished from a request to end a transaction that has not begun.
-        Both get the response for the last transaction.
+        If no transaction is open, the request may be a retry, and the coordinator cannot tell. It therefore
+        repeats the response for the last transaction.
 
         Raises:
             TransactionTimedOut, TransactionAborted: The transaction was aborted, and the producer must
@@ -395,11 +399,14 @@ class TransactionCoordinator:
         partitions: Collection[Target],
         groups: Collection[str],
     ) -> int:
-        """Return the number, within its epoch, of the open transaction that has these partitions and groups.
+        """Check that the producer's open transaction includes these partitions and groups, and return its
+        number.
+
+        A producer's transactions are numbered from 0 within each producer epoch.
 
         Raises:
             TransactionTimedOut, TransactionAborted, InvalidTransaction, ProducerFenced,
-                UnknownTransactionalId: There is no such transaction.
+            UnknownTransactionalId: There is no such transaction.
         """
         found = _find_current(state, transactional_id, identity)
         if (
@@ -474,11 +481,12 @@ class TransactionCoordinator:
         return Identity(new_producer_id, 0)
 
     def _predates_forced_recovery(self, old: Transaction) -> bool:
-        """Return True if the producer id predates a forced recovery, which may have lost later changes.
+        """Return True if the producer id was allocated before the latest forced recovery.
 
         A forced recovery resumes the cluster after the permanent loss of a majority (see
-        ``broker/bootstrap/forced_recovery.py``). Partitions may then know later epochs of this producer id,
-        and would mistake new batches for duplicates.
+        ``broker/bootstrap/forced_recovery.py``). It may have lost the coordinator's latest changes.
+        Partitions may then know higher epochs of this producer id than the coordinator does, and would
+        mistake new batches for duplicates.
         """
         return old.history < self._timeline
 
@@ -565,9 +573,10 @@ class TransactionCoordinator:
         cause: Cause,
         new_producer_id: int | None = None,
     ) -> Decision:
-        """Abort an open transaction on behalf of its producer, which may continue with its next transaction.
+        """Abort an open transaction because of a timeout or an operator's request.
 
-        An operator's abort ends the epoch even if no transaction is open.
+        The producer is not fenced, and may continue with its next transaction. If no transaction is open, a
+        timeout does nothing, whereas an operator's request still raises the producer epoch.
 
         Raises:
             ConcurrentTransactions: The transaction is already ending.
@@ -695,11 +704,11 @@ def _is_fence_only(transaction: Transaction) -> bool:
 
 
 def _check_expected(old: Transaction, expected: Identity) -> None:
-    """Raise ProducerFenced if the producer with the identity ``expected`` no longer owns the transactional
-    id.
+    """Raise ProducerFenced if the producer no longer owns the transactional id.
 
-    The current identity is accepted. The previous identity is accepted too, if its transaction has ended and
-    no new producer has opened the id since.
+    ``expected`` is the producer id and epoch that the producer sent. It may equal the current pair. It may
+    also equal the pair of the last ended transaction, provided that no newer producer has taken over and no
+    transaction is open.
     """
     if _is_fence_only(old):
         raise _fenced_error(old, expected)

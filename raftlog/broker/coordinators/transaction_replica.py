@@ -79,14 +79,18 @@ logger = logging.getLogger("raftlog.broker")
 
 _RETRY_S: Final = 0.1
 _MARKER_DELAY_S: Final = 0.02
-"""How long the coordinator gives a producer to carry a marker along with its next transaction's records.
+"""How long the coordinator waits before it sends commit markers, if the producer's next transaction has
+already begun.
 
-After this delay the coordinator sends the markers itself. Readers wait for the markers in the meantime.
+The producer's next batch to a partition also delivers the marker, which saves a request. ``read_committed``
+consumers do not see the committed records until the marker arrives.
 """
 _COMPLETE_DELAY_S: Final = 1.0
-"""How long the coordinator waits to log a transaction's completion together with the end of the next
-transaction. After this delay the completion is logged on its own. Producers that take longer than this do not
-begin a transaction together with a commit.
+"""How long the coordinator may delay logging that all markers of a transaction are written.
+
+If the producer's next transaction ends within this time, one log entry records both events. Otherwise a
+separate entry is written. Producers whose transactions take longer than this do not begin the next
+transaction together with a commit.
 """
 _ROUNDING_MS: Final = 2
 """A margin for timers, which can seem to fire early because times are rounded to whole milliseconds."""
@@ -313,10 +317,11 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         self._decide(name, decide, done)
 
     def _waits_for_archive(self, name: str) -> bool:
-        """Return True if the commit must not be acknowledged until the archive has it.
+        """Return True if the commit of transactional id ``name`` must reach the archive before it is
+        acknowledged.
 
-        That applies if the transaction wrote to a topic with ``flush="archive"``. If the transaction has
-        already ended, its partitions are no longer known, so the commit waits to be safe.
+        That is required if the transaction wrote to a topic with ``flush="archive"``. For a transaction that
+        has already ended, the topics are no longer known, so the result is True to be safe.
         """
         topics = self.host.archive_flush_topics
         if not topics or self.staged is None:
@@ -329,14 +334,17 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         )
 
     def _check_classic(self) -> None:
-        """Raise NeedsUpgrade unless every broker supports producers that keep their epoch."""
+        """Raise NeedsUpgrade if the cluster's feature level is too low for classic Kafka transactions.
+
+        In those, a producer uses one epoch for many transactions.
+        """
         self.check_level(_FEATURE_CHECK_COMMAND)
 
     def _next_participants(self, request: EndTransactionRequest) -> Participants | None:
-        """Return the partitions and groups of the next transaction, if that transaction begins together with
-        this commit.
+        """Return the partitions and groups with which the producer's next transaction begins.
 
-        Return None otherwise.
+        A commit request can ask to begin the next transaction in the same step. Return None if this request
+        does not, or if one of its partitions or groups cannot take part.
         """
         partitions = _all_partitions(request)
         if not request.again or not (partitions or request.groups):
@@ -350,7 +358,8 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                 request.transactional_id,
                 error,
             )
-            return None  # the producer will enlist them in a separate request
+            # The producer will add its partitions and groups to the next transaction in a separate request.
+            return None
         return Participants(partitions, tuple(request.groups))
 
     def _decide(self, name: str, decide: _Decide, done: Done, new_producer_id: int | None = None) -> None:
@@ -383,7 +392,8 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             try:
                 new_producer_id = await self.host.metadata.producer_id()
             except RaftlogError as error:
-                # Wrap the error, because it may point the client to the leader of a different partition.
+                # Raise Busy instead of the original error. A NotLeader error from the metadata group would
+                # redirect the client to the wrong broker.
                 raise Busy(f"no producer id is available now: {error}") from error
             self._decide(name, decide, done, new_producer_id)
         except RaftlogError as error:
@@ -474,10 +484,11 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     def _track_end(
         self, coordinator: TransactionCoordinator, transaction: Transaction, is_urgent: bool
     ) -> None:
-        """Schedule the sending of markers if an applied change has ended a transaction.
+        """Schedule the sending of transaction markers, if the state that was just applied ends a transaction.
 
-        They are sent at once if ``is_urgent``. Otherwise the next transaction has already begun, and its
-        producer gets some time to carry the markers to the partitions itself.
+        If ``is_urgent`` is True, the markers are sent at once. It is False when the producer's next
+        transaction has already begun. Sending is then delayed briefly, because the producer's next batches
+        can deliver the markers.
         """
         loop = asyncio.get_running_loop()
         name, ended = transaction.transactional_id, transaction.ended
@@ -549,10 +560,10 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     def _markers_written(
         self, coordinator: TransactionCoordinator, name: str, written: _UnwrittenMarkers
     ) -> None:
-        """Log the completion of a transaction whose markers are all written.
+        """Log that a transaction is complete, now that all its markers are written.
 
-        The completion is logged at once if the producer's next transaction cannot begin or end without it.
-        Otherwise it waits briefly, so that it can be logged together with the end of the next transaction.
+        If the producer's next transaction is open and no request is waiting, the entry is delayed briefly. It
+        can then be combined with the entry that ends the next transaction.
         """
         if self._coordinator is not coordinator or self._unwritten.get(name) is not written:
             return
@@ -589,10 +600,11 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     def _all_markers_written(
         self, staged: TransactionsState, identity: Identity, request: EndTransactionRequest
     ) -> bool:
-        """Return True if all markers of the previous transaction are written.
+        """Return True if every partition of the producer's previous transaction has that transaction's
+        marker.
 
-        Partitions that the producer reports having written to in the current transaction count as done,
-        because they accept its records only after the marker.
+        ``request`` lists the partitions that the producer has written to in its current transaction. Those
+        must have the marker, because a partition accepts new records only after it.
         """
         name = request.transactional_id
         unwritten, present = self._unwritten.get(name), staged.transactions.get(name)
@@ -741,7 +753,9 @@ def _time_out(
     now_ms: int,
     new_producer_id: int | None,
 ) -> Decision:
-    """Abort the timed-out transaction ``overdue``. Do nothing if the producer has since begun another one."""
+    """Abort ``overdue``, a transaction that has timed out. Do nothing if a later transaction has
+    replaced it.
+    """
     name = overdue.transactional_id
     present = staged.transactions.get(name)
     if present is None or (present.identity, present.number) != (overdue.identity, overdue.number):

@@ -30,8 +30,10 @@ def partition_of(name: str, partitions: int) -> int:
 
 
 def check_reserved(name: str, internal: bool) -> None:
-    """Raise InvalidTopic if a user's request names an internal topic, or an internal request names another
-    topic.
+    """Raise InvalidTopic if the topic name is not allowed for this kind of request.
+
+    Users may not name an internal topic. A broker's own request (``internal``) may name only ``__groups`` or
+    ``__transactions``.
     """
     if internal and name not in COORDINATOR_TOPICS:
         raise InvalidTopic(f"there is no internal topic {name!r}")

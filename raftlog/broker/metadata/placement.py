@@ -43,14 +43,11 @@ class BrokerInfo:
 def choose_fallback_brokers(
     others: Sequence[BrokerInfo], usable: int, factor: int, alive: Container[int], draining: Container[int]
 ) -> list[BrokerInfo]:
-    """Choose brokers that are down or draining, to fill up a partition's replicas when too few brokers are
-    usable.
+    """Choose additional brokers for a partition when there are fewer healthy brokers than replicas.
 
-    Return an empty list if the replication factor cannot be reached even so.
-
-    Brokers that are down and will catch up later are preferred to draining ones. A broker that is both
-    draining and down has probably left permanently, so such brokers always hold less than half of a
-    partition's replicas.
+    Brokers that are only down come first, because they will catch up later. Draining brokers come next. A
+    broker that is both draining and down has probably left permanently, so such brokers may hold only a
+    minority of the replicas.
 
     Args:
         others: The brokers that are down or draining.
@@ -58,6 +55,9 @@ def choose_fallback_brokers(
         factor: The replication factor.
         alive: The ids of the running brokers.
         draining: The ids of the draining brokers.
+
+    Returns:
+        The additional brokers, or an empty list if the replication factor cannot be reached.
     """
     ranked = sorted(others, key=lambda each: (each.id in draining, each.id not in alive, each.replicas))
     chosen = ranked[: max(factor - usable, 0)]

@@ -52,13 +52,13 @@ LEVELS: Final[dict[str, int]] = {
     "segment.index.bytes": 2,
     "segment.jitter.ms": 2,
 }
-"""The minimum feature level at which a topic may have each setting.
+"""The minimum feature level that each topic setting requires.
 
-A broker does not run a topic that has an unknown setting, so a new setting must require the feature level of
-the release that introduces it.
+A broker cannot run a topic that has a setting which it does not know. When you add a setting, therefore give
+it the feature level of the release that introduces it.
 """
 _LONG_INTERVAL_LEVEL: Final = 2
-"""The feature level from which ``flush_interval_ms`` may exceed ``FLUSH_INTERVAL_MS_MAX``."""
+"""The minimum feature level for setting a topic's ``flush_interval_ms`` above ``FLUSH_INTERVAL_MS_MAX``."""
 _FLUSH_ARCHIVE_LEVEL: Final = 6
 _IMMUTABLE_SETTINGS: Final = {
     "segment_bytes": "all replicas of a partition must split its log into the same segments",
@@ -111,7 +111,10 @@ def changed_config(topic: Topic, changes: Mapping[str, Any], replace: bool = Fal
 
 
 def check_insync(settings: TopicConfig, replicas: int) -> None:
-    """Raise ConfigError if ``min.insync.replicas`` promises more copies than a majority of the replicas."""
+    """Raise ConfigError if ``min.insync.replicas`` is greater than a majority of ``replicas``.
+
+    Raft acknowledges a record once a majority has it, so a higher value could not be guaranteed.
+    """
     promised, majority = int(settings.kafka_value("min.insync.replicas")), replicas // 2 + 1
     if promised > majority:
         raise ConfigError(

@@ -36,8 +36,8 @@ class TopicRowCache:
     Args:
         existing: Returns all topics, by name.
         leaders: Reports which of this broker's replicas have changed.
-        replicas: The replicas that run on this broker, by id. Native clients are only told the leaders that
-            these replicas know at first hand.
+        replicas: The replicas that run on this broker, by id. A description for raftlog's own clients names a
+            partition's leader only if one of these replicas knows it.
     """
 
     def __init__(

@@ -32,8 +32,10 @@ class VoterCandidate(NamedTuple):
 def choose_voters(
     voters: Sequence[VoterCandidate], others: Sequence[VoterCandidate], leader: int
 ) -> list[int]:
-    """Return the next set of voters. Add voters if there are too few, or else swap one if that lowers the
-    risk.
+    """Return the replica ids that should be the voters of the metadata group next.
+
+    If there are too few voters, add some. Otherwise replace at most one, if that makes it less likely that
+    several voters fail together.
 
     Args:
         voters: The current voters.

@@ -166,9 +166,10 @@ class BrokerSampler:
         )
 
     def _is_under_replicated(self, replica: Replica[Any], committed: int) -> bool:
-        """Return True if too few voters have the entries that were committed at the previous sample.
+        """Return True if fewer replicas than wanted are reachable and have the log up to index ``committed``.
 
-        Newer entries are ignored, because they may still be in flight.
+        ``committed`` is the commit index from when the metrics were last sampled. Newer entries are ignored,
+        because they may still be in flight.
         """
         node, is_up = replica.node, self._broker.peers.is_up
         progress = node.progress
@@ -194,7 +195,9 @@ class BrokerSampler:
         for (topic, _), count in zip(led, counts, strict=True):
             dead[topic.name] += count or 0
         for (topic, _), count in zip(led, counts, strict=True):
-            if count is None:  # keep the old count, so that an unreachable coordinator does not end an alert
+            # The count is unavailable. Keep the previous one, or an alert on dead letters would clear by
+            # mistake.
+            if count is None:
                 dead[topic.name] = max(dead[topic.name], self._dead_letters[topic.name])
         self._dead_letters = dead
 

@@ -119,7 +119,9 @@ class GroupLag:
         for answer in answers:
             for row in () if answer is None else answer.replicas:
                 partition_name = row.topic, row.partition
-                if partition_name in missing:  # take the maximum, since the leader has the highest offsets
+                # Several replicas may report the same partition. Use the highest offsets, which are the
+                # leader's.
+                if partition_name in missing:
                     start, end = spans.get(partition_name, (0, 0))
                     spans[partition_name] = max(row.start_offset, start), max(row.committed_offset, end)
 

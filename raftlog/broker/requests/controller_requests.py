@@ -32,8 +32,10 @@ from raftlog.record.frame import Buffer
 _ENTRIES_MAX: Final = 2000
 """The maximum number of metadata entries to send. Beyond that, restoring a snapshot is faster."""
 _SIZE_BITS: Final = 4
-"""Partition sizes are compared by only this many leading bits, so that only changes of about 6 to 12 percent
-are reported to the controller.
+"""The number of significant bits to which a partition's size is rounded before it is compared with the last
+report.
+
+A new size is thus reported to the controller only after it has changed by about 6 to 12 percent.
 """
 
 
@@ -61,7 +63,10 @@ class ControllerRequests:
         self._describe = describe
         self._last_poll_at: float | None = None
         self.nodes_without_brokers: dict[str, list[str]] = {}
-        """The controller's latest explanation of why nodes have no broker, kept for ``raftlog status``."""
+        """The Ray nodes that run no broker, grouped by the reason, as the controller last reported them.
+
+        ``raftlog status`` shows them.
+        """
         self._free_bytes: int | None = None
         self._measuring: asyncio.Task[None] | None = None
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {

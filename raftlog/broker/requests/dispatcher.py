@@ -66,7 +66,10 @@ from raftlog.version import software_version
 logger = logging.getLogger("raftlog.broker")
 
 FindReplica: TypeAlias = Callable[[bytes, int], PartitionReplica]
-"""Returns this broker's replica of a partition, or raises an error that says why it is not served."""
+"""A function that returns this broker's replica for a topic id and partition number.
+
+If the broker cannot serve the partition, the function raises the error to send to the client.
+"""
 DISK_TIMEOUT_S: Final = 0.5
 """How long a status request waits for the measurement of free disk space."""
 _ROWS_PER_YIELD: Final = 128
@@ -112,9 +115,11 @@ class RequestDispatcher:
             rpc.FetchRequest: self._fetch,
             rpc.ListOffsetsRequest: self._list_offsets,
         }
-        """The handlers of requests in which access can be denied for individual partitions.
+        """The handlers of requests that name several partitions, where a user may be allowed to access only
+        some.
 
-        Each receives a function that checks the permission and returns the partition's replica.
+        Each handler receives a lookup function that checks the user's permission and returns the partition's
+        replica.
         """
         self._coordination = CoordinatorRequests(broker)
         self._handlers |= self._coordination.handlers
@@ -394,7 +399,8 @@ class RequestDispatcher:
         service = broker.metadata
         image = service.image
         unknown = []
-        # The sum serves as a version number: both terms only grow, so any change alters it.
+        # This sum is the version number of the response. Both counters only grow, so the sum changes whenever
+        # either of them does.
         state = image.applied_index + broker.leaders.revision + 1
         if request.seen == state:
             topics = []
@@ -435,10 +441,11 @@ class RequestDispatcher:
     def _respond_after_deletion_completes(
         self, name: str, reply: Reply, result: Any, error: RaftlogError | None
     ) -> None:
-        """Respond to a create or delete request, once every deleted topic of that name has stopped accepting
-        records.
+        """Respond to a request that creates or deletes a topic, once no deleted topic of that name accepts
+        records any more.
 
-        A repeated request fails because its work is already done. That error is delayed in the same way.
+        Errors that are not retriable are delayed too. A retry of a successful request fails with such an
+        error, and its client needs the same guarantee.
         """
 
         async def wait() -> Any:
@@ -519,7 +526,8 @@ class RequestDispatcher:
     # -- the archive -----------------------------------------------------------------------------------------
 
     def _want_cut(self, request: WantCutRequest, payload: memoryview, reply: Reply) -> None:
-        self._broker.metadata.replica.check_leading()  # an archive snapshot needs no local disk space
+        # Check only the leadership, not the free space: a snapshot in the archive needs no local disk.
+        self._broker.metadata.replica.check_leading()
         self._broker.cut_participant.is_wanted.set()
         reply.ok(rpc.Empty())
 

@@ -35,8 +35,11 @@ async def read_skipping_lost(
 
 
 def _find_lost(replica: PartitionReplica, offset: int, error: DamagedData) -> tuple[int, str] | None:
-    """If the record at ``offset`` is lost, return the offset after the lost range and the reason, else
-    None.
+    """Check whether the record at ``offset`` is permanently lost.
+
+    Returns:
+        The first offset after the lost records and the reason for the loss, or None if the record is not
+        lost.
     """
     for first, following in replica.log.missing_ranges():
         if first <= offset < following:

@@ -65,9 +65,9 @@ async def _answer_query(
     try:
         replica = find(query.topic_id, query.partition)
         if query.timestamp_ms == rpc.OFFSET_EARLIEST:
-            # The leadership is not confirmed with a quorum here, because a consumer may start with thousands
-            # of partitions. If this broker was deposed without knowing it, the offset may already be deleted,
-            # but that could equally happen a moment later.
+            # Skip the leadership check with a quorum, which is too costly when a consumer starts with
+            # thousands of partitions. A deposed leader may return a start offset that retention has already
+            # passed. That is harmless, because any start offset can be outdated a moment after the response.
             begin = replica.machine.log_start
             replica.check_readable(begin)
             return rpc.OffsetAnswer(None, begin, -1)
@@ -103,8 +103,8 @@ async def find_record(host: OffsetHost, replica: PartitionReplica, timestamp_ms:
     found = await log.find_time(timestamp_ms, limit)
     if found is None:
         return None
-    # The record is usually in the batch that was found. The search continues if that batch was partly removed
-    # or is a transaction marker.
+    # The time index points to a batch that usually contains the record. Read further batches if retention has
+    # removed part of that batch, or if it is a transaction marker.
     offset, bytes_max = max(found, machine.log_start), 1
     while buffers := await log.read(offset, limit, bytes_max):
         for buffer in buffers:
@@ -131,10 +131,9 @@ async def find_record(host: OffsetHost, replica: PartitionReplica, timestamp_ms:
 async def find_newest_record(host: OffsetHost, replica: PartitionReplica) -> FoundRecord | None:
     """Find the first committed record with the greatest timestamp.
 
-    The log only knows the greatest timestamp of all batches, which may belong to a transaction marker. In
-    that case the search goes back in doubling steps, and then bisects the last step.
-
-    The result and the errors are as for :func:`find_record`.
+    The search starts at the greatest timestamp of any batch. That timestamp may belong to a transaction
+    marker instead of a record. In that case, earlier timestamps are tried with exponentially growing steps,
+    followed by a binary search. The result and the errors are as for :func:`find_record`.
     """
     time_ms = replica.log.greatest_time(replica.node.applied)
     found, step_ms, too_late_ms = None, 1, time_ms

@@ -139,17 +139,23 @@ PermissionCheck: TypeAlias = Callable[[UserAccess, Any], None]
 
 
 def topic(operation: Operation) -> PermissionCheck:
-    """Require the permission on the topic that the request names."""
+    """Return a check that the user may perform ``operation`` on the topic named in ``request.name``."""
     return lambda user, request: user.check(operation, Resource.TOPIC, request.name)
 
 
 def partition(operation: Operation) -> PermissionCheck:
-    """Require the permission on the topic of the request's partition."""
+    """Return a check that the user may perform ``operation`` on the topic with the id
+    ``request.topic_id``.
+    """
     return lambda user, request: user.check_topic_id(operation, request.topic_id)
 
 
 def topics(operation: Operation, field: str) -> PermissionCheck:
-    """Require the permission on the topics of all partitions in a request field, except deleted topics."""
+    """Return a check that the user may perform ``operation`` on the topic of every partition listed in the
+    request attribute ``field``.
+
+    Topics that no longer exist are skipped.
+    """
 
     def check(user: UserAccess, request: Any) -> None:
         for topic_id in _topic_ids(getattr(request, field)):
@@ -161,17 +167,19 @@ def topics(operation: Operation, field: str) -> PermissionCheck:
 
 
 def group(operation: Operation) -> PermissionCheck:
-    """Require the permission on the request's group."""
+    """Return a check that the user may perform ``operation`` on the consumer group ``request.group_id``."""
     return lambda user, request: user.check(operation, Resource.GROUP, request.group_id)
 
 
 def transaction(operation: Operation) -> PermissionCheck:
-    """Require the permission on the request's transactional id."""
+    """Return a check that the user may perform ``operation`` on ``request.transactional_id``."""
     return lambda user, request: user.check(operation, Resource.TRANSACTIONAL_ID, request.transactional_id)
 
 
 def named(operation: Operation, resource: Resource, field: str) -> PermissionCheck:
-    """Require the permission on every resource that is named in a request field."""
+    """Return a check that the user may perform ``operation`` on every resource listed in the request
+    attribute ``field``.
+    """
 
     def check(user: UserAccess, request: Any) -> None:
         for name in getattr(request, field) or ():
@@ -181,12 +189,14 @@ def named(operation: Operation, resource: Resource, field: str) -> PermissionChe
 
 
 def cluster(operation: Operation) -> PermissionCheck:
-    """Require the permission on the cluster."""
+    """Return a check that the user may perform ``operation`` on the cluster."""
     return lambda user, request: user.check(operation, Resource.CLUSTER)
 
 
 def cluster_or(operation: Operation, other: PermissionCheck) -> PermissionCheck:
-    """Require either the permission on the cluster, or whatever ``other`` requires."""
+    """Return a check that passes if the user may perform ``operation`` on the cluster, or if the check
+    ``other`` passes.
+    """
 
     def check(user: UserAccess, request: Any) -> None:
         if not user.allows(operation, Resource.CLUSTER):
@@ -196,7 +206,7 @@ def cluster_or(operation: Operation, other: PermissionCheck) -> PermissionCheck:
 
 
 def anywhere(operation: Operation, resource: Resource) -> PermissionCheck:
-    """Require the permission on at least one resource of this type."""
+    """Return a check that the user may perform ``operation`` on at least one resource of the given type."""
     return lambda user, request: user.check_on_any(operation, resource)
 
 
@@ -254,7 +264,9 @@ def _check_partitions_exist(
 
 
 def _own_password_or(other: PermissionCheck) -> PermissionCheck:
-    """Let existing users change their own password. Require ``other`` for any other change."""
+    """Return a check that lets users set their own password, and applies the check ``other`` to all other
+    changes of users.
+    """
 
     def check(user: UserAccess, request: security.AlterUserRequest) -> None:
         is_own = user.principal == User(request.name, {}).principal and request.exists is True
@@ -291,11 +303,11 @@ def _resolve_patterns(user: UserAccess, request: rpc.GroupHeartbeatRequest) -> r
 def _restrict_next_transaction(
     user: UserAccess, request: txn.EndTransactionRequest
 ) -> txn.EndTransactionRequest:
-    """Return the request, changed so that it begins no next transaction if the user lacks a permission for
-    that.
+    """Return a commit request, with its ``again`` flag cleared if the user has lost a permission that the
+    flag needs.
 
-    A commit can begin the next transaction with the same partitions and groups. If one of them is now denied,
-    the producer enlists what it needs separately, and gets an error for what is denied.
+    The flag begins the next transaction with the same partitions and groups. Without it, the producer adds
+    them in a separate request, and gets an error there for those that are denied.
     """
     if not request.again:
         return request
@@ -489,13 +501,14 @@ class TrustedOnly:
 
 
 class Needs:
-    """A rule that rejects the whole request unless all of its checks pass.
+    """A permission rule that rejects the whole request if any of its checks fails.
 
     Args:
         needs: The checks, each of which may raise PermissionDenied.
-        change: Returns the modified request that is actually served.
-        show: Returns the response without the parts that the user may not see.
-        claim: Returns what the request claims about its transaction, which must then be verified.
+        change: A function that restricts the request to what the user may do. Its result is served instead.
+        show: A function that removes from the response what the user may not see.
+        claim: A function that extracts the producer and transaction that the request names. The transaction
+            coordinator must confirm them before the request is served.
     """
 
     __slots__ = ("_change", "_needs", "_show", "claim")
@@ -567,14 +580,14 @@ class _FilteredReply:
 
 
 PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] = {
-    # records
+    # Requests that write, read and delete records.
     rpc.ProduceRequest: PerPartition(WRITE),
     rpc.FetchRequest: PerPartition(READ),
     rpc.ListOffsetsRequest: PerPartition(DESCRIBE),
     rpc.ArchivedVolumesRequest: Needs(partition(READ)),
     rpc.InitProducerRequest: Needs(cluster_or(IDEMPOTENT_WRITE, anywhere(WRITE, Resource.TOPIC))),
     admin.DeleteRecordsRequest: Needs(partition(DELETE)),
-    # topics
+    # Requests that list, create, change and delete topics.
     rpc.MetadataRequest: Needs(_check_coordinator_topics, show=_filter_metadata),
     rpc.CreateTopicRequest: Needs(cluster_or(CREATE, topic(CREATE)), show=_filter_created_topic),
     rpc.DeleteTopicRequest: Needs(topic(DELETE)),
@@ -583,7 +596,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
         topic(ALTER),
         only_if(lambda request: request.replication_factor != admin.UNCHANGED, cluster(ALTER)),
     ),
-    # groups
+    # Requests about consumer groups and their committed offsets.
     rpc.GroupHeartbeatRequest: Needs(
         group(READ),
         only_if(lambda request: request.member_epoch != rpc.LEAVE_EPOCH, _check_subscribed_topics),
@@ -594,7 +607,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     rpc.DescribeGroupsRequest: Needs(named(DESCRIBE, Resource.GROUP, "groups"), show=_filter_groups),
     rpc.DeleteGroupRequest: Needs(group(DELETE)),
     rpc.DeleteOffsetsRequest: Needs(group(DELETE), topics(READ, "partitions")),
-    # queues
+    # Requests about task queues.
     queues.TakeTasksRequest: Needs(group(READ), partition(READ)),
     queues.SettleTasksRequest: Needs(group(READ), partition(READ), claim=_producer_of_tasks),
     queues.ReportTasksRequest: Needs(group(READ), partition(READ)),
@@ -606,11 +619,11 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
         only_if(lambda request: request.action != queues.DELETE, group(READ)),
         partition(READ),
     ),
-    # schedules
+    # Requests about schedules (repeating tasks).
     schedules.SetScheduleRequest: Needs(partition(WRITE)),
     schedules.DeleteScheduleRequest: Needs(partition(WRITE)),
     schedules.DescribeSchedulesRequest: Needs(partition(DESCRIBE), show=_filter_schedules),
-    # transactions
+    # Requests about transactions.
     txn.InitTransactionsRequest: Needs(transaction(WRITE)),
     txn.EnlistRequest: Needs(
         transaction(WRITE),
@@ -630,7 +643,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
         only_if(lambda request: request.hanging is None, transaction(WRITE)),
         only_if(lambda request: request.hanging is not None, cluster(ALTER)),
     ),
-    # the cluster
+    # Requests that inspect or administer the whole cluster.
     rpc.BrokerStatusRequest: Needs(show=_filter_status),
     admin.DrainRequest: Needs(cluster(ALTER)),
     rpc.UpgradeRequest: Needs(cluster(ALTER)),
@@ -639,7 +652,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     security.AlterUserRequest: Needs(_own_password_or(cluster(ALTER))),
     security.AlterAclsRequest: Needs(cluster(ALTER)),
     security.AlterQuotaRequest: Needs(cluster(ALTER_CONFIGS)),
-    # requests from brokers and the controller
+    # Internal requests, which need the cluster secret.
     rpc.JoinRequest: TrustedOnly(("broker", "client", "controller")),
     rpc.MetadataCommandRequest: TrustedOnly(("broker", "controller")),
     admin.ImageRequest: TrustedOnly(("controller",)),
@@ -656,11 +669,11 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     txn.WriteMarkersRequest: TrustedOnly(),
     txn.OutcomesRequest: TrustedOnly(),
     txn.FindTransactionNumberRequest: TrustedOnly(),
-    # one-way messages
+    # Messages between brokers that have no response.
     rpc.Addresses: TrustedOnly(),
     rpc.RaftMessages: TrustedOnly(),
     rpc.BrokerHeartbeat: TrustedOnly(),
 }
 """The permission rule for each type of request or one-way message."""
 ROLES: Final = {kind: rule.roles for kind, rule in PERMISSIONS.items() if isinstance(rule, TrustedOnly)}
-"""The roles that may send each request that has a ``TrustedOnly`` rule."""
+"""For each request type that users may not send, the connection roles (such as "broker") that may send it."""

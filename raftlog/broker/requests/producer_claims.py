@@ -63,8 +63,8 @@ class ProducerClaims:
             client, claim.identity.producer_id
         )
         self._access.check(client, Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
-        # ``is_classic`` makes this a pure check that enlists nothing. The producer has already enlisted the
-        # partitions and groups itself.
+        # With ``is_classic=True``, the coordinator only checks that the partitions and groups are in the
+        # transaction, and does not add them. The producer must have added them itself.
         enlisted = KafkaTransaction(name, is_classic=True)
         await self._enlistments.find_number(enlisted, claim.identity, claim.partitions, claim.groups)
 

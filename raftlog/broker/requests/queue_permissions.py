@@ -1,11 +1,13 @@
-"""Limits what one user's queues can cost other users.
+"""Keeps one user's task queues from harming other users.
 
-Any user who may read a topic and a group may have a queue, with these restrictions:
+Any user who may read a topic and a consumer group may create a task queue on that topic. These restrictions
+apply:
 
-- Retention keeps a queue's unfinished tasks only if a user who may write to the topic, or change its
-  retention, has asked for that.
-- The last free queue slots of a partition are reserved for users who have few queues.
-- The transaction of a lost worker is aborted only if that worker's user could have aborted it too.
+- A queue can stop retention from deleting its unfinished tasks. To turn that on, the user must be allowed to
+  write to the topic or to change its settings.
+- A partition has a limited number of queues. When few are left, only users who have few queues may create
+  more.
+- When a worker is lost, its open transaction is aborted only if the worker's user is allowed to abort it.
 """
 
 from __future__ import annotations
@@ -42,7 +44,9 @@ class QueueRights:
         return self._client is None or self._access.allows(self._client, operation, resource, name)
 
     def may_keep(self, topic: str) -> bool:
-        """Return True if this client may ask retention to keep a queue's unfinished tasks."""
+        """Return True if the client may create a task queue whose unfinished tasks are exempt from the
+        topic's retention.
+        """
         enough = Operation.WRITE, Operation.ALTER_CONFIGS
         return any(self._allows(operation, Resource.TOPIC, topic) for operation in enough)
 
@@ -56,9 +60,10 @@ class QueueRights:
             self._access.check(self._client, Operation.WRITE, Resource.TOPIC, topic)
 
     def check_room(self, replica: PartitionReplica) -> None:
-        """Raise ConfigError if this client may not create another queue in the partition.
+        """Raise ConfigError if the partition is close to its limit of task queues, and this client already
+        has many of them.
 
-        A queue counts as the client's own if the client may read its group.
+        A queue is attributed to the client if the client may read the queue's consumer group.
         """
         groups = replica.check_leading().queues.by_group
         if self._client is None or self._access.is_unrestricted(self._client):

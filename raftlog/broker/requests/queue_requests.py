@@ -78,9 +78,9 @@ _WORKER_CHARS_MAX: Final = 100
 _DELAY_MS_MAX: Final = 10 * 365 * 86_400_000
 """The cap on retry delays and time limits, which is ten years."""
 _RESULT_WAIT_S: Final = 1.0
-"""How long a status query for a finished task waits for the task's result to be written.
+"""How long a request for a task's status may wait for the task's result to reach the results topic.
 
-Until the result is written, the task is reported as running.
+If the result is still not there, the task is reported as running, although it has finished.
 """
 
 
@@ -166,7 +166,9 @@ class QueueRequests:
         queue.take(request, reply, bytes_max, lost, self._rights(reply))
 
     def _may_be_truncated(self, topic_id: bytes, partition: int, tasks: Runs, term: int) -> bool:
-        """Return True if the log may now have different records at the offsets of these tasks."""
+        """Return True if the records of these tasks may have been lost from the log since the worker received
+        them.
+        """
         replica = self._broker.queues.led(topic_id).get(partition)
         if replica is None or not tasks:
             return False
@@ -300,9 +302,9 @@ class QueueRequests:
     ) -> None:
         """Record the outcomes that a worker reports for its tasks. The tasks in ``lost`` are rejected.
 
-        While an archive cut (cluster snapshot) is being taken, this work is deferred. Otherwise the cut could
-        show a task as finished but lack its result, which was written earlier. Tasks that a transaction
-        finishes are not deferred.
+        While a snapshot of the cluster is being taken for the archive, the outcomes are recorded only
+        afterwards. Otherwise the snapshot could show a task as finished, but miss the result that the worker
+        had written before. Outcomes that are part of a transaction are recorded at once.
         """
         if request.producer is None and self._broker.cut_participant.is_held:
             self._broker.spawn(self._settle_after_hold(replica, request, row, lost, answered))
@@ -379,7 +381,9 @@ class QueueRequests:
         asked: dict[int, list[int]] = {}
         for partition, offset in request.tasks:
             asked.setdefault(partition, []).append(offset)
-        if asked:  # thousands of clients may poll their tasks, so skip all other partitions
+        # The request names specific tasks. Look only at their partitions, because thousands of clients may be
+        # polling.
+        if asked:
             found = [each for each in found if each[0].log.spec.partition in asked]
         confirmed = await asyncio.gather(
             *map(self._catch_up, dict.fromkeys(replica for replica, _ in found)), return_exceptions=True
@@ -453,7 +457,8 @@ class QueueRequests:
             running,
             delayed,
             len(queue.returned),
-            oldest_ms if waiting + running + delayed else -1,  # transaction markers are not tasks
+            # Report no age if there are no tasks: the oldest unfinished offset may be a transaction marker.
+            oldest_ms if waiting + running + delayed else -1,
             workers,
             queue.keeps,
             known is not None and known.is_full,
@@ -523,10 +528,11 @@ class QueueRequests:
             self._broker.queues.forget(replica, group, Busy(f"queue {group!r} is being reset"))
 
     def _in_use_error(self, replica: PartitionReplica, group: str, action: str) -> RaftlogError | None:
-        """Return an error if workers are using a queue that is to be moved or deleted.
+        """Return an error if a task queue cannot be reset to another offset or deleted, because workers are
+        using it.
 
-        For a deletion, even idle workers count. They would recreate the queue at once, and all finished tasks
-        would run again.
+        Workers that hold tasks prevent both actions. Idle workers also prevent a deletion: they would
+        recreate the queue at once, and all finished tasks would run again.
         """
         known = replica.queues.get(group)
         names = self._broker.queues.queue(replica.log.spec.topic_id, group).workers
@@ -542,10 +548,10 @@ class QueueRequests:
 
 
 def _check_no_duplicate_partitions(rows: Sequence[HeldTasks | SettledTasks]) -> None:
-    """Raise ConfigError if a request names a partition twice.
+    """Raise ConfigError if a worker's request names a partition twice.
 
-    Each row can take time proportional to the number of gaps between its queue's finished tasks, so repeated
-    rows would be costly.
+    Handling one partition can be slow if its finished tasks form many separate offset ranges. Repeating the
+    partition would multiply that cost.
     """
     if len(rows) > 1 and len({row.partition for row in rows}) < len(rows):
         raise ConfigError("a worker's request must not name a partition twice")
@@ -577,7 +583,10 @@ def _packed_union(lost: Runs, refused: Any) -> tuple[int, ...]:
 
 
 async def _truncated_tasks(replica: PartitionReplica, tasks: Runs, term: int) -> Runs:
-    """Return the tasks whose records were lost, and whose offsets may now belong to other records."""
+    """Return those of ``tasks`` whose records were lost from the log after the worker received them.
+
+    Other records may have been written at the same offsets since.
+    """
     spec = replica.log.spec
     try:
         await truncation_check.check(replica, FetchPartition(spec.topic_id, spec.partition, tasks.end, term))

@@ -13,7 +13,10 @@ _COLLECTIONS: Final = list, tuple, dict
 
 
 def check_size(request: Struct) -> None:
-    """Raise ConfigError if the request names more than ``ITEMS_MAX`` partitions, names, tasks and ranges."""
+    """Raise ConfigError if the request's lists hold more than ``ITEMS_MAX`` items in total.
+
+    An item is, for example, a partition, a name, a task or an offset range.
+    """
     count = sum(len(packed) // 2 for _, packed in request.begun) if type(request) is ReportTasksRequest else 0
     for name in request.__struct_fields__:
         value = getattr(request, name)

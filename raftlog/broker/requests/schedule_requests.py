@@ -94,7 +94,10 @@ class ScheduleRequests:
 def _respond_when_durable(
     replica: PartitionReplica, reply: Reply, response: Callable[[], Struct]
 ) -> Callable[[Any, RaftlogError | None], None]:
-    """Return a callback that responds once a change is as durable as the topic's records are."""
+    """Return a callback that sends the response when a change to a schedule is committed.
+
+    If the topic has ``flush="archive"``, the response also waits until the change is in the archive.
+    """
 
     def done(_: Any, error: RaftlogError | None) -> None:
         answer(reply, response(), error)

@@ -37,7 +37,10 @@ Change: TypeAlias = AlterSecurityRequest | AlterUserRequest | AlterAclsRequest |
 NAMED_MAX: Final = 20
 """The maximum number of ACLs or settings that one line of the audit log lists."""
 COMPARISONS_MAX: Final = 1_000_000
-"""The maximum number of ACL-to-filter comparisons in one request, which takes about a second."""
+"""The maximum for the number of ACL filters in a request multiplied by the number of stored ACLs.
+
+Each filter is compared with each ACL, and this many comparisons take about a second.
+"""
 
 
 class SecurityHost(Protocol):

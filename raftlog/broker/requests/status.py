@@ -76,8 +76,9 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
             host = replica.hosts.get(member)
             if host is None:
                 continue
-            # A link that drops all packets leaves the connection open, and entries then seem to be in flight
-            # forever. A lagging follower therefore counts as up only if its broker is heard.
+            # If the network drops all packets, the connection stays open and entries seem to be in flight
+            # forever. A lagging follower therefore counts as up only if messages have recently arrived from
+            # its broker.
             is_up = broker.peers.is_up(host) and (
                 progress.match >= node.commit or broker.liveness.is_heard(host)
             )

@@ -21,11 +21,14 @@ _READ_BYTES = 64 << 10
 
 
 def may_be_truncated(replica: PartitionReplica, wanted: FetchPartition) -> bool:
-    """Return True if the consumer may have read records that are no longer in the log, so that :func:`check`
-    is needed.
+    """Return True if the consumer may have read records that are no longer in the log.
 
-    That is the case if the consumer's position is beyond the end of the log. It is also the case if records
-    may have been lost, and the term before that position differs from the one that the consumer read.
+    This test is cheap. If the result is True, call :func:`check` to find out for certain. The result is True
+    in two cases:
+
+    - The consumer's position is beyond the end of the log.
+    - The log may have lost records, and its record just before that position has a different term than the
+      one that the consumer read.
     """
     if wanted.offset > replica.committed_offset:
         return True
@@ -35,9 +38,10 @@ def may_be_truncated(replica: PartitionReplica, wanted: FetchPartition) -> bool:
 
 
 def _may_have_lost_records(replica: PartitionReplica, wanted: FetchPartition) -> bool:
-    """Return True if records that the consumer has read may have been lost.
+    """Return True if this log could have lost committed records that the consumer has read.
 
-    Replicas that sync before they acknowledge lose nothing, unless a majority of them was lost.
+    That is possible only if the topic acknowledges records before it syncs them to disk, or after the
+    permanent loss of a majority of the replicas.
     """
     log = replica.log
     lossy = log.spec.flush_interval_ms > 0 or replica.node.term >= TERMS_PER_TIMELINE
@@ -69,7 +73,7 @@ async def check(replica: PartitionReplica, wanted: FetchPartition) -> None:
             return
     agreed = await end_of_term(replica, term)
     if agreed >= offset:
-        # The log has a different record before this offset, and no entry of the consumer's term is left.
+        # The log and the consumer are known to differ at ``offset - 1``, so they can agree only below it.
         agreed = offset - 1
     raise LogTruncated(
         f"the log was truncated: {replica.name} no longer holds the record before offset {offset} (term "
