@@ -187,7 +187,7 @@ async def _name_folder(folder: Path, identity: Identity) -> None:
     existing = (await _identities([target]))[0].get(identity.broker_id)
     if existing is None or existing.disk_id != identity.disk_id:
         raise ForeignDataDir(f"{target} holds data of another cluster or broker: move that folder away")
-    shutil.rmtree(folder)  # an earlier join task timed out, but has since created the same broker
+    shutil.rmtree(folder)  # an earlier join that timed out has already created this broker's folder
 
 
 async def _join(folder: Path, plan: JoiningPlan, node_id: str, zone: str) -> int:
@@ -284,8 +284,8 @@ class BrokerHost:
 
         Args:
             url: The URL of the archive.
-            cut: The cut to restore. Pass None once every broker has restored its share, to allow this broker
-                to start.
+            cut: The snapshot to restore. After every broker has restored its share, call this method again
+                with None. That marks the restore as finished, which allows this broker to start.
 
         Raises:
             DataDirError: The folder holds other data, or is not writable.
@@ -308,8 +308,9 @@ class BrokerHost:
     async def had_archive(self) -> bool:
         """Return whether the cluster has an archive.
 
-        This method is unused, but a released method must never be removed. Ray's pickle of an older broker's
-        class names every method, and if one is missing here, no call with arguments reaches that broker.
+        Nothing calls this method any more, but it must stay, like every method of a released actor. Ray's
+        pickle of an older broker's actor class lists all its methods. If one of them is missing from this
+        class, every call with arguments to that older broker fails.
         """
         return bool(await self.archive())
 
@@ -322,7 +323,8 @@ class BrokerHost:
         """Save every Raft group that this broker leads to the archive.
 
         Returns:
-            The archived log segment (tail) that was written, and the cluster's feature level.
+            The file of log entries that was written to the archive (a "tail"), and the cluster's feature
+            level.
         """
         assert self._broker is not None, "the broker must be running"
         return await self._broker.save_groups(), self._broker.feature_level
@@ -489,7 +491,8 @@ class BrokerHost:
 
     async def stop(self) -> None:
         """Close the broker cleanly. Afterwards the caller may kill the actor."""
-        async with self._stopping:  # a second caller must not kill the actor while the first is flushing
+        # the caller kills the actor next, so wait until any concurrent stop has flushed the data
+        async with self._stopping:
             if self._broker is not None:
                 broker, self._broker, self._tunnels = self._broker, None, None
                 await broker.close()

@@ -64,13 +64,18 @@ importing Ray and raftlog is slow.
 """
 PING_TIMEOUT_S: Final = 5.0
 _PROGRESS_CPU_MIN_S: Final = 1.5
-"""A starting broker counts as stuck if, between two progress checks, it recovers no replica and uses less CPU
-time than this. An idle Ray worker uses about 0.4 s in that interval.
+"""The CPU time that a starting broker must use between two progress checks to count as making progress.
+
+A broker that uses less, and recovers no replica either, is considered stuck. For comparison, an idle Ray
+worker uses about 0.4 s between two checks.
 """
 _RETRY_S: Final = 0.5
 _PROBE_RETRY_S: Final = 2.0
 _AUTOSCALED_RETRY_S: Final = 900.0
-"""The backoff after a failed probe of an autoscaled node. It exceeds Ray's usual idle timeouts."""
+"""How long to wait before inspecting an autoscaled node again, after it was found unable to run a broker.
+
+The delay is longer than Ray's usual idle timeouts, so that the autoscaler can remove the node as idle.
+"""
 _RESTORE_TIMEOUT_S: Final = 86_400.0
 """The timeout for restoring a broker from the archive, which downloads all of its compacted topics."""
 
@@ -101,7 +106,8 @@ class ClusterSpec(GrowingStruct, frozen=True):
             before.
         asked_by: A random id that identifies this call of ``raftlog.start``.
         waits_for: What the start is currently waiting for, other than Ray. Only the metadata actor sets this,
-            in its response. It is a field because the actor of an older release would lack a new method.
+            in its response. It is a field rather than an actor method, because an actor of an older release
+            would not have that method.
     """
 
     name: str
@@ -123,15 +129,17 @@ class ClusterSpec(GrowingStruct, frozen=True):
     _first_fields = 12
 
     def without_one_time_options(self) -> ClusterSpec:
-        """Return the arguments for a start that no user has just requested.
+        """Return a copy without ``take_over``, ``cut`` and ``moves_archive``, for use in automatic restarts.
 
-        ``new_id`` stays, because without the right to bootstrap it only names the cluster that is expected.
+        Those options apply only to the start that the user requested. ``new_id`` is kept: an automatic
+        restart never bootstraps, so there the id only says which cluster to expect.
         """
         return msgspec.structs.replace(self, take_over=False, cut=None, moves_archive=False)
 
     def differing_settings(self, running: ClusterSpec, default_dir: str) -> dict[str, object]:
-        """Return the running cluster's values for the settings that this spec sets to a different,
-        non-default value.
+        """Return the requested settings that conflict with the running cluster, each with its running value.
+
+        Settings that this spec leaves at their defaults never count as conflicts.
 
         Args:
             running: The spec of the running cluster.
@@ -201,8 +209,8 @@ class RayBrokerProcesses:
         running: The actor and location of each running broker, by broker id.
         start_errors: The reason why a broker is not running, by broker id.
         gone: The ids of the brokers that have lost their data.
-        predecessor: The id of the cluster that this one has replaced at the user's request, or empty. Its
-            folders are renamed when a node returns with them.
+        predecessor: The id of the old cluster that this one has replaced at the user's request, or empty. If
+            a node comes back with broker folders of the old cluster, they are renamed out of the way.
     """
 
     def __init__(self, spec: ClusterSpec, wake: Callable[[], None]) -> None:
@@ -222,8 +230,11 @@ class RayBrokerProcesses:
         self._failed_to_start: set[int] = set()
         """The ids of the brokers whose last start failed."""
         self._in_progress: set[object] = set()
-        """The keys of the running background tasks: a broker id for a start, a node id for a probe, a RayNode
-        for a join, and ``("watch", broker_id)`` for a watch.
+        """Identifies the background tasks that are running, so that none is started twice.
+
+        The key depends on what the task does. Starting a broker uses the broker id, and inspecting a node
+        uses the node id. Adding a broker uses the RayNode, and watching a broker uses
+        ``("watch", broker_id)``.
         """
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -242,7 +253,9 @@ class RayBrokerProcesses:
         # A usable node is probed only once, because every task resets the autoscaler's idle timer.
         for node_id in self._nodes.keys() - self._brokers_on_node.keys() - draining.keys():
             self._run_once(node_id, self._probe_node(node_id))
-        # A draining node accepts no probe. If this actor has just started, go by the brokers that run there.
+        # Ray runs no new tasks on a draining node, so its disk cannot be probed. If the metadata actor has
+        # just started and never probed that node, assume that it holds the data of the brokers that run on
+        # it.
         for node_id in draining.keys() - self._brokers_on_node.keys():
             if here := {each for each, (_, info) in self.running.items() if info.node_id == node_id}:
                 self._brokers_on_node[node_id] = here
@@ -371,7 +384,7 @@ class RayBrokerProcesses:
             )
         for probe in probes:
             if probe.unsafe and not probe.identities:
-                continue  # the controller must not see this node, or a broker would join there
+                continue  # hide the node from the controller, which would otherwise add a broker there
             self._brokers_on_node[probe.node_id] = {
                 broker_id
                 for broker_id, identity in probe.identities.items()
@@ -440,7 +453,11 @@ class RayBrokerProcesses:
             self._unusable_reasons.pop(node_id, None)
 
     async def _check_usable(self, probe: NodeProbe) -> None:
-        """Raise DataDirError if the node has no broker of this cluster, and must not get a new one."""
+        """Check that a node may run a broker of this cluster, and raise DataDirError otherwise.
+
+        A node that already has data of this cluster always may. Any other node is rejected if its data
+        directory belongs to another cluster, or is not a safe place for new data.
+        """
         assert self.plan is not None, "the controller observes only a running cluster"
         clusters = {identity.cluster_id for identity in probe.identities.values()}
         if self.plan.cluster_id in clusters:

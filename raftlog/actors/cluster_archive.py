@@ -122,8 +122,10 @@ class ClusterArchive:
         return await find_cut(bucket, cluster_id, has_data=False, take_over=True)
 
     def skip_takeover_wait(self, url: str) -> None:
-        """Stop waiting for the archive's previous cluster, as if ``take_over`` had been set, if ``url`` names
-        this archive.
+        """Take over the archive now, instead of waiting to see whether another cluster still writes to it.
+
+        This has the same effect as starting with ``take_over``. Nothing happens if ``url`` names a different
+        archive.
         """
         if url.rstrip("/") == self._url:
             self._takeover_requested.set()

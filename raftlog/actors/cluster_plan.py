@@ -23,7 +23,10 @@ from raftlog.storage.identity import Identity
 
 
 class MajorityLost(DataDirError):
-    """The live nodes do not hold the data of a majority of the metadata voters."""
+    """Raised when a cluster cannot start because too many disks are missing.
+
+    A majority of the metadata group's voters must have their data on live nodes.
+    """
 
 
 class ClusterPlan(NamedTuple):
@@ -55,7 +58,8 @@ def plan_cluster(
         probes: The contents of those nodes' data directories.
         logs: The metadata log of each broker that has an identity file, by broker id.
         has_archive: True if the start arguments name an archive.
-        may_bootstrap: False if the cluster has run before, so that empty disks mean that its nodes are away.
+        may_bootstrap: True if a new cluster may be created on empty disks. Pass False for a cluster that has
+            run before: empty disks then mean that the nodes with its data have not returned yet.
 
     Raises:
         DataNotFound: There is no complete cluster on the disks, and bootstrapping one is not allowed.
@@ -107,8 +111,8 @@ def plan_cluster(
                 f"{plan.cluster_name!r}"
             )
         plan = dataclasses.replace(plan, cluster_id=spec.new_id)
-    # Bootstrap only if a broker that may run has no identity yet. In any other case a missing identity means
-    # lost data, and that folder must not be bootstrapped again.
+    # Bootstrap only if one of the brokers to be started has no identity file yet. If any other broker lacks
+    # that file, it has lost its data, and its folder must not be bootstrapped again.
     needs_bootstrap = not set(startable_brokers(plan, found)) <= {
         each for each in found if found[each] is not None
     }

@@ -72,7 +72,7 @@ class Known(msgspec.Struct, frozen=True):
     place: KnownDataDir
     state: State
     is_asked: bool
-    """True if this is the directory that the current start has requested."""
+    """True if this is the directory that the current ``raftlog.start`` call wants to use."""
 
 
 def resolve_data_dir(data_dir: str) -> Path:
@@ -139,7 +139,10 @@ def _state_folder() -> Path:
 
 
 def _recorded() -> Iterator[KnownDataDir]:
-    """Yield all recorded directories. Records of temporary folders whose data is gone are deleted instead."""
+    """Yield the data directories that are recorded in this node's state folder.
+
+    If a record names a temporary folder whose data is gone, the record is deleted and not yielded.
+    """
     for file in sorted(_state_folder().glob("*.json")):
         try:
             place = msgspec.json.decode(file.read_bytes(), type=KnownDataDir)
@@ -165,7 +168,7 @@ def _state_of(place: KnownDataDir) -> State:
 def _has_data(place: KnownDataDir) -> bool:
     """Return whether the recorded directory still holds broker data of the recorded cluster."""
     if os.path.isdir(place.path) and not os.access(place.path, os.R_OK | os.X_OK):
-        return True  # unreadable, so assume that it does; starting the broker will report the error
+        return True  # unreadable, so assume that the data is there; starting the broker reports the error
     for file in Path(place.path).glob(f"broker-*/{IDENTITY_PATH}"):
         try:
             if parse_identity(file.read_bytes()).cluster_id == place.cluster_id:
@@ -214,7 +217,10 @@ def choose_data_dir(
 
 
 def check_explicit_data_dir(cluster: str, known: Collection[Known], data_dir: str = "") -> None:
-    """Check that a directory which the user named is not empty merely because the data is somewhere else.
+    """Check that the cluster's data has not moved away from the ``data_dir`` that the user passed.
+
+    The directory can look empty because its disk is not mounted, or because the path now resolves elsewhere.
+    A start would then wrongly create a new cluster.
 
     Args:
         cluster: The name of the cluster.
@@ -227,7 +233,7 @@ def check_explicit_data_dir(cluster: str, known: Collection[Known], data_dir: st
     """
     for each in known:
         before = each.place.data_dir
-        # Release 1.0 left relative paths to each node. Today the caller has made them absolute.
+        # Release 1.0 recorded relative paths as given, whereas ``raftlog.start`` now makes them absolute.
         was_relative = not before.startswith(("/", "~", "$")) and data_dir.endswith(f"/{Path(before)}")
         has_moved = each.state in (State.HERE, State.ASTRAY) and (before == data_dir or was_relative)
         if each.is_asked and each.state is State.UNMOUNTED:

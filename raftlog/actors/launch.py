@@ -75,8 +75,9 @@ _HOST_AND_PORT: Final = re.compile(r"[^/]+:\d+")
 """Matches a RAY_ADDRESS of the form "host:port", as opposed to "auto" or a URL."""
 
 _origins: dict[str, Origin] = {}
-"""The start report of each cluster that this process has started or attached to with ``start``, by cluster
-name.
+"""Maps a cluster name to how that cluster was started (bootstrapped, recovered, restored or adopted).
+
+Only clusters for which this process has called ``start`` are listed.
 """
 
 
@@ -172,7 +173,8 @@ def _run(
     try:
         with waiting_for(lambda: _current_wait(actor) or f"Ray to start the brokers of cluster {name!r}"):
             if spec.take_over and archive is not None and _current_wait(actor):
-                _call(actor, "bootstrap", archive, timeout=START_TIMEOUT_S)  # end an earlier start's wait
+                # make an earlier start stop waiting for the archive
+                _call(actor, "bootstrap", archive, timeout=START_TIMEOUT_S)
             return (
                 _call(actor, "bootstrap", timeout=START_TIMEOUT_S),
                 _call(actor, "spec", timeout=START_TIMEOUT_S),
@@ -180,7 +182,7 @@ def _run(
             )
     except RaftlogError as error:
         only_recovers = may_replace and error.details.pop("only_recovers", False)
-        # An actor that Ray has not restarted has never run its cluster, so a new start may always replace it.
+        # If Ray never restarted the actor, its only start failed and no cluster ran. It is safe to replace.
         is_waiting = only_recovers and error.details.pop("was_restarted")
         if is_waiting and not _should_replace_actor(
             spec, _call(actor, "spec", timeout=START_TIMEOUT_S), default_dir, error
@@ -210,12 +212,13 @@ def _run(
 def _should_replace_actor(
     spec: ClusterSpec, waiting: ClusterSpec, default_dir: str, error: RaftlogError
 ) -> bool:
-    """Return whether a start should replace a metadata actor that is waiting for its cluster's data.
+    """Return whether to kill an existing metadata actor that is waiting for nodes with its cluster's data.
 
-    A plain start with the same settings leaves the actor in place. Otherwise a job that is submitted while
-    the nodes are still returning could bootstrap an empty cluster on the first new node. The actor is
-    replaced only if the start asks for something that the actor may not do by itself, such as taking over,
-    or restoring from the archive when no node has any data.
+    A ``raftlog.start`` call with the same settings leaves the actor in place. Otherwise, a job that is
+    submitted while the nodes are still returning could bootstrap an empty cluster on the first new node.
+
+    The actor is replaced only if the call asks for something that the actor may not do by itself. Examples
+    are taking over an archive, and restoring from the archive when no node has any data.
     """
     return bool(
         spec.asked_by == waiting.asked_by  # the actor died during this very call
@@ -230,7 +233,11 @@ def _should_replace_actor(
 
 
 def _check_may_join_ephemeral(spec: ClusterSpec) -> None:
-    """Reject a start that names durable storage, because the running cluster is ephemeral. Otherwise warn."""
+    """Handle a ``raftlog.start`` call for a durable cluster that finds an ephemeral one running under its
+    name.
+
+    Raise AlreadyRunning if the call names a data directory or an archive. Otherwise only log a warning.
+    """
     what = f"cluster {spec.name!r} is already running and is ephemeral, so its data is deleted when it stops"
     if not spec.is_usual or spec.config.get("archive"):
         raise AlreadyRunning(
@@ -240,7 +247,9 @@ def _check_may_join_ephemeral(spec: ClusterSpec) -> None:
 
 
 def _warn_of_job_environment(name: str) -> None:
-    """Warn that brokers outlive this job with its environment variables, which Ray passes to its actors."""
+    """Warn that the brokers inherit this Ray job's environment variables, and keep them after the job
+    ends.
+    """
     inherited = ray.get_runtime_context().runtime_env.get("env_vars") or {}
     if variables := sorted(each for each in inherited if not each.startswith("RAY_")):
         logger.warning(
@@ -252,7 +261,10 @@ def _warn_of_job_environment(name: str) -> None:
 
 
 def _current_wait(actor: Actor) -> str:
-    """Return what the metadata actor is waiting for, other than Ray, or "" if it reports nothing."""
+    """Return a description of what delays the cluster's start, for progress messages.
+
+    The result is "" if the metadata actor reports nothing. It does not report waits for Ray itself.
+    """
     try:
         return str(_call(actor, "spec", timeout=_CALL_TIMEOUT_S).waits_for)
     except (RayError, NotRunning):
@@ -550,7 +562,7 @@ def _check_grpc(connection: socket.socket) -> None:
 
 
 def _wait_for_recorded_ray_address() -> str | None:
-    """Find the address to which Ray will connect, and wait for it if it is only the most recently used one.
+    """Find the address to which Ray will connect. If it comes from Ray's file, wait until it responds.
 
     Ray keeps the address of its last cluster in a file, which remains after Ray is killed or the machine
     reboots.
@@ -586,7 +598,8 @@ def _attach(**settings: Any) -> None:
     try:
         with waiting_for("a response from Ray" + (f" at RAY_ADDRESS={env_address}" if env_address else "")):
             ray.init(address="auto", **settings)
-    except (ConnectionError, AuthenticationError) as error:  # one is a subclass only from Ray 2.61 on
+    # AuthenticationError is a ConnectionError only from Ray 2.61 on
+    except (ConnectionError, AuthenticationError) as error:
         if not address_in_use:
             raise NoRay("no Ray cluster is running on this machine") from error
         where = f"RAY_ADDRESS={env_address}" if env_address else address_in_use

@@ -5,9 +5,10 @@ state: the cluster's identity is on the brokers' disks, topics and assignments a
 and running brokers are found by their actor names. Clients continue to produce and consume while it is down.
 
 Ray restarts the actor with its original arguments, possibly months later and before most nodes are back.
-Decisions that may discard data therefore belong to the first attempt of the first process, which a user has
-just requested. Every later attempt only adopts running brokers or recovers them from a majority of their
-disks. It never bootstraps a cluster, restores one from the archive, takes an archive over, or renames data.
+Decisions that may discard data are therefore allowed only in the very first attempt to start the cluster,
+which a user has just requested. Every later attempt only adopts running brokers or recovers them from a
+majority of their disks. It never bootstraps a cluster, restores one from the archive, takes an archive over,
+or renames data.
 """
 
 from __future__ import annotations
@@ -80,7 +81,9 @@ may still be electing leaders after a start or a failure.
 """
 _ARCHIVE_LOOKUP_ATTEMPTS: Final = 10
 _SELF_KILL_DELAY_S: Final = 2.0
-"""How long the actor of a stopped cluster waits to be killed before it kills itself, in case its caller was
+"""How long the metadata actor waits, after stopping its cluster, before it kills itself.
+
+Normally the process that requested the stop kills the actor sooner, but that process may have been
 interrupted.
 """
 RETRY_S: Final = 5.0
@@ -145,8 +148,9 @@ class ClusterHost:
         """Wait until every broker that can start is running, and return the information needed to connect.
 
         Args:
-            take_over: The URL of an archive that, according to a later ``start`` call, no other cluster uses.
-                A start that is waiting to confirm this stops waiting.
+            take_over: The URL of an archive to take over immediately. A later ``start`` call passes it when
+                the user confirms that no other cluster uses the archive. If the actor is still waiting to
+                find that out, it stops waiting.
 
         Raises:
             DataDirError, IncompatibleVersion, ConfigError: The cluster cannot be started.
@@ -158,7 +162,8 @@ class ClusterHost:
             await asyncio.shield(self._started)
         except RaftlogError as error:
             error.details["was_restarted"] = self._was_restarted
-            error.details["only_recovers"] = not is_requested  # read by ``launch._run``
+            # ``launch._run`` uses this to decide whether to replace this actor
+            error.details["only_recovers"] = not is_requested
             raise
         return self._bootstrap()
 
@@ -394,11 +399,11 @@ class ClusterHost:
         )
 
     async def _readmit_clients(self) -> None:
-        """Tell adopted brokers to accept clients again, in case the previous actor died while saving the
-        cluster.
+        """Tell the brokers that were already running when this actor started to accept clients again.
 
-        The archive is claimed again first. The cluster is still running, so what was saved must not count as
-        its shutdown.
+        The previous metadata actor may have died during a shutdown, after it had locked clients out to save
+        the cluster to the archive. Before clients return, the archive is marked as in use again, so that the
+        saved state is not mistaken for the cluster's final one.
         """
         processes = self._processes
         assert processes.plan is not None, "the cluster must have started"
@@ -472,7 +477,7 @@ class ClusterHost:
     async def _set_aside_minority_data(
         self, lost: MajorityLost, nodes: dict[str, RayNode], known: list[Known]
     ) -> None:
-        """Set aside the data on the surviving minority of disks, so that the cluster can be restored from its
+        """Rename the remaining broker folders after most disks were lost, to make way for a restore from the
         archive.
 
         This requires a usable archive, and the user must have passed ``take_over``.

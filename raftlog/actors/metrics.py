@@ -18,7 +18,7 @@ from raftlog.telemetry.catalogue import AGGREGATED_TAG, LATENCY_BOUNDARIES_S, Ki
 logger = logging.getLogger("raftlog.actors")
 
 SAMPLES_PER_REFRESH: Final = 3
-"""Metrics that need I/O are refreshed only once in this many samples."""
+"""The number of sampling rounds between two refreshes of the metrics that need I/O."""
 
 SERIES_PER_METRIC_MAX: Final = 5000
 """The maximum number of distinct series per metric that a process ever reports to Ray. Further series are
@@ -102,8 +102,8 @@ class RayMetrics:
         before = self._totals.get((metric, tags))
         if before is not None and total < before:
             before = 0.0  # the counter was reset: a topic was recreated, or a group has returned
-        # A new aggregate series starts at 0, because its total so far was already reported in the individual
-        # series.
+        # When series are merged because there are too many, the merged series starts at 0. Its total so far
+        # was already reported in the individual series.
         increase = 0.0 if before is None and AGGREGATED_TAG in tags else total - (before or 0)
         if increase > 0:
             counter.inc(increase, self._tag_dict(metric, exported_tags))
@@ -156,6 +156,6 @@ async def export(
             if refresh is not None and sample_count % SAMPLES_PER_REFRESH == 0:
                 await refresh()
             metrics.publish(sample(max(lag_s, 0.0)))
-        except Exception:  # an error in Ray or in a sampler must cost only metrics
+        except Exception:  # an error in Ray or in a sampler may lose metrics, but must not stop the actor
             logger.exception("metrics could not be exported")
         sample_count += 1

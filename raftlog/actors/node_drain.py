@@ -22,11 +22,17 @@ logger = logging.getLogger("raftlog.actors")
 
 _POLL_S: Final = 1.0
 _STOPPING_S: Final = 60.0
-"""A node counts as stopping when its deadline is this close. With more notice, its broker keeps serving."""
+"""A draining Ray node counts as about to stop once its drain deadline is at most this far away.
+
+Until then, the broker on that node keeps serving.
+"""
 _HANDOVER_S: Final = 10.0
 """How long the broker of a restarting node waits for other brokers to take over its leaderships."""
 _CLOSE_S: Final = 10.0
-"""A broker begins to close this long before the deadline at the latest, to have time to flush its data."""
+"""The time that a broker reserves for flushing its data before Ray stops its node.
+
+The broker begins to close at least this long before the node's drain deadline.
+"""
 
 
 def draining_nodes() -> Mapping[str, int]:
@@ -45,8 +51,9 @@ def draining_nodes() -> Mapping[str, int]:
 def is_stopping(deadline_ms: int) -> bool:
     """Return whether a node with this drain deadline is about to stop.
 
-    Ray does not enforce the deadline of ``ray drain-node``. A node that outlives it stops counting as
-    stopping after a while, so that its closed broker is replaced like any other that stays away.
+    Ray does not enforce the deadline of ``ray drain-node``, so a node may keep running after it. The result
+    becomes False again a minute after the deadline. The node's closed broker is then replaced like any other
+    unreachable broker.
     """
     return bool(deadline_ms) and abs(_seconds_until(deadline_ms)) <= _STOPPING_S
 

@@ -19,16 +19,17 @@ class Origin(GrowingStruct, frozen=True):
     others: list[str] = msgspec.field(default_factory=list)
     """The directories that hold data of other clusters with the same name."""
     is_emptied: bool = False
-    """True if an earlier cluster with the same name used this directory. After a bootstrap, this means that
-    its data is gone.
+    """True if an earlier cluster with the same name used this data directory.
+
+    If a new cluster was nevertheless bootstrapped there, the earlier cluster's data is gone.
     """
     warnings: list[str] = msgspec.field(default_factory=list)
     """Warnings about data that was missing from the archive, or about why the cluster runs without its
     archive.
     """
     share: tuple[int, int] | None = None
-    """The number of nodes with brokers and the total number of nodes. Set only if raftlog chose a subset of a
-    large Ray cluster.
+    """The pair (nodes that run brokers, all nodes), if raftlog uses only some nodes of a large Ray cluster.
+    Otherwise None.
     """
 
     _first_fields = 4

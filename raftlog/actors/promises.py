@@ -30,8 +30,10 @@ from raftlog.record.types import RecordMetadata
 
 
 class PromisesHost:
-    """Implements the promises actor. The producer reports the outcome of each batch once, and one pending
-    call awaits it.
+    """Implements the promises actor, which turns the outcomes of producer batches into Ray ObjectRefs.
+
+    The producer reports each batch's outcome once, with :meth:`tell`. One pending :meth:`outcome` call waits
+    for it.
     """
 
     def __init__(self) -> None:
@@ -80,7 +82,10 @@ PromisesActor: Any = ray.remote(PromisesHost)
 
 
 class _Promises:
-    """Holds this process's promises actor, and the pending outcome ref of each batch."""
+    """Creates the ObjectRefs behind ``delivery.ref``, using a helper actor that belongs to this process.
+
+    For each pending producer batch, it keeps one ref that resolves to the batch's outcome.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
@@ -148,5 +153,7 @@ delivery.ref_factory = _promises.ref
 
 
 def current_promises_actor() -> Actor | None:
-    """Return this process's promises actor, or None if no ref has needed one."""
+    """Return the helper actor that resolves this process's ``delivery.ref`` objects, or None if none exists
+    yet.
+    """
     return _promises.actor

@@ -17,7 +17,7 @@ from raftlog.environment import Environment, default_data_dir
 
 
 class StartDirectory(NamedTuple):
-    """The data directory chosen for a start, and how it relates to the default directory."""
+    """The data directory that a ``raftlog.start`` call will use, and whether it is the default one."""
 
     data_dir: str
     default_dir: str
@@ -34,7 +34,8 @@ def choose_directory(options: StartOptions, environment: Environment) -> StartDi
     """
 
     def read_defaults(cluster: str) -> tuple[str, str, str]:
-        # A nested function is pickled by value, so it also runs on a head whose release lacks this module.
+        # Ray pickles a nested function by value, so it runs even if the head node has an older raftlog
+        # without this module.
         return str(Environment.read().data_dir or ""), str(default_data_dir(cluster)), tempfile.gettempdir()
 
     is_remote = ray.util.client.ray.is_connected()
@@ -62,5 +63,5 @@ def _absolute(data_dir: str | Path, *, is_remote: bool) -> str:
     """
     text = str(data_dir)
     if is_remote or os.path.isabs(text) or text.startswith(("~", "$")):
-        return text  # each node expands it, and puts no new data into a path that is not absolute
+        return text  # each node expands it, and rejects it for new data if it is still relative
     return os.path.abspath(text)

@@ -25,7 +25,9 @@ from raftlog.controller.sizing import WorkerGroup
 logger = logging.getLogger("raftlog.actors")
 
 _REFRESH_S: Final = 15.0
-"""How often the groups are read again, so that a minimum that an operator has raised takes effect."""
+"""The interval at which the autoscaler's worker groups are reread, to notice changes of their minimum
+sizes.
+"""
 _NAMESPACE_FILE: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
 
@@ -38,7 +40,7 @@ class _AutoscalerConfig(msgspec.Struct):
 
 
 class WorkerGroups:
-    """Caches the autoscaled group of each node."""
+    """Caches which of the Ray autoscaler's worker groups each node belongs to."""
 
     def __init__(self) -> None:
         self._groups: dict[str, WorkerGroup | None] = {}

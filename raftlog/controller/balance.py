@@ -25,13 +25,15 @@ from itertools import islice
 from typing import Final, TypeAlias
 
 _CANDIDATES_MAX: Final = 16
-"""The number of partitions that are compared for one move. This is enough to find one of about the right
-size.
+"""The maximum number of partitions that the planner considers when it chooses one to move.
+
+This is enough to find a partition of about the right size.
 """
 _BYTES_TOLERANCE_RATIO: Final = 0.2
 _BYTES_TOLERANCE_MIN: Final = 1 << 30
-"""Two brokers count as balanced if their sizes differ by at most this many bytes, or by at most
-``_BYTES_TOLERANCE_RATIO`` of the mean.
+"""The difference in stored bytes between two brokers that is always tolerated without moving replicas.
+
+If ``_BYTES_TOLERANCE_RATIO`` of the mean broker size is larger, that difference is tolerated instead.
 """
 
 
@@ -48,7 +50,7 @@ class BrokerState(Enum):
 
 
 STAYING_STATES: Final = frozenset({BrokerState.ALIVE, BrokerState.AWAY, BrokerState.RESTARTING})
-"""The states in which a broker keeps its replicas."""
+"""The broker states in which the planner leaves a broker's replicas where they are."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,8 +267,9 @@ class Planner:
         return sum(map(nodes.count, nodes)), sum(map(zones.count, zones))
 
     def _cost_lower_bound(self, count: int) -> _Cost:
-        """Return a lower bound for the cost of ``count`` replicas, reached if they are spread as evenly as
-        the nodes and zones allow.
+        """Return the best (lowest) unevenness score that ``count`` replicas of one partition could have.
+
+        The score is reached if they are spread as evenly as the nodes and zones allow.
         """
         found = self._cost_lower_bounds.get(count)
         if found is None:
@@ -369,8 +372,8 @@ class Planner:
     def _move_one_replica(self, blocked: set[tuple[int, str]]) -> bool:
         """Move one replica to a broker with fewer replicas, and return whether such a move was found.
 
-        ``blocked`` caches the (broker id, zone) pairs for which none of the broker's partitions can currently
-        move to that zone.
+        ``blocked`` caches failed searches. A pair (broker id, zone) in it means that no partition of that
+        broker can currently move to that zone.
         """
         for source_count, _, source_id in reversed(self._by_load):
             source = self._brokers[source_id]
@@ -503,8 +506,10 @@ class Planner:
             done |= self._hand_over_leadership(source)
 
     def _hand_over_leadership(self, source: int) -> set[int]:
-        """Shift one leadership from ``source`` to a less loaded broker, along the shortest chain of
-        partitions.
+        """Make ``source`` the preferred leader of one partition fewer, and a less loaded broker of one more.
+
+        The two brokers need not share a partition. Each broker on the shortest path between them passes one
+        leadership on to the next.
 
         Returns:
             An empty set on success. Otherwise all brokers that were reached, none of which can shed a

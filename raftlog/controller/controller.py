@@ -53,12 +53,12 @@ from raftlog.telemetry.logs import log_event
 logger = logging.getLogger("raftlog.controller")
 
 BUSY_INTERVAL_S: Final = 0.5
-"""The interval between reconcile passes while work is pending or in progress."""
+"""The interval between two iterations of the controller's loop while work is pending or in progress."""
 IDLE_INTERVAL_S: Final = 2.0
 YIELD_CONTROL_S: Final = 15.0
 _PLAN_IN_THREAD_PARTITIONS: Final = 2000
-"""Above this number of partitions, planning runs in a thread, because it would block the event loop for too
-long.
+"""The number of partitions above which replica moves are planned in a thread, to avoid blocking the event
+loop.
 """
 _CONCURRENT_COMMANDS: Final = 100
 """The number of metadata commands that are sent concurrently, so that they are committed and replicated
@@ -123,8 +123,9 @@ class Controller:
         policy: The limits and timeouts to apply.
 
     Attributes:
-        idle_since: The event loop time since which there has been nothing to do, no move in progress and
-            no metadata change. None while the cluster is still changing.
+        idle_since: The event loop time at which the cluster became stable, or None while it is still
+            changing. Stable means that there is nothing to do, no replica is moving and the metadata is
+            unchanged.
         decided_at_index: The applied index of the metadata on which the last decision was based.
         view: The most recent observation of the cluster, or None before the first one.
     """
@@ -179,7 +180,8 @@ class Controller:
                 await self._processes.start(
                     action
                 )  # start brokers first, because the metadata cannot be read without them
-            processes = await self._processes.observe()  # so that the new processes count as starting
+            # observe again, to see the brokers that were just started
+            processes = await self._processes.observe()
         image, observed = await self._observe(self._observer, processes)
         self._away_since_ms = observed.away_since_ms
         self._restarting_since_ms = {each: self._restarting_since_ms[each] for each in observed.restarting}

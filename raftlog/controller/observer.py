@@ -20,16 +20,20 @@ from raftlog.state.metadata import MetadataState
 CALL_TIMEOUT_S: Final = 5.0
 REPORT_TIMEOUT_S: Final = 1.0
 _AWAY_TIMEOUT_S: Final = 0.2
-"""The report timeout for a broker that has not been reachable lately. It is short because every reconcile
-pass waits for it.
+"""How long the controller waits for a status report from a broker that has been unreachable lately.
+
+The timeout is short, because every iteration of the controller's loop waits for it.
 """
 _KNOWN_LEADER_TIMEOUT_S: Final = 2.0
-"""The timeout for a metadata leader that responded in the previous pass. If it has failed since, a new leader
-is elected within this time.
+"""How long the controller waits for the metadata leader, if that leader responded to the previous poll.
+
+If the leader has failed since, a new one is elected within this time.
 """
 _ROUND_ROBIN_POLLS: Final = 32
-"""The number of brokers that each pass polls in round-robin order, in addition to those from which changes
-are expected.
+"""The number of brokers that the controller polls routinely, in round-robin order, in each iteration of its
+loop.
+
+Brokers from which it expects changes are polled in addition.
 """
 _CPU_WINDOW_S: Final = 60.0
 _NODE_ID_CHARS: Final = 12
@@ -69,7 +73,9 @@ class Observer:
         """The Raft term of the metadata leader that supplied ``image``."""
         self._heard: frozenset[int] = frozenset()
         self._digests: dict[int, bytes] = {}
-        """The digest of each responding broker's last report, by broker id."""
+        """Maps a broker id to the hash of the broker's last report. The next poll sends it, so that an
+        unchanged report is not sent again.
+        """
         self._cpu_window_start: dict[int, tuple[int, float, int]] = {}
         """Each broker's (incarnation, time, CPU time) at the start of its current one-minute measurement
         window.

@@ -52,16 +52,21 @@ from raftlog.state.image import REPLICATION_AUTO, Partition, internal_replicatio
 from raftlog.state.metadata import MetadataState
 
 _ALIVE_MIN_FOR_REMOVAL: Final = 3
-"""If fewer brokers than this are alive, an unreachable broker is not removed from the metadata group."""
+"""The minimum number of live brokers that is required to remove an unreachable broker from the metadata
+group.
+"""
 _CONCURRENT_JOINS_MAX: Final = 10
 _URGENT_REASONS: Final = frozenset({Reason.LOST, Reason.LEADER_LEAVES, Reason.DRAIN})
 _URGENT_COPIES_MULTIPLIER: Final = 8
-"""The limit on concurrent copies per broker is this many times higher for replicas that are lost or being
-drained. Small replicas then do not each wait for a reconcile pass, while large ones are still limited by
-``bytes_max``.
+"""The factor by which ``Policy.copies_per_broker_max`` is raised for replicas on lost or draining brokers.
+
+More small replicas are then copied in each iteration of the controller's loop. Large ones are still limited
+by ``Policy.bytes_max``.
 """
 _ASSIGNMENTS_MAX: Final = 500
-"""The maximum number of assignment changes in one decision."""
+"""The maximum number of partitions whose replica assignment the controller changes in one iteration of its
+loop.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +108,7 @@ class Node:
     is_stopping: bool = False
     """True if the node is draining and its deadline is near. Its brokers stop, and are not started again."""
     group: WorkerGroup | None = None
-    """The autoscaled group of the node, or None if no autoscaler manages the node."""
+    """The node's worker group in Ray's autoscaler, or None if no autoscaler manages the node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +125,9 @@ class ObservedCluster:
     gone: frozenset[int] = frozenset()
     """The ids of the brokers whose data is known to be lost."""
     led: Mapping[int, LedPartitionRow] = field(default_factory=dict)
-    """Each partition leader's report, by the leader's replica id."""
+    """The status that each partition's leader last reported (such as its voters and size), by the leader's
+    replica id.
+    """
     is_joining: bool = False
     """True while a new broker is joining. The metadata may already list it, although no node has reported its
     data yet.
@@ -130,15 +137,16 @@ class ObservedCluster:
     loads: Mapping[int, Load] = field(default_factory=dict)
     """The disk and CPU load of each broker, by broker id."""
     size: int = 0
-    """The number of brokers that the previous pass intended the cluster to have. See
-    :func:`intended_broker_count`.
+    """The cluster's intended number of brokers, as computed in the controller's previous iteration.
+
+    See :func:`intended_broker_count`.
     """
     restarting: frozenset[int] = frozenset()
     """Brokers that are marked as draining only because their node restarts. They keep their replicas."""
 
 
 class Work(NamedTuple):
-    """The partition state on which a decision is based."""
+    """The outstanding work on partitions, from which the controller chooses its next actions."""
 
     moves: Sequence[Move]
     """The moves that the cluster needs and that can be carried out now, most urgent first."""
@@ -264,7 +272,7 @@ def brokers_to_start(
     where: dict[int, list[str]] = {}
     for node in nodes.values():
         if node.draining:
-            continue  # Ray places no new actors there
+            continue  # Ray places no new actors on a draining node
         for broker_id in node.disks.difference(processes):
             where.setdefault(broker_id, []).append(node.id)
     found = []
@@ -304,7 +312,9 @@ def broker_states(
 
 
 def _returned_brokers(image: MetadataState, observed: ObservedCluster) -> dict[int, str]:
-    """Return broker id -> node id for the brokers whose node has come back with their data, under a new id.
+    """Find the brokers whose machine has rejoined Ray under a new node id, and still has their data.
+
+    The result maps each broker id to the new node id.
 
     The metadata still names the old node, and may still mark the broker as draining. Both are corrected when
     the broker has started and registered again.
@@ -325,9 +335,9 @@ def _returned_brokers(image: MetadataState, observed: ObservedCluster) -> dict[i
 def _is_data_lost(broker_id: int, node_id: str, observed: ObservedCluster) -> bool:
     """Return whether the broker's data is known to be lost.
 
-    If all nodes share the same directories and none of them has the broker's data, the broker cannot return.
-    A single live node proves this only if it is the broker's own node (``node_id``), because other nodes may
-    still appear.
+    The data also counts as lost if all nodes see the same directories and the broker's folder is not among
+    them. If only one node is alive, it must be the broker's own node (``node_id``). Otherwise a node with the
+    data may still appear.
     """
     if broker_id in observed.running or broker_id in observed.processes:
         return False
@@ -348,7 +358,9 @@ def _is_away_too_long(broker_id: int, observed: ObservedCluster, now_ms: int, po
 
 
 def _usable_nodes(image: MetadataState, observed: ObservedCluster, policy: Policy) -> Sequence[Node]:
-    """Return one node for each machine that is not leaving."""
+    """Return the nodes that can take new brokers: one Ray node for each machine that is staying in the
+    cluster.
+    """
     leaving = {broker.node_id for broker in image.brokers.values() if broker.draining}
     nodes = [node for node in observed.nodes.values() if not node.draining and node.id not in leaving]
     return _distinct_machines(nodes, policy.brokers_per_node)
@@ -410,7 +422,7 @@ def _brokers_to_join(
 
 
 def nodes_without_brokers(image: MetadataState, observed: ObservedCluster, policy: Policy) -> dict[str, str]:
-    """Return the reason why each observed node without a broker has none, by node id."""
+    """Explain why some live nodes run no broker. The result maps the id of each such node to the reason."""
     occupied = {broker.node_id for broker in image.brokers.values()}
     occupied.update(_returned_brokers(image, observed).values())
     staying = [node for node in observed.nodes.values() if not node.draining]
@@ -486,11 +498,13 @@ def _retire_surplus_brokers(
     states: Mapping[int, BrokerState],
     work: Work,
 ) -> Iterator[DrainBroker | RemoveEmptyBroker]:
-    """Drain and then remove the newest broker of a node that has more than its share, one at a time.
+    """Yield the actions that remove surplus brokers from nodes that run too many, one broker at a time.
 
-    Such a node holds several votes, so losing it alone may cost a majority. Release 1.0 added a second broker
-    to a node that came back after a drain. With a fixed number of brokers, a node also gets a second one
-    while another node is away.
+    The node's newest broker is drained, and removed once it is empty. A node with several brokers holds
+    several votes, so losing that one node may cost a Raft group its majority.
+
+    Surplus brokers have two causes. Release 1.0 added a second broker to a node that came back after a drain.
+    And if the number of brokers is fixed, a node gets a second broker while another node is away.
     """
     nodes = [node for node in observed.nodes.values() if not node.draining]
     if len({node.disks for node in nodes}) <= 1:
@@ -502,8 +516,8 @@ def _retire_surplus_brokers(
     hosts = eligible_nodes(_distinct_machines(nodes, policy.brokers_per_node), on_node)
     share = max(policy.brokers_per_node, ceil((policy.brokers or 0) / len(hosts)))
     if policy.brokers is None:
-        # A cluster that was bootstrapped with several brokers per node keeps them, also if it is started
-        # again without that option.
+        # If a cluster was bootstrapped with several brokers per node, it keeps them, even if it is restarted
+        # without ``brokers_per_node``.
         initial = {broker_id for broker_id, _ in image.initial_members}
         share = max([share, *(len(initial.intersection(brokers)) for brokers in on_node.values())])
     for broker_id, state in states.items():
@@ -515,8 +529,8 @@ def _retire_surplus_brokers(
     is_stable = not observed.is_joining and len(nodes) == len(observed.nodes)
     if not surplus or not is_stable or set(states.values()) != {BrokerState.ALIVE}:
         return
-    # Drain only if enough brokers remain for every topic's replicas, or the drain could never finish. With a
-    # fixed number of brokers, a successor joins on another node and counts too.
+    # Drain only if enough brokers remain for every topic's replicas, or the drain could never finish. If the
+    # number of brokers is fixed, a replacement will join on another node, so count it too.
     replicas_max = max(
         (len(each.replicas) for topic in image.topics.values() for each in topic.partitions), default=1
     )
@@ -578,7 +592,8 @@ def current_assignments(
 
 
 def _drained_of_user_topics(image: MetadataState) -> set[int]:
-    """Return the draining brokers once all user topics have left them. Until then, return an empty set.
+    """Return the ids of all draining brokers if none of them holds a replica of a user topic, else an empty
+    set.
 
     Internal topics then leave these brokers too, with fewer replicas if too few brokers remain. Users cannot
     change the replication factor of internal topics, so the drain would otherwise never finish.
@@ -592,8 +607,10 @@ def _drained_of_user_topics(image: MetadataState) -> set[int]:
 def plan_moves(
     image: MetadataState, observed: ObservedCluster, states: Mapping[int, BrokerState]
 ) -> list[Move]:
-    """Return all moves that the cluster needs now, ignoring the policy's limits and including partitions that
-    are electing a leader.
+    """Return all replica and leader moves that the cluster needs now.
+
+    The policy's limits on concurrent moves are not applied. Partitions that are currently electing a leader
+    are included.
     """
     sites = [
         BrokerSummary(broker.broker_id, broker.node_id, broker.zone, states[broker.broker_id])

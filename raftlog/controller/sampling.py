@@ -15,8 +15,10 @@ from raftlog.telemetry.catalogue import Sample
 from raftlog.telemetry.logs import log_event
 
 _STATES: Final = (BrokerState.ALIVE, BrokerState.DRAINING, BrokerState.LOST)
-"""The broker states that the metric reports. Unlike the controller, the metric counts an AWAY broker as
-LOST.
+"""The states by which brokers are counted in the cluster's metrics.
+
+An unreachable broker that may still return (AWAY) is counted as LOST, although the controller distinguishes
+the two.
 """
 
 

@@ -17,15 +17,20 @@ from math import ceil
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 USUAL_NODES: Final = 30
-"""Up to this many nodes get brokers regardless of data and load."""
+"""The number of Ray nodes up to which every node gets a broker. Further nodes get one only if data or load
+require it.
+"""
 BROKERS_MAX: Final = 100
-"""The maximum number of brokers to which data and load can grow a cluster."""
+"""The upper limit on the number of brokers when raftlog adds brokers automatically because of data or
+load.
+"""
 TARGET_REPLICAS_PER_BROKER: Final = 2000
 TARGET_CPU_USAGE: Final = 0.6
 TARGET_DISK_USAGE: Final = 0.6
-"""The target maximum for the average disk usage of brokers. ``TARGET_REPLICAS_PER_BROKER`` and
-``TARGET_CPU_USAGE`` do the same for replicas and CPU. The headroom lets the cluster absorb the loss of a
-third of its brokers.
+"""The average fraction of the brokers' disk space in use above which more brokers are added.
+
+``TARGET_REPLICAS_PER_BROKER`` and ``TARGET_CPU_USAGE`` are the corresponding thresholds for replicas and CPU.
+The headroom lets the cluster absorb the loss of a third of its brokers.
 """
 _PERMANENT_NODES_MIN: Final = 3
 _VOTERS: Final = 5
@@ -58,7 +63,7 @@ class CandidateNode(Protocol):
 
     @property
     def group(self) -> WorkerGroup | None:
-        """The autoscaled group of the node, or None if no autoscaler manages the node."""
+        """The node's worker group in Ray's autoscaler, or None if no autoscaler manages the node."""
 
 
 S = TypeVar("S", bound=CandidateNode)
@@ -90,7 +95,8 @@ def eligible_nodes(nodes: Iterable[S], occupied: Container[str] = (), *, at_leas
     Args:
         nodes: The live nodes.
         occupied: The ids of the nodes that already have a broker.
-        at_least: Use nodes beyond their group's minimum if fewer than this many nodes are eligible.
+        at_least: The number of nodes that the caller needs. If fewer are eligible, temporary nodes make up
+            the difference.
     """
     candidates = list(nodes)
     if all(node.group is not None and not node.group.min_nodes for node in candidates):
@@ -114,8 +120,8 @@ def baseline_broker_count(nodes: Collection[CandidateNode], brokers_per_node: in
     In a large cluster, a few brokers on permanent nodes are preferred to many brokers on spot instances.
 
     Args:
-        present: The current number of brokers. Losing some permanent nodes does not raise the baseline far
-            beyond it.
+        present: The current number of brokers. It caps the result in a large cluster that has lost most of
+            its permanent nodes, so that the loss does not start many brokers on spot instances.
     """
     permanent = sum(not node.is_transient for node in nodes)
     if len(nodes) > USUAL_NODES and permanent >= _PERMANENT_NODES_MIN:

@@ -24,8 +24,9 @@ _Key: TypeAlias = tuple[bytes, int]
 """Identifies a partition as (topic id, partition index)."""
 
 _PLAN_INTERVAL_MS_PER_PARTITION: Final = 2
-"""The minimum interval between routine plans, per partition in the cluster. Planning takes less than 0.1 ms
-per partition.
+"""The minimum interval between two routine recomputations of the replica moves, per partition in the cluster.
+
+Planning takes less than 0.1 ms per partition, so it uses only a small share of a core.
 """
 
 
@@ -60,7 +61,9 @@ class WorkTracker:
         self._plan_inputs: object = None
         self._planned_ms = 0
         self._had_executable_moves = False
-        """True if the current plan contained executable moves when it was computed."""
+        """True if the current plan, when it was computed, had replica or leader moves that could start at
+        once.
+        """
         self._sizes_changed = False
         """True if the size of any partition has changed since the plan was computed."""
 
@@ -177,5 +180,7 @@ class WorkTracker:
         return found
 
     def work(self) -> Work:
-        """Return the partition state that :func:`~raftlog.controller.reconcile.decide` needs."""
+        """Return the pending moves, the unfinished partitions and the replica counts, for
+        :func:`~raftlog.controller.reconcile.decide`.
+        """
         return Work(self._executable_moves(), self.unconverged(), +self.held)

@@ -12,7 +12,9 @@ class Reader(Protocol):
     """A connection that can pause reading while the budget is exceeded."""
 
     def resume_within_budget(self) -> None:
-        """Resume reading, because the budget has room again."""
+        """Resume reading from the connection, because the broker's unanswered requests are below their memory
+        limit again.
+        """
 
 
 class Budget:
@@ -40,7 +42,9 @@ class Budget:
         return self.used > self.limit
 
     def wait(self, reader: Reader) -> None:
-        """Register a paused reader, to be resumed when the budget has room."""
+        """Register a connection that has paused reading, to be resumed when unanswered requests use less
+        memory.
+        """
         self._waiting[reader] = None
 
     def forget(self, reader: Reader) -> None:

@@ -348,13 +348,17 @@ class RpcConnection(FrameStream):
 
     @property
     def is_writable(self) -> bool:
-        """Whether the transport has not begun to close. On a direct connection, this is thread-safe."""
+        """Whether the connection is still open for writing.
+
+        If the connection uses a :mod:`~raftlog.net.direct` transport, any thread may read this property.
+        """
         return self._transport is not None and not self._transport.is_closing()
 
     def send_directly(self, message: OneWay) -> bool:
-        """Send a one-way message over a :mod:`~raftlog.net.direct` connection, from any thread.
+        """Write a one-way message straight to the socket, bypassing the event loop. Any thread may call this.
 
-        Returns True if the message was handed to the kernel.
+        The connection must use a :mod:`~raftlog.net.direct` transport. Returns True if the message was handed
+        to the kernel.
         """
         transport = self._transport
         assert transport is not None, "an open connection has a transport"

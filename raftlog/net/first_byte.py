@@ -25,8 +25,10 @@ FIRST_BYTE_S: Final = 10.0
 HANDSHAKE_S: Final = 10.0
 """How long a client may take to complete the TLS handshake."""
 WAITING_MAX: Final = 1024
-"""The maximum number of connections that have sent nothing yet. The same limit applies separately to
-connections in the TLS handshake. Above either limit, the oldest connections are closed.
+"""The maximum number of accepted connections that may be waiting for the client's first byte.
+
+The same limit applies separately to connections in the TLS handshake. Above either limit, the oldest
+connections are closed.
 """
 _ACCEPTS_AT_ONCE: Final = 64
 _PAUSE_S: Final = 0.1
@@ -167,7 +169,8 @@ class FirstByteListener:
 def _abort_opening(opening: socket.socket) -> None:
     """Abort a connection that is being set up, by shutting down its socket.
 
-    This notifies the protocol if it already exists, which cancelling the setup task would not do.
+    If the connection already has an asyncio protocol, that protocol is then told of the loss. Cancelling the
+    setup task would not tell it.
     """
     with contextlib.suppress(OSError):
         opening.shutdown(socket.SHUT_RDWR)

@@ -30,7 +30,7 @@ from raftlog.util.ensure import ensure
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 PREFIX: Final = struct.Struct(">IBBBBII")
-PREFIX_BYTES: Final = PREFIX.size  # 16
+PREFIX_BYTES: Final = PREFIX.size  # 16 bytes
 LENGTH_BYTES: Final = 4
 UNDECODABLE: Final = (msgspec.DecodeError, ValueError, RecursionError)
 """The exceptions that decoders raise for invalid bytes. RecursionError comes from deeply nested arrays."""
@@ -39,7 +39,10 @@ FRAME_BYTES_MAX: Final = 64 * 1024 * 1024 + 64 * 1024
 HANDSHAKE_BYTES_MAX: Final = 4 * 1024
 """The maximum number of bytes that are read from a peer before it has authenticated."""
 LOGIN_BYTES_MAX: Final = 64 * 1024
-"""The additional bytes that a user's login may send during the handshake. Tokens can be long."""
+"""The number of bytes that a client may send during a user login, in addition to ``HANDSHAKE_BYTES_MAX``.
+
+Login tokens can be long.
+"""
 
 
 class Kind(IntEnum):
@@ -66,8 +69,9 @@ INBOX_BYTES: Final = 64 * 1024
 received directly into a separate buffer for that frame.
 """
 GROWTH_BYTES: Final = 1024 * 1024
-"""The minimum step by which the buffer of a partially received frame grows. Beyond this size, the buffer
-doubles.
+"""The minimum number of bytes by which the buffer of a partially received frame grows.
+
+A buffer that is already larger than this doubles in size instead.
 """
 
 _KINDS: Final = frozenset(int(kind) for kind in Kind)
@@ -121,9 +125,9 @@ class FrameParser:
     Either receive bytes into ``buffer()`` and pass their count to ``filled``, or pass a chunk to ``feed``.
     Then call ``next`` until it returns None.
 
-    The parser holds at most the chunk and one frame. Its memory grows with the bytes that have actually
-    arrived, whatever a length field claims: to at most twice that amount, or by GROWTH_BYTES. A parser may
-    only be used in the thread that created it.
+    The parser holds at most the chunk and one frame. It allocates memory as bytes arrive, not according to
+    what a length field claims. A frame's buffer has at most twice the bytes received so far, or GROWTH_BYTES
+    more than them. A parser may only be used in the thread that created it.
 
     Attributes:
         frame_bytes_max: The largest accepted frame, including its length field. It may be changed between

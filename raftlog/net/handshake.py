@@ -106,8 +106,10 @@ class Hello(Struct, frozen=True):
 
 
 class Proof(Struct, frozen=True):
-    """Proves knowledge of the secret for one pair of hellos. This struct also carries the messages of a
-    user's login.
+    """A handshake message with a MAC, which proves that the sender knows the cluster's secret.
+
+    The MAC covers the Hello messages of both sides, so it is valid on this connection only. When a user logs
+    in, this struct carries the login messages instead.
     """
 
     mac: bytes
@@ -245,8 +247,10 @@ class Handshake:
             raise AuthenticationFailed("the peer does not know the secret of this cluster")
 
     def _mac(self, *, dialer: bool, ours: bool) -> bytes:
-        """Compute the MAC for the dialer's or the acceptor's proof. ``ours`` says whether this process is
-        that side.
+        """Compute the MAC with which one side of the connection proves that it knows the cluster's secret.
+
+        ``dialer`` selects the side that opened the connection, rather than the side that accepted it.
+        ``ours`` says whether the selected side is this process.
         """
         first, second = (self._mine, self._theirs) if dialer == ours else (self._theirs, self._mine)
         label = b"raftlog dialer" if dialer else b"raftlog acceptor"

@@ -27,7 +27,7 @@ class ReadPermits:
 
     @property
     def is_free(self) -> bool:
-        """Whether a permit is available, so that records may be read now."""
+        """Whether the connection may start another read of records now."""
         return not self._is_blocked and self._taken < READS_MAX
 
     def when_free(self, callback: Callable[[], None]) -> None:
@@ -59,7 +59,9 @@ class ReadPermits:
         self._call_waiting()
 
     def block(self, *, is_blocked: bool) -> None:
-        """Withhold all permits while the peer is not reading its responses, or stop withholding them."""
+        """Block or unblock all new record reads. They are blocked while the peer is not reading its
+        responses.
+        """
         self._is_blocked = is_blocked
         self._call_waiting()
 

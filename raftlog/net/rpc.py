@@ -19,8 +19,9 @@ RPC_VERSION_MIN: Final = 1
 RPC_VERSION_MAX: Final = 1
 HEADER_BYTES_MAX: Final = 4 << 20
 ITEMS_MAX: Final = 100_000
-"""The limits on a user's request: its size in bytes without records, and the number of partitions, names,
-tasks and offset ranges in it.
+"""The maximum number of partitions, names, tasks and offset ranges in one request from a user.
+
+``HEADER_BYTES_MAX`` limits the size of such a request, not counting its records.
 """
 
 R = TypeVar("R", bound=msgspec.Struct)
@@ -74,8 +75,9 @@ class ProduceResponse(Struct, frozen=True):
 
     batches: list[Produced]
     numbers: list[int] = []
-    """The zero-based positions in the request of the batches that this part answers. An empty list means that
-    this is the last part, and answers all remaining batches in order.
+    """Says which batches this partial response answers, as zero-based positions in the ProduceRequest.
+
+    The last part has an empty list, and answers all remaining batches in order.
     """
 
 
@@ -109,8 +111,10 @@ class ProduceRequest(Request[ProduceResponse], frozen=True):
     """The size in bytes of each batch except the last, which takes up the rest of the payload."""
     acks: int = -1
     counted: bool = False
-    """True if the client's encoder has counted the records in each batch. Otherwise the broker counts them
-    (record.record_count).
+    """True if the record count in each batch comes from the client's own encoder, so that the broker need not
+    count.
+
+    Otherwise the broker counts the records itself (``record.record_count``).
     """
 
     api = 10
@@ -157,9 +161,11 @@ class FetchedPartition(Struct, frozen=True):
 class FetchResponse(Struct, frozen=True):
     partitions: list[FetchedPartition]
     numbers: list[int] | None = None
-    """In a fetch session, identifies each item of ``partitions`` by the number that the client assigned to
-    that partition. Without a session the value is None, and ``partitions`` lists all requested partitions in
-    order.
+    """Tells the client which partition each item of ``partitions`` belongs to, in an incremental fetch
+    session (KIP-227).
+
+    Each number is the id that the client gave the partition when it added it to the session. Without a
+    session the value is None, and ``partitions`` lists all requested partitions in order.
     """
 
 
@@ -169,9 +175,9 @@ class FetchRequest(Request[FetchResponse], frozen=True):
     The log entry that contains ``offset`` is returned whole, so the first entry may begin below ``offset``.
     At least one batch is returned, even if it is larger than ``bytes_max``.
 
-    In a fetch session (KIP-227), the broker remembers each partition until it has returned something for it,
-    so a request lists only additional partitions. A session belongs to its connection and ends with it. A new
-    request in the session ends the wait of the previous one.
+    In a fetch session (KIP-227), a request lists only the partitions to add to the session. The broker keeps
+    each partition in the session until it has returned something for that partition. A session belongs to its
+    connection and ends with it. A new request in the session ends the wait of the previous one.
     """
 
     wait_ms: int
@@ -184,13 +190,16 @@ class FetchRequest(Request[FetchResponse], frozen=True):
     connection. A broker whose release does not support sessions responds as if it were 0.
     """
     first: int = 0
-    """In a fetch session, each partition has a number by which later messages refer to it. This field is the
-    number of the first item of ``partitions``, and the following items count up from it. The client never
-    reuses a number.
+    """The id that the first item of ``partitions`` gets in the fetch session. The following items get
+    consecutive ids.
+
+    Later requests and responses in the session refer to partitions by these ids. The client never reuses an
+    id.
     """
     forget: list[int] | None = []
-    """In a fetch session, the numbers of the partitions to remove from it. With None, all partitions are
-    removed before ``partitions`` are added.
+    """The partitions to remove from the fetch session, by the ids that the client gave them (see ``first``).
+
+    None removes all partitions, before those in ``partitions`` are added.
     """
 
     api = 11
@@ -238,7 +247,8 @@ class ArchivedVolumesResponse(Struct, frozen=True):
 
 
 class ArchivedVolumesRequest(Request[ArchivedVolumesResponse], frozen=True):
-    """Asks a partition's leader which archived volume files hold the records from ``start`` to ``end``.
+    """Asks a partition's leader which volumes (record files in the archive) hold the offsets from ``start``
+    to ``end``.
 
     The volumes in the response are consecutive, and the first one contains ``start``. If there are thousands,
     only the first ones are returned.
@@ -307,7 +317,10 @@ class MetadataResponse(Struct, frozen=True):
     """
     metadata_term: int = 0
     state: int = 0
-    """A counter that increases whenever a topic or a leader changes on the responding broker."""
+    """A counter that increases whenever a topic or a leader changes on the responding broker.
+
+    The client sends it back as ``MetadataRequest.seen``, so that the broker can omit unchanged metadata.
+    """
     refused: dict[str, WireError] = {}
     """The error for each requested topic that the client is not allowed to see. The error does not reveal
     whether the topic exists.
@@ -319,8 +332,10 @@ class MetadataRequest(Request[MetadataResponse], frozen=True):
 
     topics: list[str] | None = None
     seen: int = 0
-    """The ``state`` counter from an earlier response to the same request on this connection. If the broker's
-    counter still has this value, the metadata is unchanged and the response lists no topics.
+    """The change counter (``MetadataResponse.state``) that the client last received for this request on this
+    connection.
+
+    If the broker's counter still has this value, the metadata is unchanged, and the response lists no topics.
     """
     without_brokers: bool = False
     """True if the response need not list the brokers, because the client gets them from another broker."""
@@ -451,7 +466,10 @@ class UpgradeRequest(Request[UpgradeResponse], frozen=True):
 
 
 AMNESIAC: Final = "waits for a leader before it votes: a reboot may have lost its last writes"
-"""The fault that a replica with ``flush="interval"`` reports after its machine went down."""
+"""The status text of a replica that may have lost acknowledged writes, and therefore does not vote yet.
+
+This happens with ``flush="interval"`` after the replica's machine went down.
+"""
 
 
 UNREACHABLE: Final = "unreachable"
@@ -460,7 +478,10 @@ SNAPSHOT_WAITS: Final = "snapshot waits"
 SNAPSHOT: Final = "snapshot"
 READING: Final = "reading"
 SENDING: Final = "sending"
-"""The replication states that a leader reports for a lagging follower."""
+"""One of the values of ``FollowerRow.state``: the leader is sending entries to the lagging follower.
+
+The constants above are the other values.
+"""
 
 
 class FollowerRow(Struct, frozen=True):
@@ -540,8 +561,9 @@ class BrokerStatusResponse(Struct, frozen=True):
     archive.
     """
     unsaved_s: int = -1
-    """The number of seconds of acknowledged writes that the archive lacks, as far as the broker knows. The
-    value is -1 if there is no archive.
+    """How many seconds the archive lags behind the acknowledged writes, as far as the broker knows.
+
+    The value is -1 if the cluster has no archive.
     """
     left_out: int = 0
     """The number of partitions whose newest records are missing from the archive because they have no
@@ -554,7 +576,9 @@ class BrokerStatusResponse(Struct, frozen=True):
     archive_rewritten: list[str] = []
     """The archive objects that were missing and have been rewritten within the last hour."""
     archive_unremoved: str = ""
-    """Why unneeded objects cannot be removed from the archive's store, or an empty string if they can."""
+    """The error that prevents deleting obsolete objects from the archive, or an empty string if deleting
+    works.
+    """
     archive: str = ""
     """The URL of the cluster's folder in the archive."""
     archive_claimed_s: int = -1
@@ -562,8 +586,9 @@ class BrokerStatusResponse(Struct, frozen=True):
     unknown.
     """
     knows_no_cut: bool = False
-    """True if the broker has not taken part in an archive cut (cluster snapshot) since it started. In that
-    case ``unsaved_s``, the archive's lag, is measured from the broker's start.
+    """True if the broker has seen no cluster snapshot (cut) saved to the archive since it started.
+
+    The broker then does not know the archive's true lag, and ``unsaved_s`` counts from the broker's start.
     """
     disk_wait_ms: int = 0
     """How long the broker's oldest pending append has been waiting for the disk."""
@@ -574,8 +599,9 @@ class BrokerStatusResponse(Struct, frozen=True):
     None if the broker does not report them.
     """
     nodes_without_brokers: dict[str, list[str]] = {}
-    """The Ray nodes that have no broker, grouped by the reason, as the controller last reported them. Node
-    ids are shortened.
+    """Maps each reason why a Ray node runs no broker to the shortened ids of the nodes to which it applies.
+
+    The broker repeats what the controller last told it.
     """
 
 
@@ -615,8 +641,10 @@ class GroupHeartbeatResponse(Struct, frozen=True):
     heartbeat_ms: int
     """The member must send its next heartbeat within this time."""
     in_place: bool = True
-    """True if the member has its full target assignment, and no partitions remain to be released by this or
-    other members. The default is True, because older coordinators do not send the field.
+    """True if the consumer group's rebalance is complete for this member.
+
+    The member then has all the partitions intended for it, and neither it nor another member still has to
+    release any. The default is True, because older coordinators do not send the field.
     """
 
 
@@ -665,10 +693,10 @@ class GroupOffset(Struct, frozen=True):
 
 
 class OffsetCommitRequest(Request[Empty], frozen=True):
-    """Commits a group's offsets.
+    """Commits a consumer group's offsets.
 
-    A member commits for its own partitions. For a group without members, the request uses NO_MEMBER and
-    LEAVE_EPOCH.
+    A member commits offsets for its own partitions. To set the offsets of a group that has no members, pass
+    NO_MEMBER as ``member_id`` and LEAVE_EPOCH as ``member_epoch``.
     """
 
     topic_id: bytes
@@ -870,8 +898,10 @@ HEARTBEAT_RATE_FULL: Final = 0
 HEARTBEAT_RATE_REDUCED: Final = 1
 HEARTBEAT_RATE_MINIMAL: Final = 2
 NEVER: Final = 3
-"""The heartbeat rates between brokers, from fastest to slowest: once per heartbeat interval, twice per
-election timeout, once per election timeout, and never.
+"""The heartbeat rate at which one broker sends no heartbeats to another.
+
+The other rates are FULL (once per heartbeat interval), REDUCED (twice per election timeout) and MINIMAL (once
+per election timeout).
 """
 
 
@@ -886,20 +916,24 @@ class BrokerHeartbeat(Struct, frozen=True):
     full: bool = False
     """True if the sender's device is full, so that it should not lead if another replica can."""
     sent_ms: int = 0
-    """A timestamp on the sender's clock. Every message that was due before this time has already been sent.
-    The value is 0 if the sender does not report it.
+    """The time, on the sender's clock, up to which the sender has sent all messages that were due.
+
+    The receiver echoes it in ``answered_ms`` of a later heartbeat. The value is 0 if the sender does not
+    report it.
     """
     answered_ms: int = 0
-    """Tells the receiver which of its messages can no longer get a response.
+    """Acknowledges one of the receiver's earlier heartbeats, by echoing its ``sent_ms``.
 
-    The value echoes the ``sent_ms`` of one of the receiver's earlier heartbeats. The sender has handled every
-    message that arrived before that heartbeat, so each has either been answered or never will be.
+    The sender has handled every message that arrived before that heartbeat. The receiver can therefore stop
+    waiting for responses to those messages.
     """
     wanted: int = HEARTBEAT_RATE_FULL
     """The rate at which the sender needs heartbeats from the receiver."""
     pause_ms: int = 0
-    """The additional time, beyond one heartbeat interval, that may pass before the sender's next
-    heartbeat.
+    """How much later than the normal heartbeat interval the sender's next heartbeat may come, because it uses
+    a lower rate.
+
+    The receiver does not count this time as silence.
     """
     is_transient: bool = False
     """True if the sender's node may be preempted at any time."""

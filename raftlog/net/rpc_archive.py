@@ -14,21 +14,26 @@ from raftlog.net.rpc import Empty, Request, Struct
 
 
 class HoldRequest(Request[Empty], frozen=True):
-    """Asks a broker to pause its coordinators and the metadata leader, so that they apply no entries during
-    an archive cut.
+    """Asks a broker to stop applying log entries in the coordinators and the metadata group that it leads.
+
+    This is the first step of taking a consistent snapshot of the cluster for the archive (a "cut").
     """
 
     term: int
     attempt: int
     hold_ms: int
-    """After this time, the broker resumes its coordinators by itself."""
+    """The maximum duration of the pause. After it, the broker resumes applying entries even if no further
+    request arrives.
+    """
 
     api = 80
     response = Empty
 
 
 class MarkedGroup(Struct, frozen=True):
-    """The log position that a Raft group's leader has recorded for an archive cut (cluster snapshot)."""
+    """The position in one Raft group's log up to which the next cluster snapshot (cut) in the archive will
+    reach.
+    """
 
     topic_id: bytes
     partition: int
@@ -42,15 +47,18 @@ class MarkResponse(Struct, frozen=True):
 
 
 class MarkRequest(Request[MarkResponse], frozen=True):
-    """Asks a broker to record the log position of every Raft group that it leads. Its coordinators must be
-    paused.
+    """Asks a broker to record the current log position of every Raft group that it leads, for a cluster
+    snapshot (cut).
+
+    An earlier HoldRequest must have paused the broker's coordinators.
     """
 
     term: int
     attempt: int
     metadata_index: int
-    """The index of the last metadata log entry that the archive cut (cluster snapshot) includes. A broker
-    with newer metadata may know topics that are missing from the snapshot.
+    """The index of the last metadata log entry that the cluster snapshot (cut) includes.
+
+    A broker with newer metadata rejects the request, because it may know topics that the snapshot lacks.
     """
 
     api = 81
@@ -74,35 +82,39 @@ class WantedPiece(Struct, frozen=True):
 
 
 class WriteTailResponse(Struct, frozen=True):
-    """The response to a WriteTailRequest.
+    """The response to a WriteTailRequest, which describes the files of log entries ("tails") that the broker
+    uploaded.
 
-    The payload is a msgpack array with a [tail, pieces] pair for each uploaded log segment (tail). Both parts
-    use the archive's own encodings: ``tail`` as in a cut (cluster snapshot), and ``pieces`` as in the
-    segment's footer.
+    The payload is a msgpack array with one [tail, pieces] pair per file. ``tail`` describes the file, and is
+    encoded as in a cluster snapshot (cut). ``pieces`` describes each Raft group's part of the file, and is
+    encoded as in the file's footer.
     """
 
     unreadable: tuple[tuple[bytes, int], ...] = ()
-    """The (topic id, partition) of each group whose log is damaged. The upload contains its entries up to the
-    damage.
+    """The (topic id, partition) of each Raft group whose log is damaged. Only the entries before the damage
+    were uploaded.
     """
 
 
 class WriteTailRequest(Request[WriteTailResponse], frozen=True):
-    """Asks a broker to resume its coordinators, and to upload log entries up to the positions that it
-    recorded.
+    """Asks a broker to upload log entries to the archive, up to the positions that it recorded for a
+    MarkRequest.
 
-    A successful response also confirms that the coordinators stayed paused until this request arrived, and
-    that they still lead.
+    The broker also resumes the coordinators that a HoldRequest paused. A successful response confirms that
+    they stayed paused until this request arrived, and that they are still leaders.
     """
 
     term: int
     attempt: int
     wanted: tuple[WantedPiece, ...]
     is_cut: bool
-    """False if this attempt at an archive cut was aborted, so that there is nothing to upload."""
+    """True if the broker should upload its log entries. False if the cluster snapshot (cut) was aborted, so
+    that the broker only resumes its coordinators.
+    """
     archive: str = ""
-    """The URL of the archive folder in which the cut is being created, or an empty string if it is not
-    specified.
+    """The URL of the archive folder to upload to. A broker that uses a different folder rejects the request.
+
+    An empty string skips that check.
     """
 
     api = 82
@@ -127,8 +139,9 @@ class ArchivedRequest(Request[Empty], frozen=True):
     left_out: int = 0
     """The number of partitions whose newest records are missing from the archive cut (cluster snapshot)."""
     taken: int = -1
-    """The sequence number of the cluster snapshot (cut) that this cluster wrote when it became the archive's
-    owner, or -1 if that is unknown.
+    """The sequence number of the first cluster snapshot (cut) that this cluster wrote as the archive's owner.
+
+    The value is -1 if that is unknown.
     """
 
     api = 83

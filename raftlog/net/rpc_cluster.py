@@ -160,9 +160,14 @@ class ReportRequest(Request[ReportResponse], frozen=True):
     """A controller's request to a broker to report the partitions that it leads."""
 
     known: bytes = b""
-    """The digest from the broker's previous response."""
+    """The ``digest`` from the broker's previous response. If its report is unchanged, the broker omits the
+    list of partitions.
+    """
     nodes_without_brokers: dict[str, list[str]] = msgspec.field(default_factory=dict)
-    """The Ray nodes that have no broker, grouped by the reason. Node ids are shortened."""
+    """Maps each reason why a Ray node runs no broker to the shortened ids of the nodes to which it applies.
+
+    The broker passes this on to clients that request its status.
+    """
 
     api = 24
     response = ReportResponse

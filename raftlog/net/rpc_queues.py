@@ -15,7 +15,9 @@ from raftlog.net.rpc import CommittedBefore, Request, Struct, WireError
 from raftlog.record.runs import PackedRuns, Runs
 
 NO_WORKER: Final = ""
-"""The worker id for requests that cancel tasks, since the caller does not hold those tasks."""
+"""The placeholder worker id in a request that cancels tasks. Such a request may come from any client, not
+only from a worker.
+"""
 NO_TASK: Final = -1
 UNSTARTED_RELEASE_MS: Final = 3_000
 RATE_MIN: Final = 1e-6
@@ -29,17 +31,26 @@ def transactional_id_of(group: str, worker: str) -> str:
 
 
 class HeldTasks(Struct, frozen=True):
-    """The tasks of one partition that a worker holds, reported to a leader that may not know about them."""
+    """The tasks of one partition that a worker is already working on.
+
+    The worker reports them after a reconnect or a leader change, because the leader may not know who holds
+    them.
+    """
 
     partition: int
     tasks: list[tuple[int, PackedRuns]]
-    """The held tasks, as pairs of an attempt number and the offsets of the tasks in that attempt."""
+    """The tasks that the worker holds, grouped by delivery attempt. Each pair is (attempt number, offsets of
+    the tasks).
+    """
     newest_term: int = -1
-    """The term of the newest of these tasks' records, which is used to detect log truncation."""
+    """The Raft term of the newest record among these tasks. The leader compares it with its own log, to
+    detect that the log was truncated after the tasks were delivered.
+    """
 
     def named(self) -> Runs:
-        """Return the offsets of the tasks of all attempts. Raises ValueError if the packed offsets are
-        invalid.
+        """Return the offsets of all tasks in this message, whatever their attempt number.
+
+        Raises ValueError if the packed offsets are invalid.
         """
         return Runs(sorted(each for _, packed in self.tasks for each in Runs.unpack(packed)))
 
@@ -75,15 +86,22 @@ class TakeTasksResponse(Struct, frozen=True):
     more: bool = False
     """True if this broker has more tasks that no worker holds."""
     gone: Sequence[str] = ()
-    """The ids of lost workers that may have left a transaction open. The worker that receives this list ends
-    those transactions, because an open transaction keeps later task results from being read.
+    """The ids of workers that have disappeared and may have left a transaction open.
+
+    The worker that receives this list ends those transactions. While they are open, the results of later
+    tasks cannot be read.
     """
     waited_ms: int = -1
-    """How long the request waited at the broker. The value is -1 if the broker runs an older release, which
-    ignores the request fields that follow ``by_key``.
+    """How long the request waited for tasks at the broker.
+
+    A broker of an older release leaves the value at -1. The worker then knows that the broker has ignored all
+    fields after ``by_key`` in the TakeTasksRequest.
     """
     takes_results: bool = False
-    """True if all brokers support ``SettledTasks.results``."""
+    """True if the worker may send task results along with its acknowledgements (``SettledTasks.results``).
+
+    This requires that all brokers support it.
+    """
 
 
 class TakeTasksRequest(Request[TakeTasksResponse], frozen=True):
@@ -97,8 +115,10 @@ class TakeTasksRequest(Request[TakeTasksResponse], frozen=True):
     group_id: str
     worker: str
     room: int
-    """The maximum number of tasks that the worker wants. With 0, it only wants updates about the tasks that
-    it holds. With -1, it leaves and releases the tasks that it has not started.
+    """The maximum number of new tasks that the worker wants.
+
+    With 0, the worker only wants updates about the tasks that it holds. The special value -1 means that the
+    worker is leaving the queue, and releases the tasks that it has not started.
     """
     bytes_max: int
     """A soft limit on the size of the returned records."""
@@ -118,8 +138,10 @@ class TakeTasksRequest(Request[TakeTasksResponse], frozen=True):
     key_rate: float = 0.0
     """The maximum number of tasks per second that are delivered for one key. 0 means no limit."""
     reports: bool = False
-    """True if the worker reports each task that it starts. Tasks that it has not started within
-    :data:`UNSTARTED_RELEASE_MS` are silently released.
+    """True if the worker tells the broker whenever it starts a task.
+
+    If a delivered task is not reported as started within :data:`UNSTARTED_RELEASE_MS`, the broker releases it
+    to other workers without notifying this one.
     """
 
     api = 84
@@ -136,7 +158,9 @@ class SettledTasks(Struct, frozen=True):
     queue. An unchanged number of failures means that the worker never started the task.
     """
     newest_term: int = -1
-    """The term of the newest of these tasks' records, which is used to detect log truncation."""
+    """The Raft term of the newest record among these tasks. The leader compares it with its own log, to
+    detect that the log was truncated after the tasks were delivered.
+    """
     results: Sequence[tuple[int, bytes]] = ()
     """The (offset, result) of each task in ``done`` that has a result. The leader writes the results to their
     topic.
@@ -165,8 +189,8 @@ class SettleTasksRequest(Request[SettleTasksResponse], frozen=True):
     Finishing an already finished task succeeds, so the request is safe to retry. If the only partition in a
     request is rejected, the response is the error itself.
 
-    With ``producer``, the tasks are finished if that transaction commits. Either all of a partition's tasks
-    are then accepted, or none is and the error is TaskLost.
+    If ``producer`` is set, the tasks are finished only when that producer's transaction commits. Each
+    partition then accepts all of its tasks or none. If it accepts none, its error is TaskLost.
     """
 
     topic_id: bytes
@@ -193,8 +217,8 @@ class ReportTasksResponse(Struct, frozen=True):
 class ReportTasksRequest(Request[ReportTasksResponse], frozen=True):
     """Tells a partition's leader that a worker has started tasks, or reports their progress.
 
-    A task that was released because it was not started in time returns to the worker, unless another worker
-    has received it.
+    The leader may already have released a task because the worker started it too late. The worker gets such a
+    task back if no other worker has received it yet.
     """
 
     topic_id: bytes
@@ -216,8 +240,8 @@ class TaskMarks(Struct, frozen=True):
     """A one-way message in which a worker reports the task that it is starting and the tasks that it has
     completed.
 
-    The message goes to the broker that delivered the tasks. The broker uses it only if the worker goes silent
-    or is lost. In that case, the broker marks the completed tasks as finished, and counts the other task as
+    The message goes to the broker that delivered the tasks. The broker uses it only if the worker later goes
+    silent or disappears. The broker then finishes the tasks in ``done``, and counts the task ``begun`` as
     started.
     """
 
@@ -271,10 +295,14 @@ class FindTaskRequest(Request[FindTaskResponse], frozen=True):
     topic_id: bytes
     partition: int
     digest: int
-    """The hash of the task id, which serves as the producer id of the task's batch."""
+    """The hash of the caller-assigned task id. The task was written with this hash as its producer id, so the
+    leader looks it up by that.
+    """
     confirms: bool = True
-    """If True, a quorum must confirm the broker's leadership before it responds that there is no such
-    task.
+    """If True, the leader confirms its leadership with a quorum before it reports that the task does not
+    exist.
+
+    A deposed leader may not know the newest tasks.
     """
 
     api = 122
@@ -311,8 +339,9 @@ class QueueRow(Struct, frozen=True):
     end: int
     """The offset after the last committed record."""
     waiting: int
-    """The number of tasks that no worker holds. Transaction markers after the last delivered task are counted
-    too.
+    """The number of tasks that are waiting for a worker.
+
+    The number may be too high, because it includes transaction markers that follow the last delivered task.
     """
     running: int
     delayed: int
@@ -337,8 +366,9 @@ class QueueRow(Struct, frozen=True):
 
 
 class DeadLettersRow(Struct, frozen=True):
-    """The number of dead letters from the topic ``topic_id`` in one partition of the dead-letter topic
-    ``dead_letter_topic_id``.
+    """Counts the dead-lettered records that came from one source topic (``topic_id``).
+
+    The count covers one partition of the dead-letter topic ``dead_letter_topic_id``.
     """
 
     topic_id: bytes
@@ -359,14 +389,16 @@ class DescribeQueuesRequest(Request[DescribeQueuesResponse], frozen=True):
     topics: list[bytes] | None = None
     """The ids of the topics to describe, or None for all topics."""
     groups: list[str] | None = None
-    """The names of the groups whose queues to describe, or None for all groups."""
+    """The names of the worker groups whose task queues to describe, or None for all groups."""
     tasks: Sequence[tuple[int, int]] = ()
     """The (partition, offset) of individual tasks to describe. The request must then name exactly one topic
     and one group.
     """
     names_only: bool = False
-    """If True, the response needs only one row per topic and group, and only the names in that row are
-    meaningful.
+    """If True, the client only wants to know which task queues exist.
+
+    One row per topic and worker group is then enough, and the client ignores everything in it except those
+    names.
     """
     counts_dead: bool = False
     """If True, the response also counts the dead letters of these topics."""
@@ -400,8 +432,10 @@ class AlterQueueRequest(Request[AlterQueueResponse], frozen=True):
     an existing protection. The field is ignored if the user has only read permission on the topic.
     """
     spares_reserved_slots: bool = False
-    """True if this queue must not use the last few of the partition's limited queue slots, which are held in
-    reserve. A broker sets this when it sends the request on behalf of a user.
+    """If True, creating the queue fails when the partition is close to its maximum number of queues.
+
+    The last few places are held in reserve. A broker sets this field when it sends the request on behalf of a
+    user.
     """
 
     api = 87

@@ -18,8 +18,10 @@ class LogFramesResponse(Struct, frozen=True):
     """
 
     first_index: int = 0
-    """The index of the first entry in the responding replica's log. The field is set only if that log is
-    undamaged but the response has no entries.
+    """The index at which the responding replica's log begins, which shows whether it has dropped the
+    requested entries.
+
+    The field is set only if the response has no entries although that log is undamaged.
     """
 
 
@@ -61,7 +63,9 @@ class SnapshotBytesRequest(Request[SnapshotBytesResponse], frozen=True):
 
 
 class VolumesResponse(Struct, frozen=True):
-    """Lists the volume files in which a replica keeps the records that precede its log."""
+    """Lists a replica's volumes: the immutable files that hold its compacted or archived records, which are
+    older than its log.
+    """
 
     volumes: tuple[Volume, ...]
     log_start: int

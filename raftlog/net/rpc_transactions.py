@@ -21,9 +21,10 @@ class KafkaTransaction(NamedTuple):
 
     transactional_id: str
     is_classic: bool
-    """True if the producer keeps its epoch across transactions, and adds partitions to the transaction
-    itself. Otherwise it has a new epoch for each transaction, and the broker adds the partitions that it
-    writes to (KIP-890).
+    """True if the Kafka producer uses the transaction protocol from before KIP-890.
+
+    Such a producer keeps its epoch across transactions, and adds partitions to a transaction itself. A newer
+    producer gets a new epoch for each transaction, and the broker adds the partitions that it writes to.
     """
 
 
@@ -37,8 +38,8 @@ class ProducerIdentity(Struct, frozen=True):
     transaction has committed (see ``rpc.CommittedBefore``).
     """
     begun: bool = False
-    """True if the next transaction has already begun with this identity, as the EndTransaction request
-    asked.
+    """True if the coordinator has already begun the producer's next transaction, as
+    ``EndTransactionRequest.again`` requested.
     """
 
 
@@ -56,8 +57,10 @@ class InitTransactionsRequest(Request[ProducerIdentity], frozen=True):
     """Transactions that stay open for longer than this are aborted."""
     producer_id: int = -1
     epoch: int = -1
-    """The producer's current id and epoch, if it has them. The epoch is then bumped, unless another producer
-    has initialised the transactional id since.
+    """The producer's current epoch, or -1 if it has none. The previous field is its current producer id.
+
+    If they are given, the coordinator bumps the epoch, provided that no other producer has initialised the
+    transactional id since.
     """
 
     api = 60
@@ -106,8 +109,9 @@ class EndTransactionRequest(Request[ProducerIdentity], frozen=True):
     """For a commit, the partitions that this transaction wrote to and that have acknowledged all of its
     writes.
 
-    The list matters if the request that ended the previous transaction also began this one. The listed
-    partitions then already know the previous transaction's outcome.
+    The coordinator needs the list if this transaction was begun by the previous EndTransactionRequest
+    (``again``). The listed partitions have then already learned the previous transaction's outcome from this
+    transaction's writes.
     """
     groups: Sequence[str] = ()
     again: bool = False
@@ -136,8 +140,9 @@ class MarkerRow(Struct, frozen=True):
     """The Raft term of the coordinator that sends the marker."""
     commit: bool
     number: int = 0
-    """Identifies the transaction that the marker ends, as the number of earlier transactions in the same
-    producer epoch. With -1, the marker ends whichever transaction is open.
+    """The zero-based number of the transaction that the marker ends, counted within the producer's epoch.
+
+    With -1, the marker ends whichever transaction is open.
     """
 
 
@@ -252,7 +257,9 @@ class OpenTransactionsRequest(Request[OpenTransactionsResponse], frozen=True):
 
 class OutcomesResponse(Struct, frozen=True):
     ended: list[MarkerRow]
-    """The markers of transactions that have ended, but whose outcome the partition has not received yet."""
+    """The commit or abort markers that the requesting partition still lacks, for transactions that have
+    already ended.
+    """
     still_open: Sequence[tuple[int, int]]
     """The (producer id, epoch) of the transactions that are still open, or were open when the request
     arrived.
@@ -273,8 +280,9 @@ class OutcomesRequest(Request[OutcomesResponse], frozen=True):
     transactions: list[tuple[int, int]]
     """The (producer id, epoch) of each transaction in question."""
     sure: bool = False
-    """If True, all coordinators must confirm their leadership, even those that know none of these
-    transactions.
+    """If True, every transaction coordinator confirms its leadership with a quorum before it responds.
+
+    Otherwise a coordinator that knows none of the transactions skips that confirmation.
     """
 
     api = 67
@@ -282,8 +290,8 @@ class OutcomesRequest(Request[OutcomesResponse], frozen=True):
 
 
 class OpenTransactionNumber(Struct, frozen=True):
-    """The number of the open transaction, which is how many transactions of the producer's epoch ended before
-    it.
+    """Identifies a producer's open transaction by its zero-based number within the producer's current
+    epoch.
     """
 
     number: int

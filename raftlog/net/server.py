@@ -50,8 +50,8 @@ from raftlog.security.users import TRUSTED, Client
 from raftlog.util.ensure import ensure
 
 _REPORT_S: Final = 10.0
-"""The minimum interval between log lines about handshakes that were aborted to make room for new
-connections.
+"""The minimum interval between log lines which report that unfinished handshakes were closed because there
+were too many.
 """
 _REQUEST_DECODERS: Final = {api: msgspec.msgpack.Decoder(cls) for api, cls in REQUESTS.items()}
 _ONE_WAY_DECODERS: Final = {api: msgspec.msgpack.Decoder(cls) for api, cls in ONE_WAY.items()}
@@ -164,7 +164,8 @@ class ConnectionReply:
         assert connection is not None, "a request was answered twice"
         skip_batching = connection.in_flight_bytes == self._bytes
         connection._respond(kind, self._api, self._correlation, header, payload, skip_batching=skip_batching)
-        # Clear this only now, so that the request can still be answered if encoding fails.
+        # Clear the connection only after sending, so that an error can still be sent if encoding the response
+        # fails.
         self._connection = None
         connection._release(self._bytes)
 
@@ -685,7 +686,11 @@ class RpcServer:
         self._handshaking[connection] = None
 
     def _continue_handshake(self, connection: ServerConnection) -> None:
-        """Record activity on a connection in its handshake, which makes it the last to be evicted."""
+        """Record that a connection has made progress in its handshake.
+
+        When too many handshakes are in progress, the connection that has been silent the longest is closed
+        first.
+        """
         if connection in self._handshaking:
             del self._handshaking[connection]
             self._handshaking[connection] = None

@@ -22,8 +22,10 @@ from raftlog.net.tls import break_tls_reference_cycle
 logger = logging.getLogger("raftlog.net")
 
 JOIN_BYTES_MAX: Final = 32 * 1024
-"""Up to this size, buffered frames are joined and sent as one buffer, because a copy is cheaper than many
-iovecs. Larger ones are passed to the transport as they are.
+"""The maximum total size of outgoing frames that are copied into one buffer before they are sent.
+
+Up to this size, a copy is cheaper than many iovecs. Beyond it, the buffers are passed to the transport as
+they are.
 """
 COLLECT_BYTES_MAX: Final = 1024 * 1024
 """Once the buffered frames exceed this size, they are sent without waiting for the end of the event loop
@@ -42,8 +44,9 @@ class Limits(msgspec.Struct, frozen=True):
       them.
 
     Reading resumes below half of each limit. One frame per connection, of at most ``frame_bytes_max``, may
-    exceed the limits. Connections between brokers are never paused, because the requests in flight are
-    waiting for the acknowledgements on them. Raft's in-flight windows limit those connections instead.
+    exceed the limits. Connections between brokers are never paused: they carry the Raft acknowledgements
+    without which the pending requests could never be answered. Raft's in-flight windows limit those
+    connections instead.
     """
 
     frame_bytes_max: int = FRAME_BYTES_MAX

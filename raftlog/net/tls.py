@@ -33,8 +33,8 @@ logger = logging.getLogger("raftlog.net")
 
 CLUSTER_NAME: Final = "broker.raftlog.internal"
 CHECK_S: Final = 1.0
-"""When a client connects, the certificate files are checked for changes if the last check is older than
-this.
+"""The minimum interval between checks whether the certificate files have changed. A check runs when a client
+connects.
 """
 RENEW_S: Final = 30 * 86_400.0
 """A broker's self-issued certificate is renewed at this age, a year before it expires."""
@@ -212,7 +212,9 @@ class ServerTls:
     def _build_context(self, client_policy: str) -> None:
         context_inputs = (client_policy, *self._files.stamp())
         if context_inputs == self._context_inputs and 0 <= time.time() - self._context_built_s < RENEW_S:
-            return  # Keep the certificate: it is recent, and its issue time is not in the future.
+            # Keep the certificate: it is not yet due for renewal, and the clock has not been set back since
+            # it was issued.
+            return
         from raftlog.security.authority import Authority
 
         authority = Authority(self._secret)

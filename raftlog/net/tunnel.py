@@ -44,7 +44,11 @@ CALLS_MAX: Final = 4
 HELD_MAX: Final = 2
 HOLD_S: Final = 10.0
 RESPONSE_GRACE_S: Final = 5.0
-"""A call that has not returned within this time after HOLD_S is considered lost."""
+"""The extra time, beyond the server's long-poll limit (HOLD_S), that a client waits for an actor call to
+return.
+
+After that, the call is considered lost.
+"""
 TUNNELS_MAX: Final = 128
 
 OPEN: Final = 1
@@ -114,7 +118,7 @@ class TunnelEnd(asyncio.Transport):
         self._unread_bytes = 0
         self._read = 0
         self._read_reported = 0
-        """The count of bytes read that was last reported to the peer."""
+        """How many received bytes this end had read when it last told the peer, for flow control."""
         self._is_reading = True
         self._high, self._low = _HIGH_WATER, _HIGH_WATER // 4
         self._write_paused = False
@@ -192,8 +196,10 @@ class TunnelEnd(asyncio.Transport):
             self._send_messages()
 
     def _is_message_due(self) -> bool:
-        """Return whether a message is due: there is data that fits the window, a window update, or a close to
-        report.
+        """Return whether this end of the tunnel has something to send.
+
+        That is either data that fits into the flow control window, a report of how much it has read, or the
+        news that it has closed.
         """
         if self._read - self._read_reported > WINDOW_BYTES // 2:
             return True
@@ -267,8 +273,8 @@ class TunnelEnd(asyncio.Transport):
                 )
             self._deliver()
         if message.flags & END:
-            # Deliver the remaining data even if reading is paused. The pause may be waiting for the peer to
-            # read its responses, which a closed peer never will.
+            # Deliver the remaining data even if reading is paused. The protocol may have paused until the
+            # peer reads its responses, and a peer that has closed will never read them.
             self._deliver(even_if_paused=True)
             if not self._closing:
                 self._protocol.eof_received()

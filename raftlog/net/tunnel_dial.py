@@ -28,8 +28,10 @@ cancelled.
 """
 
 _BUSY_BYTES: Final = CHUNK_BYTES // 2
-"""A response larger than this suggests that more data will follow. The client then keeps as many actor calls
-open as it may, so that the server can send that data without waiting.
+"""The size of a tunnel response above which the client expects more data to follow.
+
+The client then keeps the maximum number of actor calls pending, so that the server can return that data
+without waiting.
 """
 
 

@@ -26,7 +26,10 @@ from raftlog.net.tunnel import (
 )
 
 SILENT_S: Final = HOLD_S + RESPONSE_GRACE_S
-"""A live client always has a call pending, so a tunnel without any call for this time is closed."""
+"""How long a tunnel may go without any actor call before the server closes it.
+
+A live client always has a call pending.
+"""
 
 
 class Tunnels:

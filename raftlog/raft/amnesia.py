@@ -78,12 +78,12 @@ def is_amnesiac(recovered: RecoveredLog, confs: ConfStack, commit: int) -> bool:
 
 
 def on_leader_commit(node: Node, commit: int) -> None:
-    """Record the commit index that this term's leader has sent to an amnesiac replica, as its catch-up
-    target.
+    """Record the leader's commit index as the index that an amnesiac replica must reach before it votes
+    again.
 
-    The first index that the leader sends remains the target until the log reaches it. Otherwise a busy leader
-    would always stay ahead. If the entry at the target belongs to an earlier term, a later index replaces the
-    target.
+    An amnesiac replica is one that may have lost acknowledged entries. The first index that this term's
+    leader sends remains the target until the log reaches it. Otherwise a busy leader would always stay ahead.
+    If the entry at the target belongs to an earlier term, a later index replaces the target.
     """
     end_if_caught_up(node)
     if node.catch_up_index == UNKNOWN_INDEX or _is_reached(node):
@@ -92,7 +92,8 @@ def on_leader_commit(node: Node, commit: int) -> None:
 
 
 def end_if_caught_up(node: Node) -> None:
-    """Clear the amnesiac state if the log has caught up with the leader.
+    """Allow a replica that may have lost entries (an amnesiac one) to vote again, if its log has caught up
+    with the leader.
 
     This is called when the leader sends its commit index, and after a sync.
     """
@@ -121,7 +122,10 @@ def accept_loss(node: Node, silence_ms: int) -> bool:
 
 
 def end(node: Node) -> None:
-    """Clear the amnesiac state, because the replica now has every committed entry that still exists."""
+    """Allow a replica that may have lost entries (an amnesiac one) to vote again.
+
+    The caller has established that the replica now has every committed entry that still exists.
+    """
     node.amnesiac = node.in_doubt = False
     node.catch_up_index = UNKNOWN_INDEX
 
@@ -129,7 +133,8 @@ def end(node: Node) -> None:
 def election_result(node: Node) -> VoteResult:
     """Return the result of this node's campaign so far, including its own vote.
 
-    Support from in-doubt replicas counts only under the extra conditions in the module's docstring.
+    A replica that cannot prove that its log is complete (it is "in doubt") gives only a weaker vote. The
+    module's docstring says when such votes count.
     """
     conf, votes = node.confs.current, node.votes
     result = vote_result(conf, votes)

@@ -28,9 +28,10 @@ class RaftConfig:
     """The maximum size of the entries in one AppendRequest. At least one entry is sent, whatever its size."""
     inflight_messages_max: int = 16
     inflight_bytes_max: int = 8 << 20
-    """The limit on the bytes that have been sent to a follower but not yet acknowledged. The previous field
-    limits the number of messages in the same way. A single larger entry is sent when nothing else is in
-    flight.
+    """The maximum number of bytes that may be sent to a follower without being acknowledged.
+
+    ``inflight_messages_max`` limits the number of messages in the same way. An entry that exceeds the limit
+    by itself is sent when nothing else is in flight.
     """
     uncommitted_bytes_max: int = 64 << 20
     """``propose`` raises Busy if the leader's uncommitted entries would exceed this number of bytes."""
@@ -96,7 +97,10 @@ class RecoveredLog:
     first_index: int = 1
     prev_term: int = 0
     prev_crc: int = 0
-    """The term and CRC of the entry at ``first_index - 1``. Both are 0 for a new log."""
+    """The CRC of the entry just before the log, at ``first_index - 1``. ``prev_term`` is that entry's term.
+
+    Both are 0 for a new log.
+    """
     terms: tuple[tuple[int, int], ...] = ()
     last_index: int = 0
     tail: tuple[Entry, ...] = ()
@@ -104,14 +108,17 @@ class RecoveredLog:
     """The host has already applied the entries up to this index."""
     last_crc: int = -1
     last_leader_time_ms: int = 0
-    """The log time of the last entry. Like ``last_crc``, this is used only if ``tail`` is empty.
+    """The timestamp of the log's last entry, on the group's replicated clock (see ``log_time``).
 
-    If the whole log is empty after a snapshot, this is the time of the entry at ``first_index - 1``, whose
-    CRC is in ``prev_crc``.
+    Like ``last_crc``, the field is needed only if no entries are in memory (``tail`` is empty). If a snapshot
+    has left the whole log empty, this is the timestamp of the entry at ``first_index - 1``.
     """
     amnesiac: bool = False
     """True if acknowledged entries may be missing from the end of the log (see ``raftlog.raft.amnesia``)."""
     is_doubtful: bool = False
-    """True if the replica is only *in doubt*, a milder case of ``amnesiac``. Its log is complete, provided
-    that no data was damaged after it had been synced.
+    """True if storage dropped an unreadable end of the log, and cannot tell whether acknowledged entries were
+    in it.
+
+    Such a replica is *in doubt*, a milder case of ``amnesiac``. It has lost entries only if data was damaged
+    after it had been synced.
     """

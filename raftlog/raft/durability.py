@@ -36,12 +36,17 @@ class Durability:
         """The sequence number of the last Append that was handed to storage."""
         self.confirmed = 0
         self._in_flight: deque[list[int]] = deque()
-        """For each unconfirmed Append, oldest first: its sequence number, and the last index and the term
-        that are durable once it is synced.
+        """The writes that storage has not confirmed yet, oldest first, each as [sequence number, last index,
+        term].
+
+        The index and the term become durable when that write is synced.
         """
         self._waiting: deque[tuple[int, Message]] = deque()
         self.unassigned: list[Message] = []
-        """Messages that wait for the next Append, which has no sequence number yet."""
+        """Messages that must wait until changes are durable which have not been handed to storage yet.
+
+        :meth:`assign` ties them to the storage write (Append) that contains those changes.
+        """
 
     def hold(self, message: Message) -> None:
         """Hold ``message`` back until all changes so far are durable."""
@@ -62,9 +67,10 @@ class Durability:
         return self.last_sequence
 
     def assign(self) -> list[Message]:
-        """Make the messages held back since the last call wait for the latest Append.
+        """Tie the newly held messages to the latest storage write (Append), so that they are released when it
+        is synced.
 
-        If that Append is already synced, the messages are returned instead, and can be sent immediately.
+        If that write is already synced, the messages are returned instead, and can be sent immediately.
         """
         messages, self.unassigned = self.unassigned, []
         if self.confirmed == self.last_sequence:
@@ -96,8 +102,10 @@ class Durability:
         return released
 
     def truncate(self, index: int) -> None:
-        """Lower the durable index, and that of pending Appends, after the log was truncated from ``index``
-        on.
+        """Record that the log was truncated from ``index`` on, so that those entries no longer count as
+        durable.
+
+        Writes that are still in flight no longer make those indexes durable either.
         """
         last = index - 1
         if self.index > last:

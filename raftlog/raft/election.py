@@ -43,16 +43,16 @@ def on_deadline(node: Node, late_ms: int, heard_ms: MemberTime, answered_ms: Mem
     load. A busy broker therefore keeps leading its groups, and a slow election is not restarted.
 
     If the event loop stalled, heartbeats from the leader may have arrived without being processed yet, so the
-    node waits once more, for one heartbeat interval. A node that cannot campaign keeps its leader: that
-    leader may be quiesced, and nothing that such a node sends would wake it.
+    node waits once more, for one heartbeat interval. A node that cannot campaign, such as a learner, keeps
+    following its leader. The leader may be idle (quiesced), and such a node sends nothing that would wake it.
 
     Args:
         node: A follower or candidate.
         late_ms: How long ago the timer expired.
         heard_ms: Returns when a member's broker was last heard from. Returns 0 if that was not recently, or
             if the replica is out of service on that broker.
-        answered_ms: Returns a time such that every message sent to the member until then has either been
-            answered or never will be.
+        answered_ms: Returns the time up to which a member has processed this node's messages. Any message
+            sent until then that still has no response will never get one.
     """
     since = node.alive_since_ms
     if awaits_vote_responses(node, heard_ms, answered_ms):
@@ -93,8 +93,8 @@ def _keep_following_slow_leader(node: Node, heard_ms: MemberTime, answered_ms: M
 def awaits_vote_responses(node: Node, heard_ms: MemberTime, answered_ms: MemberTime) -> bool:
     """Return whether this node is campaigning and still expects responses from voters on live brokers.
 
-    In that case, the request is resent to voters that will never respond because their replicas did not exist
-    yet.
+    If it does, this function also resends the vote request to the voters whose brokers processed it without
+    responding. Their replicas did not exist yet when it arrived.
     """
     if node.role is not Role.CANDIDATE and node.role is not Role.PRE_CANDIDATE:
         return False
@@ -267,7 +267,8 @@ def _answer_pre_vote(node: Node, message: VoteRequest, up_to_date: bool) -> None
         return
     promise = candidate, message.term
     if candidate == node.expected_winner and promise != (node.promised_to, node.promised_term):
-        # The candidate's election is making progress. A repeated request would mean that it was not elected.
+        # Give the candidate more time, because its election is making progress. A repeated request gets no
+        # more time, since it means that the candidate was not elected.
         node.expected_leader_since_ms = node.now_ms
     node.promised_to, node.promised_term = promise
     is_behind = (message.last_term, message.last_index) > (node.log.last_term, node.log.last_index)
@@ -280,9 +281,10 @@ def _answer_pre_vote(node: Node, message: VoteRequest, up_to_date: bool) -> None
 def _hasten_campaign(node: Node, rival: int, up_to_date: bool) -> None:
     """Speed up this node's own campaign after it has rejected the pre-vote of ``rival``.
 
-    The rival may be unable to win without this node, so the next attempt is not left to a random timeout. A
-    pre-candidate requests a pre-vote from the rival. It also asks the voters that rejected it again, because
-    they may have had a leader at the time. Any other node campaigns soon if its log is ahead of the rival's.
+    The rival may be unable to win without this node's vote, so waiting for a random timeout would leave the
+    group without a leader. If this node is a pre-candidate, it requests a pre-vote from the rival. It also
+    repeats its request to the voters that rejected it, because they may have had a leader at the time. Any
+    other node campaigns soon if its log is ahead of the rival's.
     """
     if node.role is Role.PRE_CANDIDATE:
         wanted = {voter for voter, granted in node.votes.items() if not granted}
@@ -317,9 +319,11 @@ def peer_restored(node: Node, replica: int) -> None:
 
 
 def _grant_response(node: Node, candidate: int, term: int, *, pre: bool) -> VoteResponse:
-    """Build a positive response for ``term``: a vote, or a weaker *consent* if this replica is in doubt.
+    """Build the response that grants ``candidate`` a vote or pre-vote for ``term``.
 
-    To older releases a consent looks like a rejection, including the term that it carries.
+    A replica that cannot prove that its log is complete (it is "in doubt") grants only a *consent*, a weaker
+    vote described in ``amnesia``. Older releases read a consent as a rejection, so it carries the term that a
+    rejection would.
     """
     if node.in_doubt:
         return VoteResponse(candidate, node.id, term - pre, False, pre, True)
@@ -342,9 +346,9 @@ def reject_during_lease(node: Node, message: VoteRequest) -> None:
     The pre-vote is rejected immediately, so that the sender need not wait. If this node is the leader, it
     also sends a heartbeat.
 
-    A node that cannot campaign has no timer after its first one has expired, and its lease lasts as long as
-    its leader's broker is alive. Such a node therefore checks with its leader now: the leader may have
-    stepped down, and the sender may need this vote.
+    A node that cannot campaign, such as a learner, does not restart its election timer. Its lease lasts as
+    long as its leader's broker is alive, even if the leader has stepped down. Because the sender may need its
+    vote, such a node now asks its leader whether it still leads.
     """
     if node.deadline_ms == NEVER:
         _request_votes(node, (node.leader,), node.term + 1, pre=True)
@@ -359,8 +363,9 @@ def reject_during_lease(node: Node, message: VoteRequest) -> None:
 def handle_vote_response(node: Node, message: VoteResponse) -> None:
     """Count a vote response, if it belongs to the current campaign."""
     if message.pre:
-        # A follower sends a pre-vote request only to check on its leader. The response can come from a
-        # replica that is no longer ``node.leader``, if that leader has since requested a pre-vote itself.
+        # A follower sends a pre-vote request only to check whether its leader still leads. By the time of the
+        # response, ``node.leader`` may have been cleared, because that leader has requested a pre-vote
+        # itself.
         is_granted_to_follower = message.granted and node.role is Role.FOLLOWER
         if node.vote_requested_ms and (message.sender == node.leader or is_granted_to_follower):
             # The sender is no longer the leader, or it would have responded with a heartbeat.
@@ -375,7 +380,8 @@ def handle_vote_response(node: Node, message: VoteResponse) -> None:
     if message.consents:
         node.consents.add(message.sender)
     elif message.granted:
-        # The voter has caught up since its first response, so this is a full vote.
+        # The voter was unsure of its log when it first responded. It has since caught up, so this vote counts
+        # fully.
         node.consents.discard(message.sender)
     record_vote(node, message.sender, message.granted or message.consents)
 

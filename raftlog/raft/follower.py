@@ -127,9 +127,9 @@ def acknowledge(node: Node) -> None:
 
     The acknowledgement is sent only if that index has advanced or a response is due.
 
-    While an append is being handled, this is called only if all its entries are already durable, so that the
-    first response to a probe covers the whole probe. It is also called after each sync, when a partial
-    acknowledgement is useful.
+    This function is called after each sync, when even a partial acknowledgement is useful. It is also called
+    on receiving an AppendRequest, but only if all its entries are already durable. The first response to a
+    leader's probe therefore covers all entries of the probe.
     """
     durability = node.durability
     if not node.leader or durability.term != node.term:

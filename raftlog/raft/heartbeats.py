@@ -39,9 +39,10 @@ def _other_voters(node: Node) -> list[Progress]:
 def send_due(node: Node, heard_ms: Callable[[int], int], answered_ms: Callable[[int], int]) -> int:
     """Send a heartbeat to every follower that needs one.
 
-    As long as a follower hears from the leader's broker, it does not suspect its leader. It then needs a
-    heartbeat only if it is behind, and otherwise once per half election timeout. It gets no further heartbeat
-    until its broker has processed the previous one. For ``heard_ms`` and ``answered_ms``, see
+    Brokers exchange their own heartbeats, and a follower does not campaign while it hears from its leader's
+    broker. A follower that is up to date then needs only one Raft heartbeat per half election timeout. A
+    follower that is behind gets them at the normal interval. No follower is sent a heartbeat before its
+    broker has processed the previous one. For ``heard_ms`` and ``answered_ms``, see
     :func:`raftlog.raft.election.on_deadline`.
 
     Returns:

@@ -134,9 +134,10 @@ def _send_entries(node: Node, progress: Progress, announce: bool) -> None:
 
 
 def _probe(node: Node, progress: Progress) -> None:
-    """Send a probe to find out whether the follower's log matches below ``next``.
+    """Send a single AppendRequest (a probe) to find out whether the follower's log matches before
+    ``progress.next``.
 
-    The logs usually do match, so the probe carries the entries from ``next`` on if they are in memory.
+    The logs usually do match, so the probe carries the entries from that index on if they are in memory.
     """
     log = node.log
     if log.term(progress.next - 1) is None:
@@ -176,8 +177,8 @@ def on_loaded(node: Node, to: int, entries: Sequence[Entry]) -> None:
     if not entries or progress.state is not REPLICATE or entries[0].index != progress.next:
         return  # The follower's progress has changed during the load.
     if node.log.term(entries[-1].index) != entries[-1].term:
-        # The entries were read before this term began, and have been truncated since. By the log matching
-        # property, it is enough to check the last one.
+        # The load started before this term, and the loaded entries have since been truncated from the log. By
+        # the log matching property, it is enough to check the last one.
         return
     size = sum(len(entry.frame) for entry in entries)
     if progress.fits(
@@ -283,7 +284,8 @@ def handle_heartbeat_response(node: Node, message: HeartbeatResponse) -> None:
             _send(node, progress, log.crc(progress.next - 1), ())
         progress.seen_match, progress.seen_last = progress.match, message.last_index
     elif progress.state is REPLICATE and message.amnesiac and progress.next >= log.first_index:
-        # An amnesiac follower needs the commit index in an append before it may vote again.
+        # A follower that may have lost entries must receive the commit index in an AppendRequest before it
+        # votes again.
         _send(node, progress, log.crc(progress.next - 1), ())
 
 
@@ -311,8 +313,8 @@ def peer_restored(node: Node, replica: int, forgot: bool) -> None:
     if progress is not None:
         if forgot:
             progress.match = 0
-            # Messages queued before the follower restarted carry commit indexes that must not reach the
-            # restarted replica.
+            # Drop the messages that were queued before the follower restarted. Their commit indexes may rely
+            # on acknowledgements of entries that it has lost.
             node.messages = [message for message in node.messages if message.to != replica]
         progress.connected = True
         progress.become_probe()

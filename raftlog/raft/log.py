@@ -75,7 +75,9 @@ class RaftLog:
         self.memory_bytes = _memory_of(self._entries)
         """The memory used by the in-memory entries, including the overhead of their Python objects."""
         self._before_memory_time_ms = 0
-        """The log time of the entry at ``offset - 1``, just before the in-memory entries, if it is known."""
+        """The timestamp (log time) of the last entry before those that are in memory, or 0 if it is
+        unknown.
+        """
         if self._entries:
             self.last_crc = self._entries[-1].crc
             self.last_leader_time_ms = self._entries[-1].leader_time_ms

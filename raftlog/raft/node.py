@@ -44,10 +44,14 @@ class ReadQueue:
 
     def __init__(self) -> None:
         self.arrived: list[tuple[int, int]] = []
-        """The (requesting replica, context) of each read that is not part of a heartbeat round yet."""
+        """The ReadIndex requests that wait for the leader's next round of heartbeats, as (requesting replica
+        id, request context).
+        """
         self.waiting: deque[tuple[int, int, int, int]] = deque()
-        """The (round, commit index, replica, context) of each read whose heartbeat round a quorum has not
-        confirmed yet.
+        """The ReadIndex requests whose heartbeats have been sent, and that wait for responses from a quorum.
+
+        Each tuple holds the heartbeat round, the commit index to return, the requesting replica's id and the
+        request's context.
         """
         self.round = 0
         self.confirmed = 0
@@ -56,8 +60,7 @@ class ReadQueue:
 class Node:
     """The state of one Raft node.
 
-    Fields are grouped by role. For example, those under the comment "leader" are valid only while ``role`` is
-    LEADER.
+    Fields are grouped by role. For example, the leader's fields are valid only while ``role`` is LEADER.
     """
 
     __slots__ = (
@@ -134,19 +137,21 @@ class Node:
         ``amnesia``).
         """
         self.in_doubt = False
-        """True if this replica is *in doubt*: it has all its entries, provided that no synced data was
-        damaged. Such a replica may campaign, and gives candidates a weaker "consent" instead of a vote (see
-        ``amnesia``).
+        """True if this replica cannot prove that its log is complete, because storage dropped an unreadable
+        end.
+
+        It has lost entries only if synced data was damaged. Such a replica may campaign, but gives candidates
+        a weaker "consent" instead of a vote (see ``amnesia``).
         """
         self.has_caught_up_from_amnesia = False
         """True if this replica may have lost acknowledged entries (was amnesiac), but has since caught up
         with a leader.
         """
         self.catch_up_index = -1
-        """The index that an amnesiac replica's log must reach before the replica may vote again. The value is
-        -1 until this term's leader has sent its commit index.
+        """The log index that this replica must reach before it may vote again, if it may have lost
+        acknowledged entries. The value is -1 until this term's leader has sent its commit index.
         """
-        # timers
+        # Fields for timers.
         self.deadline_ms = NEVER
         self.leader_heard_ms = now_ms
         self.broker_heard_ms = 0
@@ -160,8 +165,8 @@ class Node:
         once.
         """
         self.fast_retry_until_ms = 0
-        """After the connection to the leader's broker was lost, election timeouts are short until this
-        time.
+        """The time until which this node uses short election timeouts, because its connection to the leader's
+        broker broke.
         """
         self.vote_requested_ms = 0
         """When this node last requested a vote or pre-vote. The value is 0 if it has not, or if it has heard
@@ -179,30 +184,35 @@ class Node:
         ``promised_term``.
         """
         self.promised_term = 0
-        # candidates
+        # Fields that are valid only on a candidate or pre-candidate.
         self.may_win = False
         """True if a majority of the voters was on live brokers when this node began to campaign."""
         self.votes: dict[int, bool] = {}
         self.consents: set[int] = set()
-        """The voters that support this candidate but are in doubt, so that their support is weaker than a
-        full vote (see ``amnesia``).
+        """The voters that support this candidate, but cannot prove that their own logs are complete.
+
+        Their support counts for less than a full vote (see ``amnesia``).
         """
-        # followers
+        # Fields that are valid only on a follower.
         self.matched_index = 0
         """The log is known to match the log of this term's leader up to this index."""
         self.acked_index = 0
         self.ack_due_index = -1
-        """The index for which the leader is waiting for a response, or -1 if there is none. Once this index
-        is durable, the follower acknowledges it, even if it has done so before.
+        """The log index that this follower has to acknowledge as soon as it is durable, or -1 if there is
+        none.
+
+        The leader is waiting for that response, so the follower sends it even if it has acknowledged the
+        index before.
         """
-        # leader
+        # Fields that are valid only on the leader.
         self.progress: dict[int, Progress] = {}
         self.term_start = 0
         """The index of the no-op with which this leader began its term."""
         self.uncommitted_bytes = 0
         self.last_activity = (0, 0)
-        """The (last log index, ReadIndex round) as of the last check that found the group active. If the
-        current values differ, the group is not idle.
+        """The last log index and the ReadIndex round at the time when the leader last saw activity.
+
+        If both stay unchanged for long enough, the Raft group is idle and may stop its heartbeats (quiesce).
         """
         self.idle_since_ms = 0
         self.transfer_to = 0
@@ -217,7 +227,7 @@ class Node:
         """True if something may have to be sent to followers. The flag is checked once, when the host takes
         the Ready.
         """
-        # outbox
+        # Outputs that are collected for the next Ready.
         self.messages: list[Message] = []
         self.loads: list[LoadRequest] = []
         self.snapshots: list[int] = []
@@ -231,8 +241,8 @@ class Node:
         """Whether this node may campaign.
 
         The node must be a voter in the current configuration, or in an earlier one that may still end up in
-        effect. An amnesiac replica (one that may have lost entries) may campaign only if it is merely in
-        doubt (see ``amnesia``).
+        effect. A replica that may have lost entries must not campaign. The exception is a replica that is
+        only *in doubt* (see ``amnesia``).
 
         A leader may append the configuration that removes it, and fail before any other node has that entry.
         Its log may then be the longest, so nodes that need its vote cannot win. It must be able to campaign

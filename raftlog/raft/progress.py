@@ -91,8 +91,10 @@ class Progress:
         self._inflight: deque[tuple[int, int]] = deque()
         self.seen_match = -1
         self.seen_last = -1
-        """``match`` and the follower's last index at the time of its previous heartbeat response. If both are
-        unchanged at the next response, a message may have been lost.
+        """The last log index that the follower reported in its previous heartbeat response.
+
+        ``seen_match`` is the value of ``match`` at that time. If both are unchanged at the next response, an
+        AppendRequest may have been lost.
         """
 
     @property

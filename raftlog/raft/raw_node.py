@@ -93,7 +93,8 @@ class RawNode:
         """Handle a message from another replica.
 
         Returns:
-            True if the host has to process this node: it has a Ready, is quiesced, or was quiesced until now.
+            True if the host must process this node afterwards. That is the case if the node has work for the
+            host (a Ready), is idle (quiesced), or was woken by this message.
 
         Raises:
             LogDiverged: The sender's log differs from this one where Raft guarantees that they match.
@@ -153,8 +154,8 @@ class RawNode:
             now_ms: The current monotonic time.
             heard_ms: Maps a replica id to when the host last heard from that replica's broker. Returns 0 if
                 that was not recently, or if the replica is out of service.
-            answered_ms: Maps a replica id to a time such that every message that this node had sent to the
-                replica until then has either been answered or never will be.
+            answered_ms: Maps a replica id to the time up to which that replica has processed this node's
+                messages. Any message sent until then that still has no response will never get one.
         """
         node = self._node
         node.advance(now_ms)
@@ -247,8 +248,10 @@ class RawNode:
             proposals.require_leader(node)
 
     def accept_loss(self, now_ms: int, silence_ms: int) -> bool:
-        """Allow an amnesiac replica to vote and campaign again, although this may lose committed entries (an
-        unclean election).
+        """Allow a replica that may have lost acknowledged entries (an amnesiac one) to vote and campaign
+        again.
+
+        This permits an unclean election, which may lose committed entries.
 
         Args:
             now_ms: The current monotonic time.
@@ -317,9 +320,9 @@ class RawNode:
         """Restart the timers of a quiesced node. A node that is already awake checks sooner on the members
         that it is waiting for.
 
-        The host must call this when it has not heard for an election timeout from the broker of the node's
-        leader (on a leader: from the broker of a connected member), or when that broker has restarted.
-        Proposals and messages wake a node by themselves.
+        The host must call this when a broker that the node relies on has restarted, or has been silent for an
+        election timeout. A follower relies on its leader's broker, and a leader on the brokers of all
+        connected members. Proposals and messages wake a node by themselves.
 
         Args:
             now_ms: The current monotonic time.
@@ -585,15 +588,18 @@ class RawNode:
 
     @property
     def has_caught_up_from_amnesia(self) -> bool:
-        """Whether this replica was amnesiac (may have lost entries) and recovered by catching up with a
-        leader, rather than by an election or by accepting the loss.
+        """Whether this replica may have lost acknowledged entries, but has since caught up with a leader.
+
+        The value stays False if the replica regained its vote in another way: by being elected, or through
+        :meth:`accept_loss`.
         """
         return self._node.has_caught_up_from_amnesia
 
     @property
     def leader_heard_ms(self) -> int:
-        """When this replica last heard from a leader. A leader does not update the value, so there it
-        predates the election.
+        """When this replica last heard from a leader.
+
+        On a leader, this is the last time that it heard from a previous leader.
         """
         return self._node.leader_heard_ms
 

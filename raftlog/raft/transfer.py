@@ -46,9 +46,10 @@ def continue_transfer(node: Node, progress: Progress) -> None:
 def abort_if_late(node: Node, heard_ms: Callable[[int], int], answered_ms: Callable[[int], int]) -> None:
     """Abort a leadership transfer that is taking too long.
 
-    A busy target may process TimeoutNow late. Its new term then deposes this leader. The leader must not
-    append anything before that happens: the target's log would be too short, so the target would not be
-    elected either. For ``heard_ms`` and ``answered_ms``, see :func:`raftlog.raft.election.on_deadline`.
+    A busy target may process TimeoutNow late. Its new term then deposes this leader. Until then, the leader
+    must keep rejecting proposals. If it appended entries, the target would still depose it, but would have
+    too short a log to be elected. For ``heard_ms`` and ``answered_ms``, see
+    :func:`raftlog.raft.election.on_deadline`.
     """
     late_ms = node.now_ms - node.transfer_until_ms
     if not node.transfer_to or late_ms < 0:

@@ -109,8 +109,10 @@ class ConfState(msgspec.Struct, frozen=True, array_like=True):
     learners_next: tuple[int, ...] = ()
     auto_leave: bool = False
     version: int = 0
-    """The version of the host's replica assignment that this configuration implements. The version never
-    decreases along the log.
+    """The version of the replica assignment (in the cluster metadata) from which this configuration was
+    derived.
+
+    The version never decreases along the log.
     """
 
     @property
@@ -182,9 +184,8 @@ class VoteRequest(_Message, frozen=True, tag=1):
 class VoteResponse(_Message, frozen=True, tag=2):
     """The response to a VoteRequest.
 
-    ``consents`` means that the sender supports the candidate but cannot grant a full vote, because it is in
-    doubt about its own log. A consent counts only together with enough other votes (see
-    ``raftlog.raft.amnesia``).
+    ``consents`` marks a weaker vote: the sender supports the candidate, but cannot prove that its own log is
+    complete. Such a vote counts only together with enough other votes (see ``raftlog.raft.amnesia``).
     """
 
     granted: bool

@@ -12,7 +12,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 SAMPLES_PER_INTERVAL: Final = 200
-"""The approximate number of latencies to measure between two readings."""
+"""The approximate number of events whose latency is measured between two metric exports. Other events are
+only counted.
+"""
 
 
 class Latency:

@@ -93,8 +93,10 @@ def redact_error(error: object, address: str = "") -> str:
 
 
 def has_password(url: str) -> bool:
-    """Return whether a URL may contain ``user:password@``, even if parsers would read that part as a host,
-    port and path.
+    """Return whether a URL may contain ``user:password@``.
+
+    This also detects passwords with unencoded characters, which a URL parser would mistake for a host, port
+    and path.
     """
     return _PASSWORD.match(url) is not None
 

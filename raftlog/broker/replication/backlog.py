@@ -27,8 +27,8 @@ class Backlog:
     Args:
         scheduler: The broker's replica scheduler.
         store: The broker's storage.
-        stall_ms: The watermark does not wait for a single write that takes longer than this, because the disk
-            may have stalled.
+        stall_ms: The longest time to wait for one disk write. After that the disk may have stalled, so the
+            watermark advances without the write.
     """
 
     def __init__(self, scheduler: ReplicaScheduler, store: BrokerStore, stall_ms: int) -> None:
@@ -36,20 +36,23 @@ class Backlog:
         self._store = store
         self._stall_ms: Final = stall_ms
         self._next_watermark_ms = 0
-        """The time to which the watermark will advance once the current pass through the stages completes."""
+        """The next value of the watermark, the time before which all received messages are fully handled.
+
+        It takes effect once the work that was pending at that time has been processed, written and answered.
+        """
         self._watermark_ms = 0
         self._stage = _PROCESS
         self._since_ms = 0
-        """When the current stage began."""
+        """When the watermark began to wait for its current stage: processing, writing or sending."""
         self._marked_at_stage_start = 0
-        """The total number of replicas that the scheduler had queued when the current stage began. The stage
-        waits until the scheduler has processed that many.
+        """The scheduler's running count of queued replicas when the current stage (processing or sending)
+        began.
+
+        The stage is complete when the scheduler's count of processed replicas reaches this value.
         """
 
     def handled_until_ms(self, now_ms: int) -> int:
-        """Advance the watermark and return it. Everything received before that time has been fully
-        handled.
-        """
+        """Return the latest time such that this broker has fully handled every message received before it."""
         while self._is_stage_complete(now_ms):
             if self._stage == _SEND:
                 self._watermark_ms = self._next_watermark_ms

@@ -34,16 +34,18 @@ _REDUCED_RATE_PARTNERS_MIN: Final = 5
 fewer, heartbeats are too cheap to justify detecting failures later.
 """
 _REDUCED_RATE_AFTER_TIMEOUTS: Final = 2
-"""The number of election timeouts for which the shared partitions must be quiesced before the heartbeat rate
-to a broker is lowered.
+"""How long two brokers' shared partitions must be idle (quiesced) before the brokers lower their heartbeat
+rate, in election timeouts.
 """
 _AWAKE_MAX: Final = 32
-"""If more replicas than this are awake, all brokers that share a partition with this one get heartbeats at
-the full rate.
+"""The maximum number of active (not quiesced) replicas for which heartbeat rates are chosen per peer.
+
+With more, every broker that shares a partition with this one gets heartbeats at the full rate.
 """
 _ANNOUNCE_AFTER_TIMEOUTS: Final = 3
-"""A broker that hears from no metadata voter for this number of election timeouts connects to some other
-broker, to make its address known.
+"""How long a broker may hear from no metadata voter before it announces its address, in election timeouts.
+
+The voters may not know its address, so it connects to another broker, which passes the address on.
 """
 
 
@@ -62,8 +64,8 @@ class Contacts:
         is_hub: True if this broker relays updates to all others. The hub is the metadata leader or, while
             there is none, every voter.
         unreachable: The brokers that this one cannot reach, or None if it is not a metadata voter.
-        unreachable_from_hub: On a voter other than the hub, the brokers that this one can reach but the hub
-            cannot. This broker relays their updates.
+        unreachable_from_hub: The brokers that this one can reach but the hub cannot, so that this one relays
+            their updates. Only a voter that is not the hub has any.
         revision: Increases whenever ``heartbeat_rates`` changes.
     """
 
@@ -84,7 +86,9 @@ class Contacts:
         self._unreachable_cache_key: tuple[object, ...] = ()
         self._relay_updates: Callable[[Set[int] | None], None]
         self._unreachable_by_voter: dict[int, frozenset[int]] = {}
-        """Maps each metadata voter that is being heard from to the brokers that it reports as unreachable."""
+        """Maps the broker id of each responsive metadata voter to the brokers that the voter reports as
+        unreachable.
+        """
         self._partners: Set[int] = frozenset()
         self._needed_rates: dict[int, int] = {}
         self._requested_rates: dict[int, int] = {}
@@ -92,7 +96,11 @@ class Contacts:
         self._metadata_cache_key: tuple[object, ...] = ()
         self._is_voter = False
         self._busy_ms: dict[int, int] = {}
-        """Maps a broker id to when a partition shared with it was last awake. Only recent times are kept."""
+        """Maps a peer's broker id to the last time that a partition on both brokers was active (not
+        quiesced).
+
+        The listed peers need heartbeats at the full rate. Old times are dropped.
+        """
         self._leader_seen_ms = 0
         self._announced_ms = 0
         self._announced_to = self._own
@@ -100,7 +108,7 @@ class Contacts:
     def follow(
         self, metadata: Replica[MetadataState], now_ms: int, relay_updates: Callable[[Set[int] | None], None]
     ) -> None:
-        """Start deriving the contacts from this replica of the metadata group.
+        """Start using the local metadata replica to decide which brokers this one exchanges heartbeats with.
 
         ``relay_updates`` is called when this broker starts relaying the updates of other brokers. It gets
         their ids, or None for all brokers.
@@ -179,7 +187,8 @@ class Contacts:
     # -- the leader of the metadata --------------------------------------------------------------------------
 
     def update(self, now_ms: int, is_heard: Callable[[int], bool], awake: Collection[Replica[Any]]) -> None:
-        """Refresh the contacts from the metadata group and from the replicas that are awake.
+        """Recompute which brokers get heartbeats, and at which rate, from the metadata and the active
+        replicas.
 
         Call this before each round of heartbeats.
         """

@@ -20,8 +20,10 @@ from raftlog.net.rpc import Addresses, BrokerLeaderships
 
 _BATCH_DELAY_S: Final = 0.02
 _BATCH_DELAY_PER_BROKER_S: Final = 0.002
-"""The additional batching delay for each known broker. A larger cluster has more updates and more recipients,
-but should not spend a larger share of its time on them.
+"""How much longer address and leader updates are batched for each broker in the cluster.
+
+A larger cluster has more updates and more recipients. Longer batching keeps the share of time spent on them
+from growing.
 """
 
 
@@ -41,8 +43,10 @@ class Gossip:
         self._loop = asyncio.get_running_loop()
         self._addresses: dict[int, Address] = {}
         self._leads: dict[int, dict[bytes, dict[int, int]]] = {}
-        """Maps a broker id to the partitions that it has begun to lead. These are waiting to be relayed to
-        brokers that are not connected to it.
+        """The new leaderships that this broker has yet to relay, as leader's broker id -> topic id ->
+        partition -> term.
+
+        They go to the brokers that have no connection to that leader.
         """
         self._timer: asyncio.TimerHandle | None = None
 
@@ -79,8 +83,11 @@ class Gossip:
             self._peers.tell(broker_id, Addresses({}, relayed=others))
 
     def relay_updates(self, broker_ids: Set[int] | None) -> None:
-        """Send all brokers what is known about ``broker_ids`` (about every broker if None), because the hub
-        may not have relayed it.
+        """Send the known addresses and leaderships of ``broker_ids`` to all brokers. None selects every
+        broker.
+
+        This is needed when this broker takes over relaying their updates, because the previous relay may have
+        missed some.
         """
         wanted = self._peers.addresses.keys() if broker_ids is None else broker_ids
         self._addresses |= {

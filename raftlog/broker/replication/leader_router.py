@@ -105,8 +105,7 @@ class LeaderRouter:
             log: The (topic id, partition) of the log.
             request: A request that only a leader executes.
             payload: The request's payload.
-            retry_for_s: No attempt starts later than this number of seconds from now. With 0, there is only
-                one attempt.
+            retry_for_s: For how many seconds to keep retrying. With 0, there is only one attempt.
             timeout: The seconds to wait for a response from another broker. The default is the remainder of
                 ``retry_for_s``.
             should_retry: Returns whether to retry after the given error.
@@ -224,7 +223,11 @@ class LeaderRouter:
 
 
 def _redirect_target(error: RaftlogError) -> int | None:
-    """Return the leader to which a NotLeader error redirects, or None if the error is not a safe redirect."""
+    """Return the broker id of the leader that a NotLeader error names, if the request can safely be resent
+    there.
+
+    Returns None for any other error.
+    """
     return error.details.get("leader") if isinstance(error, NotLeader) and not error.indeterminate else None
 
 

@@ -57,14 +57,19 @@ class LeaderTable:
         self._address_incarnations: dict[int, int] = {}
         """Maps a broker id to the incarnation (broker epoch) that reported its Kafka address."""
         self._fallbacks: dict[bytes, dict[int, int]] = {}
-        """Maps topic id and partition to a fallback broker, which gets the requests while the last known
-        leader is suspect.
+        """Maps topic id and partition to the broker that gets the partition's requests instead of the last
+        known leader.
+
+        An entry exists while that leader may have lost its leadership and no successor is known.
         """
         self._pending_updates: dict[bytes, dict[int, int]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._changed: dict[bytes, dict[int, int]] = {}
-        """For each topic id and partition, the table's ``revision`` when the local replica's view of its
-        leader last changed. The partitions of a topic are ordered by that revision.
+        """Records when each local replica last saw its leader change, as topic id -> partition ->
+        ``revision`` of this table.
+
+        Each topic's partitions are ordered by revision, so that :meth:`changed_since` finds recent changes
+        quickly.
         """
         self._existing: frozenset[bytes] = frozenset()
         self._deleted: dict[bytes, None] = {}
@@ -138,7 +143,9 @@ class LeaderTable:
         changed[partition] = self.revision
 
     def changed_since(self, topic_id: bytes, revision: int) -> list[int]:
-        """Return the topic's partitions whose local replicas have changed since ``revision``."""
+        """Return the topic's partitions whose replica on this broker has seen a leader change since the table
+        had ``revision``.
+        """
         found = []
         for partition, changed in reversed(self._changed.get(topic_id, {}).items()):
             if changed <= revision:
@@ -196,7 +203,8 @@ class LeaderTable:
 
     def heard(self, broker_id: int, incarnation: int, message: Addresses) -> None:
         """Handle another broker's full or incremental update about leaders and Kafka addresses."""
-        # Second-hand addresses only fill gaps, because each broker knows its own address best.
+        # Use addresses that the sender reports for other brokers only where none is known, because each
+        # broker knows its own address best.
         if message.kafka is not None:
             others = message.kafka_others
             self._learn_addresses({each: others[each] for each in others if each not in self.kafka_addresses})
@@ -216,8 +224,8 @@ class LeaderTable:
     def forget_deleted(self, topic_ids: Collection[bytes]) -> None:
         """Drop deleted topics, given the ids of the topics that are now in the metadata.
 
-        A topic that is not among them counts as deleted only if the metadata contained it before. Otherwise
-        it is newer than this broker's metadata.
+        A topic counts as deleted if it was in the metadata before and is now missing from ``topic_ids``. A
+        topic that this broker's metadata has never contained is kept, because it may just have been created.
         """
         existing = frozenset(topic_ids)
         for topic_id in self._existing - existing:

@@ -49,8 +49,9 @@ _TIME_SLICE_S: Final = 0.01
 remaining replicas are ticked.
 """
 _EARLY_HEARTBEATS_PER_ROUND: Final = 100
-"""When a broker becomes unreachable or comes back, other brokers are told with an early heartbeat. This is
-the maximum number of such heartbeats per round.
+"""The maximum number of extra heartbeats that are sent ahead of schedule in one heartbeat round.
+
+They tell other brokers quickly that a broker has become unreachable or has come back.
 """
 
 
@@ -85,14 +86,15 @@ class _PeerState:
         self.retired: frozenset[int] = frozenset()
         self.full = False
         self.answered_ms = 0
-        """The time up to which no response from the peer is outstanding. Every message sent to the peer
-        before this time has been answered, or never will be.
+        """The time up to which the peer has processed this broker's messages.
+
+        Any message sent before then that still has no response will never get one.
         """
         self.handled_until_ms = 0
         """The peer has fully handled everything that it received before this time, by its own clock."""
         self.oldest_unacknowledged_ms: int | None = None
-        """The ``sent_ms`` of the oldest heartbeat to the peer that the peer has not acknowledged, or None if
-        there is none.
+        """When this broker sent its oldest heartbeat that the peer has yet to acknowledge, or None if all are
+        acknowledged.
         """
         self.unacknowledged_for_ms = 0
         """How long the peer has kept working without acknowledging this broker's oldest outstanding
@@ -101,21 +103,26 @@ class _PeerState:
         self.answered_peer_time_ms = 0
         """This broker has answered everything that the peer sent up to this time, by the peer's clock."""
         self.unanswered: tuple[int, int] | None = None
-        """A heartbeat from the peer that this broker cannot acknowledge yet, as (arrival time, ``sent_ms``),
-        or None. It is acknowledged once everything that arrived before it has been answered.
+        """The peer's heartbeat that this broker will acknowledge next, or None.
+
+        The tuple holds its local arrival time and its ``sent_ms``. This broker acknowledges it after
+        answering every message that arrived before it.
         """
 
     def until_ms(self, now_ms: int) -> int:
-        """Return the time until which the peer counts as heard from, allowing for its lower heartbeat
-        rate.
+        """Return the time at which the peer counts as last heard from.
+
+        A peer that sends heartbeats at a lower rate is credited with the pause that it has announced, up to
+        ``now_ms``.
         """
         return min(now_ms, self.at_ms + self.pause_ms)
 
     def record_progress(self, message: BrokerHeartbeat, step_ms: int) -> None:
-        """Record the processing progress that the peer reports in a heartbeat.
+        """Record which of this broker's heartbeats the peer has acknowledged, and for how long it has failed
+        to.
 
-        At most ``step_ms`` of the time since its last heartbeat is counted. If the peer was stalled, it has
-        yet to read the messages that arrived in the meantime.
+        Each heartbeat from the peer adds at most ``step_ms`` to that duration. A longer gap means that the
+        peer was stalled, and has yet to read the messages that arrived in the meantime.
         """
         if self.oldest_unacknowledged_ms is not None and message.answered_ms >= self.oldest_unacknowledged_ms:
             self.oldest_unacknowledged_ms = None
@@ -179,7 +186,7 @@ class BrokerLiveness:
         self._silence_ms: Final = config.election_timeout_ms
         self._clock_s = clock_s
         self._awake: dict[Replica[Any], int] = {}
-        """The tick set, which maps each awake replica to the time of its next tick."""
+        """Maps each replica whose timers are running to the time of its next tick. This is the "tick set"."""
         self._ticks: list[tuple[int, int, Replica[Any]]] = []
         """A heap of the upcoming ticks. An entry is stale if its time differs from the one in ``_awake``."""
         self._sequence = 0
@@ -202,8 +209,8 @@ class BrokerLiveness:
         round.
         """
         self._revision = -1
-        """The revision of the contacts from which the heartbeat schedule ``_recipients_by_round``
-        was built.
+        """The value of ``Contacts.revision`` when the heartbeat schedule was last built. If it differs, the
+        schedule is rebuilt.
         """
         self._contact_since_ms: dict[int, int] = {}
         """Maps a broker id to the time since which this broker has been exchanging heartbeats with it."""
@@ -330,7 +337,10 @@ class BrokerLiveness:
             self._awake.pop(replica, None)
 
     def wake_if_busy(self, replica: Replica[Any]) -> None:
-        """Wake a quiesced replica if it has work to do as a leader."""
+        """Wake an idle (quiesced) replica if it is a leader that is sending a snapshot or has damaged files.
+
+        Any other quiesced replica only has its next tick rescheduled.
+        """
         if replica.node.quiet:
             if replica.keeps_awake:
                 self._wake(replica, self._now_ms())
@@ -355,8 +365,8 @@ class BrokerLiveness:
         if contacts.revision != self._revision:
             self._contacts_changed(now_ms)
         if contacts.unreachable != self._reported_unreachable:
-            # All brokers should learn immediately when one comes back. It is enough that one voter, the hub,
-            # tells them.
+            # When an unreachable broker comes back, all brokers should learn of it immediately. Only one
+            # metadata voter needs to tell them: the one that relays updates (the hub).
             self._reported_unreachable, self._pending_notification = (
                 contacts.unreachable,
                 sorted(contacts.heartbeat_rates) if contacts.is_hub else [],
@@ -392,8 +402,10 @@ class BrokerLiveness:
                 due.append(broker_id)
 
     def greet(self, broker_id: int) -> None:
-        """Send a heartbeat immediately to a contact that has just connected, to tell it which heartbeat rate
+        """Send a heartbeat immediately to a peer that has just connected, to tell it which heartbeat rate
         this broker needs.
+
+        Peers with which this broker does not exchange heartbeats get none.
         """
         if broker_id in self._contacts.heartbeat_rates:
             self._send_to((broker_id,), self._now_ms())
@@ -449,8 +461,8 @@ class BrokerLiveness:
         may_answer = message.sent_ms and heard.unacknowledged_for_ms < 2 * self._silence_ms
         answered_ms = message.answered_ms if may_answer else now - self._silence_ms
         if message.pause_ms:
-            # The peer cannot answer messages from before its connection was up. With its lower heartbeat rate
-            # it would report that late, so count them as answered on its first heartbeat.
+            # Messages sent before the peer was connected will never be answered. A peer with a low heartbeat
+            # rate would report that late, so treat them as processed when its first heartbeat arrives.
             answered_ms = now if is_first else max(answered_ms, heard.answered_ms)
         heard.answered_ms, heard.pause_ms = answered_ms, message.pause_ms
         if heard.unanswered is None:
@@ -504,8 +516,9 @@ class BrokerLiveness:
         return heard is not None and heard.is_transient
 
     def answered_ms(self, broker_id: int) -> int:
-        """Return a time such that every message sent to the broker until then has either been answered or
-        never will be.
+        """Return the time up to which the given broker has processed this broker's messages.
+
+        Any message sent until then that still has no response will never get one.
         """
         heard = self._heard.get(broker_id)
         return 0 if heard is None else heard.answered_ms
@@ -516,7 +529,7 @@ class BrokerLiveness:
         return heard is not None and not heard.silent
 
     def has_room(self, broker_id: int) -> bool:
-        """Return whether another broker is being heard from and has not reported a full device."""
+        """Return whether another broker is alive and has disk space, according to its heartbeats."""
         heard = self._heard.get(broker_id)
         return heard is not None and not heard.silent and not heard.full
 

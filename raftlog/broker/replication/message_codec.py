@@ -23,8 +23,10 @@ from raftlog.record.frame import Buffer, split_frames
 
 _APPEND: Final = 3
 _VIEWED_BYTES_MIN: Final = 4096
-"""Entries smaller than this on average are copied. A memoryview would take too much memory relative to their
-size, and copying them takes hardly any time.
+"""The minimum average size at which received log entries are kept as views of the receive buffer.
+
+Smaller entries are copied. A memoryview would take too much memory relative to their size, and copying them
+takes hardly any time.
 """
 
 

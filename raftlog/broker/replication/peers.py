@@ -44,16 +44,20 @@ _DIAL_TIMEOUT_S: Final = 3.0
 _BACKOFF_MIN_S: Final = 0.02
 _BACKOFF_MAX_S: Final = 0.5
 _BACKOFF_REFUSED_S: Final = 4.0
-"""The maximum backoff after "connection refused". It can be long, because a restarted broker connects to this
-one by itself, or its new address arrives by gossip.
+"""The maximum delay between attempts to reconnect to a broker after "connection refused".
+
+The delay can be long. A restarted broker connects to this one by itself, or other brokers pass on its new
+address.
 """
 _IDLE_CLOSE_S: Final = 60.0
-"""An on-demand connection is closed after being unused for this time, which is longer than any request waits
-for its response.
+"""How long a connection that was opened for a single request may stay unused before it is closed.
+
+This is longer than any request waits for its response.
 """
 _LINKS_PER_FLUSH: Final = 64
-"""The number of brokers to send to before yielding to the event loop. Sending to them takes a few
-milliseconds.
+"""The maximum number of peers whose queued messages are sent in one event loop iteration.
+
+Sending to this many takes a few milliseconds.
 """
 _FRAME_BYTES: Final = 8 * 1024 * 1024
 """The maximum size of the entries in one network frame, unless a single message is larger. A peer rejects
@@ -103,8 +107,9 @@ class Peers:
         runtime: Provides the network and randomness.
         local: This broker's identity. Its ``address`` must be set before connections are opened.
         secret: The cluster's secret.
-        on_up: Called when both connections to a broker are open. It gets the broker id, and the broker's
-            incarnation if that has changed since the last connection (otherwise None).
+        on_up: Called when both connections to a broker are open. Its first argument is the broker id. The
+            second is the broker's new incarnation (epoch) if that has changed since the last connection, and
+            otherwise None.
         on_down: Called when one of the connections to a broker has broken.
         on_learned: Called when ``addresses`` has changed, so that it can be stored on disk.
         on_replaced: Called when a peer reports that this broker must stop, because a newer incarnation of it

@@ -17,7 +17,9 @@ from raftlog.state.partition import PartitionState
 from raftlog.storage.replica_log import ReplicaLog
 
 _CHUNK_BYTES: Final = 1 << 20
-"""The log is replayed in chunks of this size, which fit into the CPU cache."""
+"""The number of log bytes that are read at a time during replay. A chunk of this size fits into the CPU
+cache.
+"""
 
 
 async def restore_replica(log: ReplicaLog, kind: type[M]) -> tuple[M, RecoveredLog]:
@@ -29,8 +31,10 @@ async def restore_replica(log: ReplicaLog, kind: type[M]) -> tuple[M, RecoveredL
 
 
 async def recover(log: ReplicaLog, machine: StateMachine) -> RecoveredLog:
-    """Replay the entries after the machine's snapshot that are known to be committed, skipping those that are
-    permanently lost.
+    """Bring a state machine up to date after a restart, by replaying the committed entries after its
+    snapshot.
+
+    Entries that are permanently lost are skipped.
 
     As in normal operation, snapshots are saved at the ends of segments, because the log can only be dropped
     up to such a snapshot.
@@ -66,7 +70,7 @@ async def recover(log: ReplicaLog, machine: StateMachine) -> RecoveredLog:
                 conf = confs.at(applied)
                 log.save_snapshot(Snapshot(applied, entry.term, entry.crc, conf, machine.snapshot()))
     last = log.entry_or_checkpoint_at(applied)
-    # With this snapshot, the archive does not need the lost entries below it.
+    # Save a snapshot after the lost entries, so that archiving can start from it and never needs them.
     if is_after_loss and last is not None:
         log.save_snapshot(Snapshot(applied, last.term, last.crc, confs.at(applied), machine.snapshot()))
     log.set_committed(applied)
@@ -88,8 +92,9 @@ async def recover(log: ReplicaLog, machine: StateMachine) -> RecoveredLog:
 
 
 def _apply_after_loss(machine: StateMachine, entry: Entry) -> None:
-    """Apply an entry that comes after lost entries, on which it may depend. If it cannot be applied, it is
-    skipped.
+    """Apply an entry although earlier entries of the log were permanently lost.
+
+    The entry may depend on the lost ones. If it fails to apply, it is skipped.
     """
     if isinstance(machine, PartitionState):
         machine.apply_after_lost_entries(entry)

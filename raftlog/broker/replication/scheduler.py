@@ -17,7 +17,9 @@ from raftlog.broker.replication.replica import Replica
 from raftlog.storage.store import BrokerStore
 
 _BATCH_SIZE: Final = 64
-"""The maximum number of replicas that go through the processing steps together as one batch."""
+"""The maximum number of replicas that the scheduler processes as one batch (sending, persisting, then
+applying).
+"""
 _TIME_SLICE_S: Final = 0.01
 """The time slice for processing replicas. When it is used up, the event loop does other work before the
 remaining replicas are processed.
@@ -111,7 +113,8 @@ class ReplicaScheduler:
                         processed(replica)
                 self._send_answers()
                 self._store.start_write()
-                # Computing the total also counts replicas whose earlier run was cut short by an exception.
+                # Derive the count from the queue's length, so that it includes replicas whose batch was
+                # interrupted by an exception.
                 self.processed = self.marked - len(self._marked)
                 is_slice_used_up = self._clock_s() >= end
                 if is_slice_used_up or not self._marked:
@@ -147,8 +150,8 @@ class ReplicaScheduler:
 def _run_step(replica: Replica[Any], step: Callable[[], bool | None]) -> bool | None:
     """Run one step of one replica, and take the replica out of service if the step raises an exception.
 
-    The exception must not prevent the steps of the other replicas: they are already marked, so nothing would
-    queue them again.
+    The other replicas in the batch must still be processed. They are flagged as queued, so nothing would
+    queue them again if they were skipped.
     """
     try:
         return step()

@@ -25,7 +25,9 @@ class StateMachine(Protocol):
 
 
 def apply_unseen(staged: StateMachine, entries: Sequence[Entry]) -> None:
-    """Apply the entries that the staged state (which includes uncommitted entries) does not contain yet.
+    """Apply newly appended entries to ``staged``, the leader's state including uncommitted entries.
+
+    Entries that it has already applied are skipped.
 
     The Raft core appends some entries itself, such as configurations, and these do not pass through
     ``propose``.

@@ -1,5 +1,7 @@
-"""Timelines of a log. ``raftlog recover`` starts a new timeline when a group has permanently lost its
-majority.
+"""Helpers for timelines. A timeline is the history of a Raft log since its bootstrap or its last forced
+recovery.
+
+``raftlog recover`` starts a new timeline when a Raft group has permanently lost its majority.
 """
 
 from __future__ import annotations
@@ -9,18 +11,22 @@ from typing import Final
 from raftlog.storage.replica_log import RecoveredLogState
 
 TERMS_PER_TIMELINE: Final = 1_000_000
-"""When a group is recovered without its majority, its new timeline starts at the next term that is a multiple
-of this number. Consumers can then tell from the term that the records they read are gone, even if the lost
-replicas had reached terms that no survivor knows.
+"""The range of Raft terms that is reserved for each timeline (a log's history between two forced recoveries).
+
+When a group is recovered without its majority, its term jumps to the next multiple of this number. The new
+term is then higher than any that the lost replicas may have reached. Consumers can therefore tell from the
+term that records which they have read are gone.
 """
 
 
 def lacks_timeline_start(recovered: RecoveredLogState) -> bool:
-    """Return whether a forced recovery has started a new timeline of which this log holds no entry yet.
+    """Return whether this replica has yet to receive its first entry since a forced recovery
+    (``raftlog recover``).
 
-    The log then still has the configuration of the old timeline, in which the replicas that lack the new
-    timeline may form a majority. This replica must therefore neither vote nor campaign until a leader has
-    sent it the start of the new timeline. It counts as amnesiac until then.
+    Its log then still has the configuration from before the recovery. Under that configuration, the replicas
+    that missed the recovery could form a majority. This replica must therefore neither vote nor campaign
+    until a leader has sent it the first new entry. Until then it is treated as amnesiac, like a replica that
+    may have lost entries.
     """
     last_term = recovered.terms[-1][1] if recovered.terms else recovered.prev_term
     return recovered.hard_state.term // TERMS_PER_TIMELINE > last_term // TERMS_PER_TIMELINE
