@@ -577,12 +577,18 @@ class GroupsState:
         ended, pending = self.ended.get(producer_id), self.pending.get(producer_id)
         newest = max(ended.epoch if ended else -1, pending.epoch if pending else -1)
         if epoch < newest:
-            return ProducerFenced(f"producer {producer_id} is at epoch {newest}, not {epoch}")
+            return ProducerFenced(
+                f"cannot store the transaction's offsets: producer {producer_id} is at epoch {newest}, "
+                f"not {epoch}"
+            )
         if ended is not None and _transaction_order(command) <= _transaction_order(ended):
-            return InvalidTransaction(f"the transaction of producer {producer_id}, epoch {epoch}, has ended")
+            return InvalidTransaction(
+                f"cannot store offsets: the transaction of producer {producer_id}, epoch {epoch}, has ended"
+            )
         if pending is not None and _transaction_order(command) != _transaction_order(pending):
             return InvalidTransaction(
-                f"the transaction of producer {producer_id}, epoch {pending.epoch}, has not ended yet"
+                f"cannot store offsets for a new transaction: the transaction of producer {producer_id}, "
+                f"epoch {pending.epoch}, has not ended yet"
             )
         return None
 
@@ -598,7 +604,10 @@ class GroupsState:
             )
         newest = max(_transaction_order(ended), _transaction_order(pending))
         if _transaction_order(command) < newest:
-            return ProducerFenced(f"producer {producer_id} is at epoch {newest[0]}, not {epoch}")
+            return ProducerFenced(
+                f"the transaction marker is outdated: producer {producer_id} is at epoch {newest[0]}, "
+                f"not {epoch}"
+            )
         if (
             pending is not None
             and command.commit
@@ -625,7 +634,10 @@ class GroupsState:
             return UnknownGroup(f"group {group_id!r} does not exist", group=group_id)
         members = self.members(group_id)
         if members:
-            return GroupNotEmpty(f"group {group_id!r} has {len(members)} members", members=sorted(members))
+            return GroupNotEmpty(
+                f"cannot delete the group: group {group_id!r} has {len(members)} members",
+                members=sorted(members),
+            )
         pending = self.pending_keys(group_id)
         return _unstable_offsets_error(group_id, pending) if pending else None
 
@@ -700,8 +712,8 @@ class GroupsState:
         classic = self.classic.get(change.group_id)
         if classic is not None and classic.members and classic_members is None:
             raise ApplyMismatch(
-                f"group {change.group_id!r} has classic members, but the change to apply does not "
-                "account for them"
+                f"cannot apply a change that is only for KIP-848 members: group {change.group_id!r} has "
+                "classic members"
             )
         self.classic.pop(change.group_id, None)
         group = self.groups[change.group_id] = known.changed(change, time_ms)
@@ -838,9 +850,9 @@ class GroupsState:
             assert ids, "groups without static members are not in the dict"
             assert set(ids) <= self.groups[group_id].members.keys(), (group_id, static)
         for group_id, classic_members in self.classic_members.items():
-            assert classic_members, "groups without guests are not in the dict"
+            assert classic_members, "groups without classic members are not in the dict"
             assert classic_members.keys() < self.groups[group_id].members.keys(), (
-                "without others it is classic"
+                "a mixed group has at least one KIP-848 member"
             )
             assert all(classic_members.values()), classic_members
         assert self.offsets.keys() <= self.groups.keys()

@@ -322,7 +322,10 @@ class MetadataState:
     def _check_bootstrap(self, command: BootstrapCluster) -> RaftlogError | None:
         if self.cluster_id in ("", command.cluster_id):
             return None
-        return ForeignDataDir(f"this cluster is {self.cluster_id}, not {command.cluster_id}")
+        return ForeignDataDir(
+            f"the data directory belongs to another cluster: this cluster is {self.cluster_id}, not "
+            f"{command.cluster_id}"
+        )
 
     def _bootstrap_cluster(self, command: BootstrapCluster) -> str:
         self._check_supported(command.level)
@@ -341,11 +344,14 @@ class MetadataState:
             )
         for broker in self.brokers.values():
             if broker.disk_id == command.disk_id and broker.broker_id != command.broker_id:
-                return ForeignDataDir(f"disk {broker.disk_id.hex()} belongs to broker {broker.broker_id}")
+                return ForeignDataDir(
+                    f"cannot register broker {command.broker_id}: disk {broker.disk_id.hex()} belongs "
+                    f"to broker {broker.broker_id}"
+                )
         if command.broker_id in self.removed:
             return ForeignDataDir(
                 f"broker {command.broker_id} was removed from the cluster: move its data directory away, "
-                "and it will join as a new broker with an empty one"
+                "and restart it with an empty directory so that it joins as a new broker"
             )
         replica_id = (
             dict(self.initial_members).get(command.broker_id) if known is None else known.metadata_replica
@@ -452,7 +458,8 @@ class MetadataState:
             return ConfigError(f"topic {topic.name!r} is internal: its number of partitions is fixed")
         if len(topic.partitions) != command.first:
             return ConfigError(
-                f"topic {topic.name!r} has {len(topic.partitions)} partitions, not {command.first}"
+                "cannot add partitions, because their number has changed in the meantime: topic "
+                f"{topic.name!r} has {len(topic.partitions)} partitions, not {command.first}"
             )
         return self._check_assignment(topic.name, command.assignment)
 
@@ -562,7 +569,8 @@ class MetadataState:
             return partition
         if partition.version != command.assignment:
             return UnknownReplica(
-                f"the assignment has version {partition.version} now, not {command.assignment}"
+                f"cannot complete the replica change: the assignment has version {partition.version} now, "
+                f"not {command.assignment}"
             )
         return None
 
@@ -607,7 +615,8 @@ class MetadataState:
         if held is not None:
             topic, index, _ = held
             return ConfigError(
-                f"broker {command.broker_id} still has a replica of partition {index} of {topic.name!r}"
+                f"cannot remove the broker: broker {command.broker_id} still has a replica of partition "
+                f"{index} of {topic.name!r}"
             )
         return None
 
@@ -617,7 +626,8 @@ class MetadataState:
     def _check_level(self, command: SetFeatureLevel) -> RaftlogError | None:
         if command.level < self.feature_level:
             return ConfigError(
-                f"feature level {command.level} is below the current level {self.feature_level}"
+                f"the feature level cannot be lowered: feature level {command.level} is below the current "
+                f"level {self.feature_level}"
             )
         behind = [broker.broker_id for broker in self.brokers.values() if broker.level < command.level]
         if behind:

@@ -432,8 +432,9 @@ class PartitionState:
         duplicate = find_duplicate(known, header)
         if duplicate is None:
             raise InvalidTransaction(
-                f"producer {header.producer_id} has a transaction of epoch {opened.epoch} open here since "
-                f"offset {opened.first_offset}: other batches are rejected until it has ended"
+                f"cannot append the batch: producer {header.producer_id} has a transaction of epoch "
+                f"{opened.epoch} open here since offset {opened.first_offset}, and must end that "
+                "transaction first"
             )
         return duplicate
 
@@ -464,8 +465,8 @@ class PartitionState:
         known = self.producers.get(header.producer_id)
         if known is not None and known.outcome is Outcome.ABORTED:
             raise OutOfOrderSequence(
-                f"producer {header.producer_id} has used sequence {header.base_sequence} in a transaction "
-                "that was aborted"
+                f"cannot tell whether the batch is a duplicate: producer {header.producer_id} has used "
+                f"sequence {header.base_sequence} in a transaction that was aborted"
             )
 
     def check_marker(self, marker: Marker) -> bool:
@@ -502,8 +503,9 @@ class PartitionState:
             and (opened.epoch != marker.epoch or marker.number > opened.number)
         ):
             raise InvalidTransaction(
-                f"cannot commit epoch {marker.epoch} of producer {marker.producer_id}: its transaction of "
-                f"epoch {opened.epoch} has been open here since offset {opened.first_offset}"
+                f"cannot commit epoch {marker.epoch} of producer {marker.producer_id}: the producer has a "
+                f"different transaction open here (epoch {opened.epoch}, since offset "
+                f"{opened.first_offset})"
             )
         return True
 
@@ -516,7 +518,10 @@ class PartitionState:
         if isinstance(command, SetSchedule | DeleteSchedule | AnnounceOccurrence):
             return self.schedules.check(command)
         if isinstance(command, AdmitProducer) and self._is_open(command.producer_id):
-            return InvalidTransaction(f"a transaction of producer {command.producer_id} is open here")
+            return InvalidTransaction(
+                f"cannot begin another transaction: a transaction of producer {command.producer_id} is "
+                "still open here"
+            )
         if isinstance(command, SetLogStart) and not 0 <= command.offset <= self.next_offset:
             return OffsetOutOfRange(
                 f"the log start offset must be within [{self.log_start}, {self.next_offset}], got "
@@ -553,7 +558,8 @@ class PartitionState:
             )
         if known.outcome:
             return TransactionAborted(
-                f"the transaction of epoch {command.epoch} of producer {command.producer_id} has ended here"
+                f"cannot finish tasks: the transaction of producer {command.producer_id} with epoch "
+                f"{command.epoch} has ended in this partition"
             )
         return None
 

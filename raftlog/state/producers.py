@@ -132,8 +132,8 @@ def check_sequence(known: ProducerState | None, header: BatchHeader) -> Duplicat
     if known is None:
         if first:
             raise UnknownProducer(
-                f"producer {header.producer_id} is not known here, so its batch must have sequence 0, got "
-                f"{first}"
+                f"producer {header.producer_id} is not known to this partition, so its batch must have "
+                f"sequence 0, got {first}"
             )
         return None
     if header.producer_epoch != known.epoch:
@@ -156,8 +156,8 @@ def _check_epoch(known: ProducerState, header: BatchHeader) -> None:
         )
     if header.base_sequence:
         raise OutOfOrderSequence(
-            f"producer {header.producer_id} begins epoch {header.producer_epoch} with sequence "
-            f"{header.base_sequence} instead of 0",
+            f"the first batch of a new epoch must have sequence 0, but producer {header.producer_id} "
+            f"begins epoch {header.producer_epoch} with sequence {header.base_sequence}",
             expected=0,
         )
 
@@ -176,10 +176,13 @@ def _check_ended(known: ProducerState, header: BatchHeader) -> Duplicate:
     duplicate = find_duplicate(known, header)
     if duplicate is not None:
         return duplicate
-    prefix = f"producer {header.producer_id}: its transaction of epoch {known.epoch} was"
+    prefix = (
+        f"cannot append the batch of producer {header.producer_id}: its transaction of epoch "
+        f"{known.epoch} was"
+    )
     if known.outcome is Outcome.ABORTED:
-        raise TransactionAborted(f"{prefix} aborted here, so its batches are rejected")
-    raise InvalidTransaction(f"{prefix} committed here, so its batches are rejected")
+        raise TransactionAborted(f"{prefix} aborted")
+    raise InvalidTransaction(f"{prefix} already committed")
 
 
 def _sequence_error(known: ProducerState, header: BatchHeader) -> NoReturn:
@@ -191,8 +194,8 @@ def _sequence_error(known: ProducerState, header: BatchHeader) -> NoReturn:
         problem = f"sequences {first} to {last} were appended only in part; the expected sequence is"
     else:
         raise DuplicateSequence(
-            f"producer {header.producer_id}: sequences {first} to {last} were appended before, too long "
-            f"ago for their offset to be known; the expected sequence is {expected}"
+            f"producer {header.producer_id} sent a duplicate batch: sequences {first} to {last} were "
+            f"appended before, but their offset is no longer known; the expected sequence is {expected}"
         )
     raise OutOfOrderSequence(f"producer {header.producer_id}: {problem} {expected}", expected=expected)
 
@@ -213,23 +216,24 @@ def check_marker(known: ProducerState | None, marker: Marker) -> bool:
         return True
     if marker.coordinator_epoch < known.coordinator_epoch:
         raise StaleCoordinator(
-            f"the marker for producer {marker.producer_id} has coordinator epoch "
-            f"{marker.coordinator_epoch}, but epoch {known.coordinator_epoch} has replaced that "
-            "coordinator",
+            f"the marker for producer {marker.producer_id} comes from a deposed coordinator: it has "
+            f"coordinator epoch {marker.coordinator_epoch}, but this partition has seen epoch "
+            f"{known.coordinator_epoch}",
             epoch=known.coordinator_epoch,
         )
     if marker.epoch < known.epoch:
         raise ProducerFenced(
-            f"the marker is for epoch {marker.epoch} of producer {marker.producer_id}, which is already "
-            f"at epoch {known.epoch}",
+            f"the transaction marker is outdated: it has epoch {marker.epoch}, but producer "
+            f"{marker.producer_id} is already at epoch {known.epoch}",
             epoch=known.epoch,
         )
     if marker.epoch > known.epoch or not known.outcome:
         return True
     if known.outcome is not _outcome(marker):
         raise InvalidTransaction(
-            f"transaction {marker.epoch} of producer {marker.producer_id} is {known.outcome.name.lower()} "
-            "here, but the marker says the opposite: the outcome cannot change"
+            f"the transaction of producer {marker.producer_id} with epoch {marker.epoch} is "
+            f"{known.outcome.name.lower()} in this partition, but the marker says the opposite: the "
+            "outcome cannot change"
         )
     return False
 

@@ -292,7 +292,9 @@ class TransactionsState:
         old = self.transactions.get(name)
         before, after = (Phase.DEAD if each is None else each.phase for each in (old, new))
         if after not in TRANSITIONS[before]:
-            return InvalidTransaction(f"{before.name} cannot become {after.name}")
+            return InvalidTransaction(
+                f"invalid change of a transaction's phase: {before.name} cannot become {after.name}"
+            )
         if new is not None and old is not None and not _is_valid_successor(old, new):
             return InvalidTransaction(
                 f"producer id and epoch {tuple(new.identity)} cannot follow {tuple(old.identity)}"

@@ -255,7 +255,7 @@ class _Group:
         ):
             raise refusal(
                 "inconsistent_group_protocol",
-                f"the members of group {self.group_id!r} do not support protocol type "
+                f"cannot join group {self.group_id!r}: its members do not support protocol type "
                 f"{request.protocol_type!r} with {', '.join(request.protocols) or 'no protocol'}",
             )
 
@@ -268,8 +268,8 @@ class _Group:
         if count >= MEMBERS_MAX or size > GROUP_BYTES_MAX:
             raise refusal(
                 "group_max_size_reached",
-                f"group {self.group_id!r} has {count} members and {size} bytes of subscriptions; at most "
-                f"{MEMBERS_MAX} and {GROUP_BYTES_MAX} are allowed",
+                f"cannot join group {self.group_id!r}: it has {count} members and {size} bytes of "
+                f"subscriptions, and the limits are {MEMBERS_MAX} members and {GROUP_BYTES_MAX} bytes",
             )
 
     def choose_protocol(self) -> str:

@@ -55,7 +55,10 @@ class _Reader:
         """Read a topic count, and return a range of that length to loop over."""
         count = self.number(">i")
         if count > TOPICS_MAX:
-            raise ValueError(f"found {count} topics, but at most {TOPICS_MAX} are allowed")
+            raise ValueError(
+                f"malformed consumer protocol data: found {count} topics, but at most {TOPICS_MAX} are "
+                "allowed"
+            )
         return range(count)
 
     def partitions(self) -> dict[str, tuple[int, ...]]:

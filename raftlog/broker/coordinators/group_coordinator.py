@@ -299,8 +299,9 @@ class GroupCoordinator:
             return GroupUpdate.of(staged, request.group_id)
         if not allows_mixed_groups:
             raise GroupNotEmpty(
-                f"group {request.group_id!r} has {len(classic.members)} members that use Kafka's classic "
-                "protocol, and other members cannot join them until you run `raftlog upgrade`",
+                f"cannot join with the KIP-848 protocol: group {request.group_id!r} has "
+                f"{len(classic.members)} members that use Kafka's classic protocol, and a group cannot "
+                "mix the two protocols until you run `raftlog upgrade`",
                 members=sorted(classic.members),
             )
         update = from_classic(staged, request.group_id, view, present)
@@ -311,7 +312,9 @@ class GroupCoordinator:
         self, update: GroupUpdate, request: GroupHeartbeatRequest, host: str, view: TopicView
     ) -> Member:
         if len(update.members) >= MEMBERS_MAX:
-            raise ConfigError(f"group {request.group_id!r} already has {MEMBERS_MAX} members, the maximum")
+            raise ConfigError(
+                f"cannot join: group {request.group_id!r} already has {MEMBERS_MAX} members, the maximum"
+            )
         update.members[request.member_id] = Member(
             request.member_id,
             request.client_id,
@@ -580,7 +583,7 @@ def _check_heartbeat(request: GroupHeartbeatRequest) -> None:
     if request.assignor not in ASSIGNORS:
         raise ConfigError(f"unknown assignor {request.assignor!r}, expected one of {', '.join(ASSIGNORS)}")
     if list(request.topics) != sorted(set(request.topics)):
-        raise ConfigError("the subscribed topics must be sorted and unique")
+        raise ConfigError("the topic names in a heartbeat's subscription must be sorted and unique")
 
 
 def _group_row(group: Group, offsets: list[GroupOffset], pending: list[Key]) -> GroupRow:

@@ -201,7 +201,10 @@ def fetch(machine: GroupsState, request: OffsetFetchRequest) -> OffsetFetchRespo
     keys = known if request.partitions is None else dict.fromkeys(request.partitions)
     pending = machine.pending_keys(request.group_id)
     if pending and (request.partitions is None or not pending.isdisjoint(keys)):
-        raise UnstableOffsets(f"an open transaction has pending offsets for group {request.group_id!r}")
+        raise UnstableOffsets(
+            "cannot fetch the committed offsets yet: an open transaction has pending offsets for group "
+            f"{request.group_id!r}; try again when it has ended"
+        )
     return OffsetFetchResponse([offset_row(key, known[key]) for key in keys if key in known])
 
 
@@ -220,7 +223,8 @@ def delete(staged: GroupsState, request: DeleteOffsetsRequest, find: FindTopic) 
     read = subscribed_topic_ids(staged, group.group_id, find)
     if any(read is None or topic_id in read for topic_id, _ in request.partitions):
         raise GroupNotEmpty(
-            f"cannot delete the offsets while group {group.group_id!r} subscribes to the topic",
+            f"cannot delete a topic's committed offsets while group {group.group_id!r} subscribes to the "
+            "topic: stop the group's consumers first",
             members=sorted(staged.members(group.group_id)),
         )
     command = RemoveOffsets(group.group_id, tuple(request.partitions))
@@ -313,7 +317,9 @@ def stale_member(group_id: str, member_id: str, member: Member | None) -> StaleM
     if member is None:
         return StaleMember(f"{member_id!r} is not a member of group {group_id!r}", member_epoch=LEAVE_EPOCH)
     return StaleMember(
-        f"member {member_id!r} of group {group_id!r} is at epoch {member.epoch}", member_epoch=member.epoch
+        f"the request has the wrong member epoch: member {member_id!r} of group {group_id!r} is at epoch "
+        f"{member.epoch}",
+        member_epoch=member.epoch,
     )
 
 
@@ -331,7 +337,8 @@ def _check_member(
         members = staged.members(group_id)
         if members:
             raise GroupNotEmpty(
-                f"group {group_id!r} has {len(members)} members, and only they may commit offsets",
+                f"cannot commit offsets from outside the group: group {group_id!r} has {len(members)} "
+                "members, and only they may commit offsets",
                 members=sorted(members),
             )
         return
@@ -341,8 +348,8 @@ def _check_member(
     for each in offsets:
         if not member.holds((each.topic_id, each.partition)):
             raise StaleMember(
-                f"member {member_id!r} of group {group_id!r} does not own partition {each.partition} of "
-                f"topic {each.topic_id.hex()}",
+                f"cannot commit the offset: member {member_id!r} of group {group_id!r} does not own "
+                f"partition {each.partition} of topic {each.topic_id.hex()}",
                 member_epoch=member.epoch,
             )
 

@@ -324,10 +324,10 @@ def from_classic(
         subscription = read_subscription(member.subscription) if classic.protocol_type == CONSUMER else None
         if subscription is None or assignor_data(member.assignment) not in (b"", subscription.data):
             raise GroupNotEmpty(
-                f"group {group_id!r} cannot switch from Kafka's classic protocol: it has {len(members)} "
-                "members that assign more than partitions among themselves (protocol type "
-                f"{classic.protocol_type!r}, assignor {classic.protocol!r}), and that extra assignment "
-                "data would be lost",
+                f"group {group_id!r} cannot switch from Kafka's classic protocol while it has "
+                f"{len(members)} members: their assignments contain more than partitions, and the extra "
+                f"data would be lost (protocol type {classic.protocol_type!r}, assignor "
+                f"{classic.protocol!r}); stop those members first",
                 members=sorted(members),
             )
         reads = take(subscription.owned)

@@ -273,14 +273,14 @@ def _check_protocols(staged: GroupsState, request: JoinRequest) -> None:
     ):
         raise refusal(
             "inconsistent_group_protocol",
-            f"the members of group {group_id!r} do not support protocol type {request.protocol_type!r} "
-            f"with {', '.join(request.protocols) or 'no protocol'}",
+            f"cannot join group {group_id!r}: its members do not support protocol type "
+            f"{request.protocol_type!r} with {', '.join(request.protocols) or 'no protocol'}",
         )
     size = sum(len(data) for each in (*others, request.protocols) for data in each.values())
     count = len(staged.groups[group_id].members.keys() - own)
     if count >= MEMBERS_MAX or size > GROUP_BYTES_MAX:
         raise refusal(
             "group_max_size_reached",
-            f"group {group_id!r} has {count} members and {size} bytes of subscriptions; at most "
-            f"{MEMBERS_MAX} and {GROUP_BYTES_MAX} are allowed",
+            f"cannot join group {group_id!r}: it has {count} members and {size} bytes of subscriptions, "
+            f"and the limits are {MEMBERS_MAX} members and {GROUP_BYTES_MAX} bytes",
         )

@@ -124,7 +124,10 @@ def _compile(expression: str) -> Any:
     try:
         import re2
     except ImportError as error:
-        raise InvalidPattern("regular expressions need google-re2: install raftlog[kafka]") from error
+        raise InvalidPattern(
+            "cannot subscribe by regular expression, because the broker lacks the google-re2 package: "
+            "install raftlog[kafka]"
+        ) from error
     options = re2.Options()
     options.log_errors = False
     try:

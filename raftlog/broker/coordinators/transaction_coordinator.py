@@ -203,7 +203,10 @@ class TransactionCoordinator:
         old = state.transactions.get(transactional_id)
         if old is None:
             if expected is not None:
-                raise UnknownTransactionalId(f"transactional id {transactional_id!r} has expired")
+                raise UnknownTransactionalId(
+                    f"transactional id {transactional_id!r} has expired: create a new producer to use "
+                    "it again"
+                )
             if new_producer_id is None:
                 raise NeedsProducerId
             first = Transaction(
@@ -276,8 +279,8 @@ class TransactionCoordinator:
             # The recovery may have lost the coordinator's record of transactions that partitions have already
             # seen, so their numbers could be used twice.
             raise UnknownTransactionalId(
-                f"transactional id {transactional_id!r} was opened before data was lost in a forced "
-                "recovery: its producer needs a new id"
+                f"cannot begin a transaction: transactional id {transactional_id!r} was opened before "
+                "data was lost in a forced recovery; create a new producer"
             )
         all_partitions = tuple(dict.fromkeys((*old.partitions, *partitions)))
         all_groups = tuple(dict.fromkeys((*old.groups, *groups)))
@@ -416,7 +419,8 @@ class TransactionCoordinator:
         ):
             return found.number
         raise InvalidTransaction(
-            f"{transactional_id!r} has no open transaction that includes this partition or group"
+            f"transactional id {transactional_id!r} has no open transaction that includes the partitions "
+            "and consumer groups in this request"
         )
 
     def _end_unused_epoch(
@@ -618,8 +622,9 @@ class TransactionCoordinator:
         """
         if not (0 <= identity.producer_id < 2**63 and 0 <= identity.epoch <= EPOCH_MAX + 1):
             raise ConfigError(
-                f"no producer has the id {identity.producer_id} with the epoch {identity.epoch}: an id "
-                f"must be from 0 to 2**63 - 1, and an epoch from 0 to {EPOCH_MAX + 1}"
+                f"cannot abort the transaction: no producer has the id {identity.producer_id} and epoch "
+                f"{identity.epoch}; the id must be from 0 to 2**63 - 1, and the epoch from 0 to "
+                f"{EPOCH_MAX + 1}"
             )
         if transactional_id:
             _check_hanging(state.transaction(transactional_id), identity, target)
@@ -629,8 +634,9 @@ class TransactionCoordinator:
                 known = (each.identity, *(() if ending is None else (ending.identity,)))
                 if any(identity.producer_id == one.producer_id for one in known):
                     raise InvalidTransaction(
-                        f"producer {identity.producer_id} belongs to {each.transactional_id!r}: specify "
-                        "that transactional id"
+                        "cannot abort the transaction by producer id alone: producer "
+                        f"{identity.producer_id} belongs to {each.transactional_id!r}, so specify that "
+                        "transactional id"
                     )
         return Marker(*identity, self.term, commit=False, number=ANY_TRANSACTION_NUMBER)
 
@@ -720,8 +726,8 @@ def _check_expected(old: Transaction, expected: Identity) -> None:
 def _check_hanging(transaction: Transaction, identity: Identity, target: Target) -> None:
     if identity == transaction.identity:
         raise InvalidTransaction(
-            f"{tuple(identity)} is the current producer id and epoch of {transaction.transactional_id!r}: "
-            "abort that transactional id instead"
+            f"the transaction is not hanging, because {tuple(identity)} is the current producer id and "
+            f"epoch of {transaction.transactional_id!r}: abort it by that transactional id instead"
         )
     ended = transaction.ended
     if ended is not None and identity == ended.identity and target in ended.partitions:

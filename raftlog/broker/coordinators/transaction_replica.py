@@ -783,11 +783,17 @@ def _check_participants(image: MetadataState, partitions: Iterable[Target], grou
     for topic_id, partition in partitions:
         topic = image.topic_by_id(topic_id)
         if topic is None or not 0 <= partition < len(topic.partitions):
-            raise UnknownReplica(f"this broker does not know partition {partition} of topic {topic_id.hex()}")
+            raise UnknownReplica(
+                "cannot add a partition to the transaction: this broker does not know partition "
+                f"{partition} of topic {topic_id.hex()}"
+            )
         if topic.internal:
             raise InvalidTopic(f"topic {topic.name!r} is internal and cannot take part in transactions")
     if groups and internal_topic(image, GROUPS_TOPIC) is None:
-        raise UnknownReplica(f"this broker does not know the topic {GROUPS_TOPIC} yet")
+        raise UnknownReplica(
+            "cannot add a consumer group to the transaction: this broker does not know the topic "
+            f"{GROUPS_TOPIC} yet; try again"
+        )
 
 
 def _transaction_row(transaction: Transaction) -> TransactionRow:

@@ -103,8 +103,8 @@ def changed_config(topic: Topic, changes: Mapping[str, Any], replace: bool = Fal
         may_change = name != "segment_bytes" and "interval" not in (before.flush, after.flush)
         if now != then and not may_change:
             raise ConfigError(
-                f"{name} of topic {topic.name!r} cannot be changed from {now!r}, because {reason}: to use "
-                f"{then!r}, create another topic"
+                f"{name} of topic {topic.name!r} cannot be changed from {now!r} to {then!r}, because "
+                f"{reason}; create another topic with the new value instead"
             )
     check_insync(after, min(len(partition.replicas) for partition in topic.partitions))
     return explicit_config(after)
@@ -163,7 +163,9 @@ def check_archive(config: Mapping[str, Any], state: MetadataState, archive: str 
     """
     if config.get("flush") == "archive" and not state.archive:
         if archive is not None:
-            raise Busy("the cluster does not use its archive yet")
+            raise Busy(
+                "cannot set flush='archive': the cluster does not use its archive yet; try again in a moment"
+            )
         raise ConfigError("flush='archive' needs an archive: start the cluster with one")
 
 

@@ -97,8 +97,8 @@ class AdminRequests:
             )
         if not request.allow_key_reorder:
             raise ConfigError(
-                f"with {wanted} partitions instead of {current}, most keys of topic {topic.name!r} move "
-                "to other partitions, and a key's records are only ordered within one partition: set "
+                f"going from {current} to {wanted} partitions can reorder records with the same key, "
+                f"because most keys of topic {topic.name!r} move to other partitions. Set "
                 "allow_key_reorder=True (--allow-key-reorder) if that is acceptable, or if no record has "
                 "a key"
             )
@@ -135,9 +135,9 @@ class AdminRequests:
         settings = replica.settings
         if settings.is_compacted and not settings.has_retention:
             raise ConfigError(
-                f"topic {replica.log.spec.topic!r} keeps the newest record of each key "
-                f"(cleanup_policy={settings.cleanup_policy!r}): delete keys by writing records without a "
-                "value, or set cleanup_policy='compact,delete' first"
+                f"cannot delete records by offset: topic {replica.log.spec.topic!r} keeps the newest "
+                f"record of each key (cleanup_policy={settings.cleanup_policy!r}); delete keys by writing "
+                "records without a value, or set cleanup_policy='compact,delete' first"
             )
 
         def done(start: Any, error: RaftlogError | None) -> None:

@@ -69,7 +69,7 @@ class CoordinatorRequests:
         found = self._broker.replicas.find(request.topic_id, request.partition)
         if not isinstance(found, replica_type):
             raise InvalidTopic(
-                f"{type(request).__name__} does not apply to {found.name}, which is not a coordinator "
+                f"{type(request).__name__} was sent to partition {found.name}, which is not a coordinator "
                 "for this kind of request"
             )
         return found

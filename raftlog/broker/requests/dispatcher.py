@@ -158,10 +158,12 @@ class RequestDispatcher:
         if not hasattr(self._broker, "metadata"):
             # The server is already listening, because peers need its address, but the metadata is still being
             # read.
-            raise Busy(f"broker {self._broker.broker_id} is starting")
+            raise Busy(
+                f"broker {self._broker.broker_id} is starting and does not accept connections yet; try again"
+            )
         peer = connection.peer
         if self._broker.is_saving_for_shutdown and peer.role == "client":
-            raise Busy("the cluster is being shut down")
+            raise Busy("cannot connect: the cluster is being shut down")
         if not connection.client.is_trusted and peer.role != "client":
             raise ProtocolError(
                 f"{connection.client.principal} may not connect as a {peer.role}: users can only "
@@ -381,7 +383,10 @@ class RequestDispatcher:
         broker_id = self._broker.broker_id
         if broker_id not in self._broker.metadata.image.brokers:
             # The metadata predates this broker's registration, so a topic that it lacks may well exist.
-            raise Busy(f"broker {broker_id} does not have the metadata yet")
+            raise Busy(
+                f"broker {broker_id} does not have the metadata yet, because it is still catching up; "
+                "try again"
+            )
         missing = self._coordination.missing_topics(request.topics or ())
         if missing:
             self._broker.spawn(answer_with(reply, partial(self._create_internal_topics, missing, request)))

@@ -25,8 +25,8 @@ def split_batches(request: ProduceRequest, payload: memoryview) -> list[memoryvi
     lengths = request.lengths
     if len(lengths) + 1 != len(request.partitions) or any(length < 0 for length in lengths):
         raise ProtocolError(
-            f"the request has {len(request.partitions)} partitions and must give the length of every "
-            f"batch but the last, got lengths {lengths}"
+            f"a produce request for {len(request.partitions)} partitions must give a non-negative length "
+            f"for every batch but the last, got lengths {lengths}"
         )
     batches = []
     position = 0

@@ -114,7 +114,9 @@ class QueueRequests:
         if upgrade is not None:
             raise upgrade
         if not 0 < len(group) <= ID_LENGTH_MAX:
-            raise ConfigError(f"a queue's group must have 1 to {ID_LENGTH_MAX} characters")
+            raise ConfigError(
+                f"the group name of a queue must have 1 to {ID_LENGTH_MAX} characters, got {len(group)}"
+            )
         if len(worker) > _WORKER_CHARS_MAX:
             raise ConfigError(f"a worker id must have at most {_WORKER_CHARS_MAX} characters")
         topic = self._broker.image.topic_by_id(topic_id)
@@ -179,7 +181,8 @@ class QueueRequests:
         self._check(request.topic_id, request.group_id, request.worker)
         if any(not 0 <= part <= 1 or len(note) > NOTE_CHARS_MAX for _, part, note in request.progress):
             raise ConfigError(
-                f"progress must be from 0 to 1, and its note must have at most {NOTE_CHARS_MAX} characters"
+                "a task's progress must be from 0 to 1, and its progress note must have at most "
+                f"{NOTE_CHARS_MAX} characters"
             )
         if not 0 <= request.limit_ms <= _DELAY_MS_MAX:
             request = replace(request, limit_ms=min(max(request.limit_ms, 0), _DELAY_MS_MAX))
@@ -248,7 +251,8 @@ class QueueRequests:
             raise upgrade
         if request.producer is not None:
             raise ConfigError(
-                "results cannot be attached to tasks in a transaction: write them in the transaction instead"
+                "results cannot be attached to tasks in a transaction: send them as ordinary records in "
+                "the transaction instead"
             )
         topic = self._broker.image.topic_by_id(request.topic_id)
         assert topic is not None, "it was checked"
@@ -311,14 +315,18 @@ class QueueRequests:
             return
         queue = self._broker.queues.deliveries(replica, request.group_id)
         if queue is None:
-            raise Busy(f"queue {request.group_id!r} is being created")
+            raise Busy(
+                f"cannot record the outcome of tasks yet: queue {request.group_id!r} is being created; "
+                "try again"
+            )
         done = _unpack(row.done).without(lost)
         if request.producer is not None:
             if min(request.producer) < 0:
                 raise ConfigError(f"the producer id and epoch must not be negative, got {request.producer}")
             if lost:
                 raise TaskLost(
-                    f"these tasks are no longer held by this worker in {replica.name}",
+                    "cannot finish tasks in the transaction: their records were lost from "
+                    f"{replica.name}, so they are no longer held by this worker",
                     offsets=list(lost.packed()),
                 )
             queue.stage(request.worker, Identity(*request.producer), request.before, done, answered)
@@ -559,7 +567,9 @@ def _check_no_duplicate_partitions(rows: Sequence[HeldTasks | SettledTasks]) -> 
 
 def _check_rate(rate: float) -> None:
     if not RATE_MIN <= rate <= RATE_MAX:
-        raise ConfigError(f"a rate must be from {RATE_MIN:g} to {RATE_MAX:g} tasks per second, got {rate}")
+        raise ConfigError(
+            f"a rate limit must be from {RATE_MIN:g} to {RATE_MAX:g} tasks per second, got {rate}"
+        )
 
 
 def _held_offsets(row: HeldTasks) -> Runs:

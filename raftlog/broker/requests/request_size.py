@@ -25,7 +25,10 @@ def check_size(request: Struct) -> None:
             if isinstance(value, list):
                 count += _count_within(value)
     if count > ITEMS_MAX:
-        raise ConfigError(f"a request can name at most {ITEMS_MAX} items, got {count}")
+        raise ConfigError(
+            f"a request can name at most {ITEMS_MAX} items (such as partitions, names or tasks), got "
+            f"{count}: split it into smaller requests"
+        )
 
 
 def _count_within(rows: Sequence[Any]) -> int:

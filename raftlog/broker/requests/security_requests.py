@@ -182,8 +182,8 @@ def _match_acls(acls: Mapping[Acl, None], filters: Sequence[AclFilter]) -> Itera
     whole = [each.only for each in filters]
     if whole.count(None) * len(acls) > COMPARISONS_MAX:
         raise ConfigError(
-            f"{whole.count(None)} filters for {len(acls)} ACLs are too many for one request: send fewer, or "
-            "name the ACLs with all of their fields"
+            f"{whole.count(None)} filters for {len(acls)} ACLs are too many for one request: send fewer "
+            "filters, or specify every field in each filter"
         )
     for acl, each in zip(whole, filters, strict=True):
         if acl is not None:

@@ -77,7 +77,8 @@ async def check(replica: PartitionReplica, wanted: FetchPartition) -> None:
         agreed = offset - 1
     raise LogTruncated(
         f"the log was truncated: {replica.name} no longer holds the record before offset {offset} (term "
-        f"{term}) that the consumer has read; only records before offset {agreed} may be unchanged",
+        f"{term}), which the consumer has already read; records from offset {agreed} onwards were lost or "
+        "replaced",
         offset=max(agreed, replica.machine.log_start),
     )
 
