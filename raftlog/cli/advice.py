@@ -31,8 +31,8 @@ _SHELL_HINTS: Final[dict[type[RaftlogError], str]] = {
     errors.CommitInDoubt: "`raftlog transactions list` shows whether it was committed",
     errors.UnknownTransactionalId: "`raftlog transactions list --all` shows the existing transactional ids",
 }
-"""Command-line hints by error class. Classes that are not listed keep their own hints, which do not mention
-Python.
+"""Maps an error class to the hint that the command line prints instead of the class's default hint. The other
+classes keep their default hints, which do not mention Python.
 """
 _SHELL_REWRITES: Final = (
     (re.compile(r"connect with transport='actor'"), "set RAFTLOG_TRANSPORT=actor"),
@@ -65,7 +65,7 @@ def format_error_for_shell(error: BaseException) -> str:
     # A hint that was given for this specific error is kept; only the class's default hint is replaced.
     elif "hint" not in error.details:
         hint = _SHELL_HINTS.get(type(error), hint)
-    elif "(--" in hint:  # The hint names both a Python argument and its command-line option.
+    elif "(--" in hint:  # The hint names a Python argument and its command-line option. Keep only the option.
         hint = _rewrite_for_shell(hint)
     return " ".join((f"{text} ({hint})" if hint else text).split())
 

@@ -94,8 +94,8 @@ def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: Json
         described = log.describe_cluster()
         # No broker has reported its details, so the state of the archive is unknown.
         if all(each.free_bytes is None for each in described.brokers):
-            # This call raises the reason: either the user may not describe the cluster, or no broker
-            # responds.
+            # Call ``describe_security`` only for the error that it raises, which tells the user why: either
+            # permission to describe the cluster is missing, or no broker responds.
             log.describe_security()
         url = next((each.archive for each in described.brokers if each.archive_taken_by), "")
         topics = [log.describe_topic(name) for name in log.topics()] if url else []
@@ -240,8 +240,8 @@ def restore(
 
 
 def _find_minority_cluster_id(ctx: typer.Context, cluster: str) -> str:
-    """Return the id of the cluster if it is running without a majority of its brokers, or "" if it is not
-    running.
+    """Return the id of a running cluster that has lost the majority of its brokers. Return "" if the cluster
+    is not running at all.
 
     Raises:
         AlreadyRunning: The cluster is running and has a majority.

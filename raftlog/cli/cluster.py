@@ -194,7 +194,7 @@ def is_kafka_port_exposed(described: ClusterDescription) -> bool:
 
 
 def directory_of(named: Path) -> str:
-    """Return the data directory in the form that is sent to all nodes.
+    """Convert the data directory that the user gave to the path string that is sent to every Ray node.
 
     ``~`` and relative paths are expanded here, whereas ``$VARIABLES`` are expanded later on each node.
     """
@@ -246,7 +246,7 @@ def drain(
 
 
 def _drain_problems(log: Log, draining: list[int]) -> list[Problem]:
-    """Return the reasons why the given brokers cannot be drained.
+    """Return the problems that prevent moving all replicas off the given brokers (draining them).
 
     The brokers are treated as draining even if they do not report that state yet.
     """

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftlog.client.log import Log
 
 _SHELL_SAFE_NAME: Final = re.compile(r"[\w@/.][\w@/.+-]*")
-"""Matches names without shell metacharacters, which are the only names offered as completions.
+"""Matches names that have no shell metacharacters. Only such names are offered as completions.
 
 A shell may interpret a completion as part of the command, so a crafted group name could otherwise inject
 commands. Other names can still be typed in quotes.
@@ -71,7 +71,8 @@ def _complete(ctx: typer.Context, incomplete: str, names: Callable[[Log], list[s
     found: list[str] = []
     silence_library_stderr(ctx)
     with (
-        # Ignore all errors, so that no message disturbs the line being typed.
+        # Ignore all errors during completion, because an error message would garble the command that the user
+        # is typing.
         contextlib.suppress(Exception),
         _time_limit(PATIENCE_S),
         connected(ctx, cluster, explain=False) as log,

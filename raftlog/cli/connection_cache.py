@@ -2,8 +2,9 @@
 
 Importing and querying Ray takes most of a second. The cache has one file per cluster in the user's state
 folder, and an entry is valid for a day. An entry is only a hint: the caller checks that the cluster still
-responds at the cached addresses, and otherwise falls back to Ray. An entry is also ignored unless Ray would
-lead to the same cluster, which requires the same RAY_ADDRESS and the same Ray processes on this machine.
+responds at the cached addresses, and otherwise falls back to Ray. An entry is used only while RAY_ADDRESS and
+the Ray processes on this machine are the same as when it was written, because Ray might otherwise lead to
+another cluster.
 
 The file contains the cluster's secret, which the user obtained from Ray. The file is therefore readable only
 by that user, and the secret is encrypted with the user's Ray token, if there is one. A user whose token was
@@ -41,7 +42,9 @@ _NONCE_BYTES: Final = 16
 
 class _CacheEntry(msgspec.Struct, frozen=True):
     ray: str
-    """Identifies the Ray cluster through which this cluster was found; see :func:`_current_ray_identity`."""
+    """Identifies the Ray cluster in which the raftlog cluster was found. The entry is ignored if commands now
+    use another Ray cluster. See :func:`_current_ray_identity`.
+    """
     name: str
     cluster_id: str
     addresses: tuple[tuple[str, int], ...]
@@ -85,8 +88,10 @@ def remember(bootstrap: Bootstrap) -> None:
 
 
 def recall(name: str) -> Bootstrap | None:
-    """Return a cluster's cached connection details, or None if there are none or Ray may now lead to another
-    cluster.
+    """Return a cluster's cached connection details.
+
+    Return None if nothing is cached, or if the details were cached for a different Ray cluster than the
+    current one.
     """
     try:
         known = msgspec.json.decode(_read_private_file(_file_of(name)), type=_CacheEntry)
@@ -104,7 +109,9 @@ def recall(name: str) -> Bootstrap | None:
 
 
 def forget(name: str) -> None:
-    """Remove the cached connection details of a cluster that no longer runs there."""
+    """Remove the cached connection details of a cluster. Call this when the cluster no longer runs at the
+    cached addresses.
+    """
     with contextlib.suppress(OSError):
         _file_of(name).unlink()
 

@@ -39,7 +39,9 @@ if TYPE_CHECKING:
     from raftlog.record.types import Record, TopicPartition
 
 POLL_S: Final = 0.2
-"""How long ``--follow`` waits for records before it checks whether its output is still read."""
+"""How long ``--follow`` waits for records before it checks whether the program that reads its output has
+closed the pipe.
+"""
 
 
 CHUNK_RECORDS: Final = 500
@@ -179,7 +181,9 @@ def _warn_if_offset_beyond_end(log: Log, topic: str, offset: int) -> None:
 
 def _warn_if_group_mistyped(log: Log, group: str) -> None:
     """Warn if the group does not exist yet and its name closely resembles that of an existing group."""
-    with contextlib.suppress(RaftlogError):  # If the error matters, consuming will raise it again.
+    # This warning is optional, so ignore errors. A serious one is raised again when the command reads
+    # records.
+    with contextlib.suppress(RaftlogError):
         known = log.groups()
         if group not in known and (remark := did_you_mean(group, known)):
             say(f"warning: creating group {group!r}{remark}")
@@ -211,7 +215,8 @@ def _consume_in_group(
             )
         printed.clear()
 
-    # Print and commit the buffered records first, because the next owner starts at the committed offsets.
+    # Print and commit the buffered records before giving up partitions, because the group member that
+    # receives them starts at the committed offsets.
     def flush_and_commit(_: object) -> None:
         commit(output.print(chunk))
         chunk.clear()
@@ -232,7 +237,7 @@ def _consume_in_group(
             )
         except (KeyboardInterrupt, SystemExit):
             is_write_interrupted = bool(output.last) and not output.has_written_last
-            # If the flush blocks for too long, the process exits without committing anything more.
+            # If flushing stdout blocks for too long, the process exits without committing further offsets.
             stdout().buffer.flush()
             commit(output.last if output.has_written_last else [])
             raise
@@ -385,7 +390,9 @@ class Output:
         self._formatter = formatter
         self.remaining = count
         self.last: list[Record] = []
-        """The records of the most recent write to stdout, which may have been interrupted."""
+        """The records that were most recently passed to stdout. Ctrl-C may have interrupted that write; see
+        ``has_written_last``.
+        """
         self._bytes = 0
         self._bytes_written: list[int] = []
 

@@ -161,7 +161,7 @@ def _find_header(rows: Sequence[tuple[int, Sequence[str]]]) -> int | None:
     empty also counts as the header, because pandas writes its index as an unnamed first column.
 
     Raises:
-        BadLine: The table is so narrow that the row could be either a title or the header.
+        BadLine: The table has so few columns that a title row cannot be told from the header.
     """
     filled = [sum(bool(cell.strip()) for cell in cells) for _, cells in rows]
     widest = max(filled, default=0)

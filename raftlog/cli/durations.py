@@ -29,6 +29,6 @@ def duration_parser(least_s: float = 0.0) -> Callable[[Any], float]:
 
 
 def duration_option(*names: str, help: str, least_s: float = 0.0, **options: Any) -> Any:
-    """Return a Typer option, for use in ``Annotated[float, …]``, that parses a duration into seconds."""
+    """Return a Typer option that parses a duration into seconds. Use it in ``Annotated[float, …]``."""
     text = f"{help} For example 90s, 30m or 2h; a bare number means seconds."
     return typer.Option(*names, metavar="TIME", parser=duration_parser(least_s), help=text, **options)

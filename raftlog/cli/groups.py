@@ -130,8 +130,8 @@ def _print_group(group: GroupDescription) -> None:
 def _short(member_id: str) -> str:
     """Shorten a member id to the first 8 characters of the UUID at its end.
 
-    The start of the id would not tell members apart, because the ids of classic members begin with the
-    client's name.
+    The start of the id would not tell members apart: with Kafka's classic group protocol, every id begins
+    with the client's name.
     """
     return member_id[-36:][:8]
 

@@ -21,8 +21,8 @@ EXIT_NEEDS_ATTENTION: Final = 4
 DESCRIBE_TIMEOUT_S: Final = 10.0
 """How long to wait for brokers to respond."""
 ELECTION_S: Final = 3.0
-"""A failing check is retried for this many seconds before it is reported, because a leader election may be in
-progress.
+"""For how many seconds ``raftlog health`` repeats a failed health check before it reports the failure. The
+cause may only be a leader election that is about to finish.
 """
 RETRY_INTERVAL_S: Final = 0.5
 

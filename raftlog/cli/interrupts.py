@@ -23,7 +23,9 @@ from raftlog.telemetry.visible import visible
 GRACE_S: Final = 1.3
 """How many seconds a command has to exit by itself after a signal."""
 REPORT_TIMEOUT_S: Final = 0.4
-"""How many seconds the watchdog thread waits, after GRACE_S, for the data-loss warnings to be printed."""
+"""How many seconds the watchdog thread waits for the warnings about lost data to be printed, before it ends
+an interrupted command.
+"""
 KILL_AFTER_S: Final = 1.9
 """This many seconds after the signal, SIGALRM kills the process, whatever it is doing."""
 _SIGNAL_EXIT_BASE: Final = 128
@@ -80,7 +82,9 @@ def warn_if_interrupted(describe_loss: Callable[[], str]) -> Iterator[None]:
 def _print_warning(describe_loss: Callable[[], str]) -> None:
     try:
         del _pending_warnings[describe_loss]
-    except KeyError:  # The other thread has already claimed this warning.
+    # The main thread and the watchdog thread both print warnings, and the other one has already taken this
+    # one.
+    except KeyError:
         return
     if text := describe_loss():
         with contextlib.suppress(OSError):  # Bypass sys.stderr, whose lock the main thread may be holding.
@@ -91,7 +95,8 @@ def _watchdog(read_fd: int) -> None:
     number = 0
     while number not in (signal.SIGINT, signal.SIGTERM):
         (number,) = os.read(read_fd, 1)
-    # The timer is a backstop, because no threads run during the last steps of Python's shutdown.
+    # Let SIGALRM kill the process as a last resort, because the watchdog thread cannot run during the last
+    # steps of Python's shutdown.
     signal.setitimer(signal.ITIMER_REAL, KILL_AFTER_S)
     time.sleep(GRACE_S)
     try:  # Print from another thread, because stderr may be a full pipe.

@@ -84,7 +84,9 @@ def _translate(number: int, text: bytes, error: Exception) -> _Record:
     """Parse a record that is in another tool's format, translating its field names and headers to
     raftlog's.
     """
-    if text.lstrip().startswith(b"["):  # Check before decoding, because the list may end on a later line.
+    # Reject a JSON list before decoding the line. The list may end on a later line, which would give a
+    # confusing syntax error.
+    if text.lstrip().startswith(b"["):
         raise BadLine(
             f"line {number} begins a list, but each record must be a separate object",
             hint="convert it: jq -c '.[]' FILE",
@@ -132,7 +134,8 @@ def _translate(number: int, text: bytes, error: Exception) -> _Record:
         if isinstance(fields.get("timestamp_ms"), str):
             fields["timestamp_ms"] = parse_timestamp_ms(fields["timestamp_ms"])
         return msgspec.convert(fields, _Record)
-    except (ValueError, TypeError) as wrong:  # msgspec's ValidationError is a ValueError
+    # This also catches msgspec's ValidationError, which is a ValueError.
+    except (ValueError, TypeError) as wrong:
         raise _invalid_record_error(number, wrong) from None
 
 
@@ -166,7 +169,8 @@ class _Partition(msgspec.Struct):
 
 
 def partitions_needed(stream: BinaryIO) -> int:
-    """Return the number of partitions that a topic needs for the partition numbers in these records.
+    """Return how many partitions a topic needs so that every partition number in the JSON records of
+    ``stream`` exists.
 
     The stream's position is restored afterwards. The scan stops at the first invalid record, because nothing
     after that record will be sent.

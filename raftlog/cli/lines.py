@@ -102,7 +102,9 @@ class TextLines:
                 _check_encoding(line)
                 line = line.removeprefix(_UTF8_BOM)
                 if not line.endswith(b"\n") and b"\r" in line.rstrip(b"\r") and b"\0" not in line:
-                    raise BadLine(  # The input is ambiguous: it could also be one record that contains \r.
+                    # Do not guess: the input could be lines that end with \r, or a single record that
+                    # contains \r.
+                    raise BadLine(
                         "the lines end with a carriage return only, but must end with a line feed",
                         hint="convert them: tr '\\r' '\\n' < FILE",
                     )
@@ -122,7 +124,7 @@ def _universal_newline_lines(stream: BinaryIO) -> Iterator[bytes]:
         for line in iter(partial(text.readline, LINE_MAX_BYTES), ""):
             yield line.encode("latin-1")
     finally:
-        text.detach()  # Otherwise the wrapper would close the underlying stream.
+        text.detach()  # Detach the text wrapper, which would otherwise close the underlying stream.
 
 
 def _check_encoding(first: bytes) -> None:

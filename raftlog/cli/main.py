@@ -171,8 +171,8 @@ def main() -> None:
         interrupts.watch()
         try:
             app()
-        # Flush now instead of at exit. If the flush blocks, ``interrupts`` can still print its warnings now,
-        # but not during interpreter shutdown.
+        # Flush stdout now instead of at exit. The flush may block, and during interpreter shutdown the
+        # ``interrupts`` module could no longer print its warnings about lost data.
         finally:
             # stdout may be a broken pipe, closed or None.
             with contextlib.suppress(OSError, ValueError, AttributeError):

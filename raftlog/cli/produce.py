@@ -163,7 +163,9 @@ def produce(
         log.producer(compression=compression) as producer,
         warn_if_interrupted(lambda: _describe_interruption(producer, count, was_sending)),
     ):
-        if names_partitions and sys.stdin.buffer.seekable():  # A file can be read twice, but a pipe cannot.
+        # Check the partition numbers in advance only if stdin is a file, because that requires reading the
+        # input twice.
+        if names_partitions and sys.stdin.buffer.seekable():
             _check_partitions(log, topic, partitions_needed(sys.stdin.buffer))
         if sys.stdin.isatty():
             log.describe_topic(topic)  # Fail on an unknown topic before the user types anything.
@@ -205,7 +207,7 @@ def produce(
             written = count - int(error.details.get("count", 0))
             raise DeliveryFailed(error.message, hint=f"{written} of {count} records were written") from error
         except (InvalidRecord, RecordTooLarge, UnknownPartition) as error:
-            # Reset the flag now, because the flush in ``_written`` may block too.
+            # ``send`` has ended, so clear ``is_sending`` now. Flushing the producer afterwards may block too.
             progress.is_sending = False
             if names_partitions and isinstance(error, UnknownPartition):
                 error = UnknownPartition(error.message, hint=_too_few_partitions_hint(topic, "N"))
@@ -254,8 +256,8 @@ def _too_few_partitions_hint(topic: str, count: str) -> str:
 
 
 def _describe_interruption(producer: Producer, count: int, was_sending: bool) -> str:
-    """Describe what happened to the input of a command that was interrupted after sending ``count``
-    records.
+    """Return the message that tells the user which records were written, when the command is interrupted
+    after sending ``count`` records.
     """
     missing = min(producer._count_unacknowledged(), count)
     text = f"{count - missing} record{'' if count - missing == 1 else 's'} acknowledged"

@@ -197,8 +197,9 @@ def revive(
 def _revive_without_queues(log: Log, topic: str, source: str | None) -> int:
     """Requeue dead letters on a cluster below feature level 6, and return their number.
 
-    Such a cluster has no queues, but ``log.process`` still writes dead letters. A consumer group copies all
-    of them back, and its committed offsets remain valid after the upgrade.
+    Such a cluster does not support task queues yet, but ``log.process`` still writes dead letters. This
+    function reads them with a consumer group, and copies them back to their topic. The group's committed
+    offsets remain valid after the cluster is upgraded.
     """
     from raftlog.client.processing.dead_letters import dead_letter_topic_for, revived
     from raftlog.record.task_records import dead_letter_admin_group

@@ -73,8 +73,8 @@ def recover(
 
 
 def _folders(named: list[Path]) -> list[Path]:
-    """Return the broker directories at or below the given paths, and check that no sibling directory was
-    overlooked.
+    """Return the broker directories at or below the given paths, and check that the user has not left out
+    another broker's directory next to them.
 
     Raises:
         RecoveryRefused: A sibling directory belongs to the same cluster but was not specified.

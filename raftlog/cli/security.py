@@ -89,7 +89,8 @@ def security(
             confirm(find_consequences(found, settings=settings), yes)
             with warn_if_interrupted(lambda: INTERRUPTED_CHANGE_WARNING):
                 settings = log.alter_security(changes)
-        # After a change, ``alter_security`` has already logged this warning.
+        # Print the warning about the settings only if nothing was changed. After a change, ``alter_security``
+        # has already logged it.
         elif settings.doubt is not None:
             say(f"warning: {settings.doubt}")
     if as_json:

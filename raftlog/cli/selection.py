@@ -85,7 +85,7 @@ class Selection:
             raise ConfigError("--partition lists the same partition several times with different offsets")
         self._wanted = wanted
         self._unfinished_partitions = {each.partition for each in distinct if each.last is not None}
-        """The partitions that have a last offset and have not reached it yet."""
+        """The partitions for which the user gave a last offset that reading has not reached yet."""
         self._all_ranges_bounded = bool(distinct) and len(self._unfinished_partitions) == len(distinct)
 
     @property

@@ -31,7 +31,9 @@ CONNECT_TIMEOUT_S = 10.0
 RECALL_TIMEOUT_S: Final = 1.0
 """How long a command tries the cluster's cached addresses before it looks the cluster up through Ray."""
 LATE_S: Final = 2.0
-"""The delay before each of the two health checks that explain why a command is slow."""
+"""How long a command may run before the cluster's health is checked, to tell the user why the command is
+slow. A second check follows after the same delay.
+"""
 EXPLAIN_TIMEOUT_S: Final = 3.0
 """How long the health check that explains a slow command waits for brokers to respond."""
 PIPE_WIDTH = 200
@@ -267,8 +269,10 @@ def connected(ctx: typer.Context, cluster: str, explain: bool = True) -> Iterato
 
 
 def _explain_if_slow(log: Log, ended: threading.Event) -> None:
-    """Print a diagnosis if the command is still running after two health checks that both found the cluster
-    failing.
+    """Tell the user what is wrong with the cluster while a command is slow.
+
+    The cluster's health is checked twice. The diagnosis is printed only if both checks fail and the command
+    is still running.
     """
     from raftlog.client.admin.health import check
 
@@ -278,7 +282,7 @@ def _explain_if_slow(log: Log, ended: threading.Event) -> None:
         try:
             found = check(log, timeout=EXPLAIN_TIMEOUT_S)
         except RaftlogError:
-            return  # The command will report the error itself.
+            return  # Print nothing. The running command will hit the same error and report it.
         if found.state != "failing":
             return
     if not ended.is_set():
@@ -341,7 +345,8 @@ def console(*, stderr: bool = False) -> Console:
 
     class Quiet(Console):
         def on_broken_pipe(self) -> None:
-            raise BrokenPipeError  # QuietGroup handles this error, whereas rich would exit with 1.
+            # ``QuietGroup`` turns a broken pipe into exit code 0, whereas rich would exit with 1.
+            raise BrokenPipeError
 
         def render(self, renderable: Any, options: Any = None) -> Iterator[Segment]:
             """Escape control characters in the text, so that only rich itself sends control sequences to the

@@ -183,7 +183,7 @@ class StatusSnapshot:
 
 
 def _nodes_without_brokers(cluster: ClusterDescription) -> Iterator[RenderableType]:
-    """Yield one line for each reason why nodes of the Ray cluster have no broker."""
+    """Yield lines that explain why some nodes of the Ray cluster run no broker, one line per reason."""
     from rich.text import Text
 
     for reason, nodes in cluster.nodes_without_brokers.items():
@@ -301,7 +301,7 @@ def brokers_table(described: ClusterDescription, rates: dict[int, Rates] | None 
 
 
 def _cells(rates: Rates | None) -> list[str]:
-    if rates is None:  # the broker is lost, or has just restarted
+    if rates is None:  # There are no rates for a broker that is down or has just restarted.
         return [""] * 4
     elections = f"[yellow]{rates.elections}[/yellow]" if rates.elections else "0"
     return [

@@ -28,7 +28,9 @@ _GAP: Final = 2
 _INDENT: Final = 4
 """The indentation of a row's continuation lines."""
 _NAME_PREFERRED_WIDTH: Final = 24
-"""Names are not shortened below this width as long as an optional column can be dropped instead."""
+"""The width to which names in a table may be shortened at first. If the table is still too wide, optional
+columns are dropped before names are shortened further.
+"""
 _NAME_MIN_WIDTH: Final = 8
 
 
@@ -211,7 +213,9 @@ def _words(header: str) -> list[str]:
 
 
 def _total_width(columns: Sequence[_Column], name_max: int | None = None) -> int:
-    """Return the table's current width or, with ``name_max``, its minimum width with names shortened to that
+    """Return the table's width in terminal columns.
+
+    If ``name_max`` is given, return the smallest width that is possible when names are shortened to that
     length.
     """
     widths = (each.width if name_max is None else each.min_width(name_max) for each in columns)

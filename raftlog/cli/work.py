@@ -138,8 +138,9 @@ def work(
 def _ended_by_sigterm() -> Iterator[None]:
     """Exit the process on SIGTERM while the block runs.
 
-    The first process of a container ignores SIGTERM unless it has a handler. Without one, a worker that is
-    signalled during start-up would start tasks anyway, and be killed in the middle of them.
+    The first process of a container ignores SIGTERM unless it has a handler. Without a handler, a worker
+    would miss a SIGTERM that arrives during start-up. It would then start tasks, and be killed in the middle
+    of them.
     """
     former = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     try:

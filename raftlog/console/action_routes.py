@@ -1,6 +1,7 @@
 """The endpoints that plan (preview) and run actions.
 
-An action runs only if its plan is still the one that the user saw in the dialog.
+An action is a change to the cluster, such as deleting a topic. It runs only if its preview still matches the
+one that the user confirmed.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ async def run(request: web.Request) -> web.Response:
         raise ConfigError(f"nothing was done: type {found.asks!r} to confirm")
     try:
         return json_response({"said": await action.run(site)})
-    finally:  # a failed action may still have been partly applied
+    finally:  # Refresh even after an error, because a failed action may have been partly applied.
         await site.refresh_after_change()
 
 

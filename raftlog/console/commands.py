@@ -53,7 +53,8 @@ def piped(line: str, command: str) -> str:
 def _variables(bootstrap: Bootstrap) -> list[tuple[str, str]]:
     credentials = bootstrap.credentials
     user = [("RAFTLOG_USER", credentials.user)] if credentials is not None and credentials.user else []
-    if credentials is None or credentials.server_name:  # the brokers were discovered through Ray
+    # The brokers were discovered through Ray, so commands need no broker addresses.
+    if credentials is None or credentials.server_name:
         is_usual = bootstrap.name == "default" == (os.environ.get("RAFTLOG_CLUSTER") or "default")
         return user if is_usual else [("RAFTLOG_CLUSTER", bootstrap.name), *user]
     servers = (f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in bootstrap.addresses)

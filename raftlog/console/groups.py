@@ -38,7 +38,10 @@ class GroupRow(msgspec.Struct, frozen=True):
     topics: list[str]
     lag: int
     doubt: str
-    """A note for groups whose lag is counted from the first record because offsets are missing.
+    """A label that warns that the group's lag may be overstated.
+
+    In a partition without a committed offset, lag is counted from the first record. The label is "not
+    committed" or "partly committed", or empty if the group has committed all its offsets.
 
     The value is "not committed" or "partly committed", or empty if the group has committed all its offsets.
     """
@@ -126,7 +129,7 @@ async def group(request: web.Request) -> web.Response:
     site = request.app[SITE]
     sample = await site.latest_sample()
     name = request.query.get("name", "")
-    # The group may have been created after the last sample.
+    # Ask the brokers if the group was created after the console last polled the cluster.
     found = sample.groups.get(name) or await site.log.describe_group(name)
     offsets = paginate(
         request,
@@ -208,7 +211,9 @@ class PreviewRow(msgspec.Struct, frozen=True):
     committed: int | None
     offset: int
     moves: int
-    """How many offsets the group would move forward (negative for backward), not counting offset gaps."""
+    """How far the reset would move the group's offset: positive is forward, and negative is backward. Unused
+    offsets that the partition skipped after data loss are not counted.
+    """
 
 
 @routes.get("/api/group/reset")
@@ -229,7 +234,8 @@ async def preview(request: web.Request) -> web.Response:
         committed = {(each.topic, each.partition): each.committed for each in described.offsets}
     rows = []
     for place, offset in sorted(targets.items()):
-        assert isinstance(offset, int)  # a target is a tuple only if it was given with commit metadata
+        # The offset would be a tuple only if it came with commit metadata, which the console never sends.
+        assert isinstance(offset, int)
         at = committed.get(place)
         moves = 0 if at is None else offsets_between(at, offset) - offsets_between(offset, at)
         rows.append(PreviewRow(place.partition, at, offset, moves))

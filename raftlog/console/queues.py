@@ -90,7 +90,7 @@ async def queue(request: web.Request) -> web.Response:
     known = (each for each in sample.queues if (each.topic, each.group) == (topic, group))
     found = next(known, None) or await site.log.describe_queue(
         topic, group
-    )  # The queue may have been created after the last sample.
+    )  # Ask the brokers if the queue was created after the console last polled the cluster.
     partitions = paginate(request, found.partitions, lambda each: str(each.partition), _PARTITION_SORTS)
     workers = sorted(found.workers.items(), key=lambda each: (-each[1], each[0]))
     return json_response(

@@ -110,7 +110,8 @@ async def follow(
                     rows = [*rows, *found.rows][-ROWS_MAX:]
                     scanned += found.next - first
                     positions[each] = found.next
-                if buffer.error is not None:  # handled last, because the error follows the buffered data
+                # Handle the error last, because it occurred after the buffered records were fetched.
+                if buffer.error is not None:
                     positions[each] = _resume_offset(positions[each], buffer.error)
                     each.jump(positions[each])
                 fetcher.changed[each] = None
@@ -126,7 +127,8 @@ def _resume_offset(position: int, error: Exception) -> int:
 
     Re-raise ``error`` if it has any other cause.
     """
-    if isinstance(error, LogTruncated):  # new records will reuse the truncated offsets
+    # Go back to where the log was truncated, because new records will reuse the offsets from there on.
+    if isinstance(error, LogTruncated):
         return int(error.offset)
     if isinstance(error, OffsetOutOfRange):
         return int(min(max(position, error.start), error.end))

@@ -93,7 +93,7 @@ class Row(msgspec.Struct, omit_defaults=True):
 
 
 class SearchResult(msgspec.Struct):
-    """The result of searching the data of one fetch."""
+    """The rows that matched a filter in one fetch response, and how far the search got."""
 
     rows: list[Row]
     """The matching rows, in offset order."""
@@ -269,5 +269,6 @@ def _decoded(head: bytes, is_cut: bool) -> str | None:
         return head.decode()
     except UnicodeDecodeError as error:
         if is_cut and error.end == len(head) and error.reason == "unexpected end of data":
-            return head[: error.start].decode()  # truncation split the last character
+            # Truncating the data split its last character, so drop that character.
+            return head[: error.start].decode()
         return None

@@ -47,14 +47,18 @@ BROWSE_BYTES: Final = 4 << 20
 """The approximate total size of the first fetches from all partitions when the scan has no filter."""
 BROWSE_BYTES_MIN: Final = 16 << 10
 PREFETCH_LANES_MAX: Final = 16
-"""The maximum number of partitions for which a scan prefetches while it searches the previous fetch."""
+"""A scan of at most this many partitions prefetches: it requests a partition's next records while it is still
+searching the previous ones.
+"""
 _COMBINED_FETCHES_MAX: Final = 200
 """The maximum number of partitions whose first fetches are combined into one request.
 
 Fetches are combined only if the scan has more than ``PREFETCH_LANES_MAX`` partitions.
 """
 _FETCHES_MAX: Final = 8
-"""If one backward step takes more fetches than this, the scan retries with a smaller range of offsets."""
+"""The maximum number of fetches for one range of offsets when a scan reads backwards. If the range needs
+more, the scan retries with a smaller range.
+"""
 _STEP_GROWTH_MAX: Final = 8
 _STEP_GROWTH_IN_GAP: Final = 64
 
@@ -90,7 +94,9 @@ class _Lane:
         return self.position == self.limit and not self.rows
 
     def rewind(self, newest: bool) -> None:
-        """Discard the buffered rows, and move the position back to the first of them."""
+        """Discard the rows that were found but not returned, and move the cursor back so that they are read
+        again.
+        """
         if self.rows:
             self.position = self.rows[0].offset + newest
             self.position_ms = self.rows[0].timestamp_ms
@@ -271,7 +277,7 @@ class Scan:
         rows: deque[Row] = deque(maxlen=rows_max)
         at, fetches, size = first, 0, 0
         while at < end:
-            if fetches == _FETCHES_MAX:  # the range holds more data than estimated, so halve it
+            if fetches == _FETCHES_MAX:  # The offset range holds more data than estimated, so halve it.
                 first = at = (at + end) // 2
                 fetches = size = 0
                 rows.clear()
@@ -280,7 +286,8 @@ class Scan:
             last = end_of(fetched[0])
             is_first = at == first
             begin = end if last is None else _first_offset(fetched[0])
-            if last is None or begin >= end:  # compaction has removed the rest of the range
+            # Compaction has removed the remaining records of this offset range.
+            if last is None or begin >= end:
                 lane.step *= _STEP_GROWTH_IN_GAP if is_first else 1
                 break
             if is_first:  # a fetch returns whole batches, so the data may begin before the requested offset
@@ -295,12 +302,15 @@ class Scan:
                 lane.position_ms = found.first_ms
             at = max(last[0], at + 1)
         lane.position = first
-        if len(rows) == rows_max:  # the full deque may have dropped older rows, so resume from its oldest
+        # ``rows`` is full and may have dropped older rows, so resume the scan at the oldest row that it kept.
+        if len(rows) == rows_max:
             lane.position, lane.position_ms = rows[0].offset, rows[0].timestamp_ms
         lane.rows.extend(reversed(rows))
 
     def _unread_lanes_by_leader(self, lanes: list[_Lane]) -> Iterator[tuple[RpcConnection, list[_Lane]]]:
-        """Group the cursors that have not been read yet by leader, and yield them in chunks."""
+        """Yield (connection to a leader, cursors of some of its partitions) for the partitions that the scan
+        has not read yet. Each pair can be served by one fetch request.
+        """
         led: dict[RpcConnection, list[_Lane]] = {}
         for lane in lanes:
             connection = self._cluster.route(lane.view) if lane.position_ms is None else None
@@ -322,7 +332,8 @@ class Scan:
         asked = [
             (lane, at)
             for lane, at in zip(lanes, offsets, strict=True)
-            if at < self._last_stable_offsets[lane.view.index]  # offsets beyond that need read_uncommitted
+            # Offsets from the last stable offset on need a separate read_uncommitted fetch.
+            if at < self._last_stable_offsets[lane.view.index]
         ]
         fetch_partitions = [
             FetchPartition(lane.view.topic_id, lane.view.index, at, -1, 1) for lane, at in asked
@@ -382,7 +393,8 @@ def _first_offset(frames: memoryview) -> int:
 
 
 def _next_step(before: int, size: int, offsets: int) -> int:
-    """Return how many offsets to read in the next backward step, given that ``offsets`` took ``size`` bytes.
+    """Return how many offsets a backward scan should read next, given that the previous ``offsets`` offsets
+    held ``size`` bytes.
 
     The estimate is deliberately lower than what fits into one fetch, because data fetched beyond the end of
     the range is wasted.

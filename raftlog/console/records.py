@@ -185,7 +185,8 @@ async def _follow_lines(found: AsyncGenerator[tuple[list[Row], int]]) -> AsyncGe
 async def _partitions(site: Site, query: Mapping[str, str]) -> Sequence[PartitionView]:
     """Return the partitions that the query selects.
 
-    If the query selects none, return the topic's live partition list, which grows when partitions are added.
+    If the query names no partitions, return the client's own list of all partitions. That list grows when
+    partitions are added to the topic.
     """
     numbers = [
         parse_number(each, "partitions") for each in query.get("partitions", "").split(",") if each.strip()

@@ -31,7 +31,8 @@ class ResponseCache:
         }
         if name not in self._entries:
             request = asyncio.ensure_future(_call(fetch))
-            request.add_done_callback(ignore_exception)  # the browser may have disconnected by then
+            # Mark any error as retrieved, because the browser may disconnect and leave the request unawaited.
+            request.add_done_callback(ignore_exception)
             self._entries[name] = (now, request)
         response: T = await asyncio.shield(self._entries[name][1])
         return response

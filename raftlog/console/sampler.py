@@ -32,7 +32,9 @@ INTERVAL_S: Final = 2.0
 FIRST_INTERVAL_S: Final = 0.5
 """The delay before the second poll. It is short because rates cannot be shown until there are two samples."""
 IDLE_INTERVAL_S: Final = 30.0
-"""The polling interval while no page is open. Polling continues in order to record the lag history."""
+"""The polling interval while no page is open. Polling continues so that the charts of consumer lag have a
+history.
+"""
 IDLE_AFTER_S: Final = 15.0
 """The sampler assumes that no page is open after this many seconds without a request."""
 PARTITIONS_PER_S: Final = 500
@@ -162,7 +164,8 @@ class Sampler:
         return max(partitions / PARTITIONS_PER_S, INTERVAL_S if has_rates else FIRST_INTERVAL_S)
 
     async def sample(self) -> Sample | None:
-        """Return the latest sample, and keep polling at the fast interval for a while.
+        """Return the latest sample of the cluster's state. A call shows that a page is open, so the sampler
+        polls more often for a while.
 
         Waits for the first poll to finish. Returns None if no poll has succeeded yet.
         """
@@ -221,7 +224,9 @@ class Sampler:
         if sample.brokers:
             for name, series in self.traffic.items():
                 series.add(sample.at, sum(getattr(each, name) for each in sample.brokers.values()))
-        elif sample.records:  # users who may not describe the cluster cannot see the brokers' counters
+        # Use the partitions' record rates instead, because users who may not describe the cluster cannot see
+        # the brokers' counters.
+        elif sample.records:
             self.traffic["records_in"].add(sample.at, sum(sample.topic_rates.values()))
         for topic, rate in sample.topic_rates.items():
             _series(self.records, topic, RECENT_S).add(sample.at, rate)

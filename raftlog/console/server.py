@@ -60,7 +60,9 @@ STATIC: Final = Path(__file__).parent / "static"
 LOOPBACK: Final = "127.0.0.1"
 CLOSE_TIMEOUT_S: Final = 5.0
 _REDIRECT_FILE_LIFETIME_S: Final = 60.0
-"""How long the temporary redirect file is kept, which is the time that the browser has to start."""
+"""How long to keep the temporary HTML file that redirects the browser to the console. The browser must start
+within this time.
+"""
 _SHUTDOWN_TIMEOUT_S: Final = 0.2
 """How long ``close()`` waits for responses that are still being sent."""
 

@@ -73,7 +73,8 @@ async def topics(request: web.Request) -> web.Response:
     return json_response(paginate(request, _rows(sample), lambda row: row.name, _SORTS))
 
 
-@lru_cache(maxsize=1)  # many requests are served from the same sample
+# Cache the rows, because many requests use the same sample (snapshot) of the cluster's state.
+@lru_cache(maxsize=1)
 def _rows(sample: Sample) -> list[TopicRow]:
     return [_row(topic, sample) for topic in sample.topics.values()]
 
@@ -139,7 +140,8 @@ async def topic(request: web.Request) -> web.Response:
     name = request.match_info["topic"]
     found = sample.topics.get(name)
     if found is None:
-        found = await site.log.describe_topic(name)  # the topic may be newer than the last sample
+        # The topic may have been created since the console last polled the cluster.
+        found = await site.log.describe_topic(name)
 
     def rate(partition: PartitionDescription) -> float | None:
         return sample.records.get((name, partition.index))

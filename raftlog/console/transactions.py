@@ -18,7 +18,7 @@ OPEN: Final = frozenset({"ongoing", "prepare_commit", "prepare_abort"})
 
 
 def _cache_ttl_s(site: Site) -> float:
-    """Return how many seconds to cache a response.
+    """Return for how many seconds the brokers' responses about transactions are cached.
 
     The time is slightly less than the sampler's interval. Pages poll every two seconds, but a large cluster
     is queried less often.

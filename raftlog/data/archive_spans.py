@@ -41,10 +41,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftlog.data")
 
 _CONCURRENT_PARTITIONS: Final = 16
-"""The number of partitions whose volume files the driver reads concurrently."""
+"""The number of partitions whose archive files the driver reads concurrently."""
 _LOAD_BATCH_PARTITIONS: Final = 64
-"""The maximum number of partitions that the driver loads concurrently from the newest archive cut (cluster
-snapshot).
+"""The maximum number of partitions whose state the driver loads at once from the archive's newest cluster
+snapshot.
 """
 _LOAD_BATCH_BYTES: Final = 64 << 20
 
@@ -157,8 +157,9 @@ def _check_no_lost_records(span: Span) -> None:
 
 
 async def _read_from(bucket: Bucket, partition: ArchivedPartition, offset: int) -> Buffer:
-    """Read a run of archived log frames that includes the batch at ``offset``, or else the next batch after
-    it.
+    """Read some consecutive log entries of a partition from the archive.
+
+    They include the batch that contains ``offset`` or, if there is no such batch, the next one.
     """
     for volume in partition.volumes:
         if volume.end_offset > offset:
@@ -233,7 +234,8 @@ class _Finder:
 
 
 async def attach_archived_volumes(cluster: ClusterClient, spans: Sequence[Span]) -> list[Span]:
-    """Return the offset ranges (spans) with the archived files that hold their records attached.
+    """Find the archive files that hold the records of each offset range (span), and return the spans with
+    those files listed.
 
     Read tasks can then read those files instead of fetching from the brokers.
     """
@@ -242,7 +244,7 @@ async def attach_archived_volumes(cluster: ClusterClient, spans: Sequence[Span])
     if first is None:
         return found
     found[first] = await _with_volumes(cluster, found[first])
-    # If the first span has no archive, the cluster has none, so the other spans need no lookup.
+    # The first lookup shows whether the cluster has an archive. If it has none, skip the other lookups.
     if found[first].archive:
         others = [number for number, span in enumerate(found) if span.start < span.end and number != first]
         more = await asyncio.gather(*(_with_volumes(cluster, found[number]) for number in others))

@@ -55,7 +55,9 @@ again.
 
 
 class Frames(NamedTuple):
-    """Encoded log entries (frames) that were read from an archived volume file."""
+    """Encoded log entries (frames) that were read from a volume, an archive file with older records of one
+    partition.
+    """
 
     data: Buffer
     end_offset: int
@@ -63,7 +65,8 @@ class Frames(NamedTuple):
 
 
 def read_archived(span: Span) -> Iterator[Frames]:
-    """Yield as many of a span's log frames from the archive as this process can read.
+    """Yield the encoded log entries of an offset range (span) from the archive, for as long as reading
+    succeeds.
 
     Archive errors end the iteration early, and the caller fetches the remaining records from the brokers.
     """
@@ -81,7 +84,10 @@ def read_archived(span: Span) -> Iterator[Frames]:
 
 
 def read_without_brokers(span: Span, isolation: str) -> Iterator[Frames]:
-    """Yield a span's log frames from the archived volume files, when no cluster is available as a fallback.
+    """Yield the encoded log entries of an offset range (span) from the archive's volume files.
+
+    Use this when there is no running cluster. Archive errors are raised, because the caller cannot fall back
+    on brokers.
 
     Args:
         isolation: The isolation level that was passed to :func:`~raftlog.data.archive_spans.find_archived`.
@@ -96,8 +102,7 @@ def read_without_brokers(span: Span, isolation: str) -> Iterator[Frames]:
             for frames in _read_volumes(replace(span, start=offset), PATIENCE_S):
                 yield frames
                 offset = frames.end_offset
-        # The volume file was removed. A newer archive cut (cluster snapshot) may have these records in
-        # another one.
+        # The archive file was removed. A newer cluster snapshot may list another file with the same records.
         except FileNotFoundError as error:
             found = io_thread().call(_reload_partition(replace(span, start=offset), isolation))
             renewed = replace(span, volumes=found.volumes).between(offset, span.end)
@@ -109,7 +114,9 @@ def read_without_brokers(span: Span, isolation: str) -> Iterator[Frames]:
 
 
 class NewestFrames(NamedTuple):
-    """Encoded log entries (frames) from the archive that are too recent to be in a volume file."""
+    """Encoded log entries (frames) that were archived recently, and have not been moved to their partition's
+    own archive files (volumes) yet.
+    """
 
     data: Buffer
     aborted: list[Aborted]
@@ -120,7 +127,8 @@ class NewestFrames(NamedTuple):
 def read_newest(span: Span, isolation: str) -> Iterator[NewestFrames]:
     """Yield the encoded log entries for the newest part of an offset range (span).
 
-    That part has not been moved to volume files yet, and exists only in archived log segments (tails).
+    That part has not been moved to volume files yet, and exists only in tails (files of recent log entries in
+    the archive).
 
     Raises:
         The same errors as :func:`read_without_brokers`.
@@ -134,7 +142,7 @@ def read_newest(span: Span, isolation: str) -> Iterator[NewestFrames]:
 
     try:
         chunks = list(_prefetch(read(place) for place in newest.places))
-    # The archived log segment (tail) was removed, because newer cluster snapshots no longer need it.
+    # The archived log file was removed, because newer cluster snapshots no longer need it.
     except FileNotFoundError as error:
         found = io_thread().call(_reload_partition(span, isolation))
         if found.newest == newest:
@@ -152,7 +160,8 @@ def read_newest(span: Span, isolation: str) -> Iterator[NewestFrames]:
 
 
 async def _reload_partition(span: Span, isolation: str) -> ArchivedPartition:
-    """Look up the span's partition again, in the newest archive cut (cluster snapshot).
+    """Load the partition of an offset range (span) from the archive's newest cluster snapshot, to find the
+    files that now hold its records.
 
     Raises:
         OffsetOutOfRange, UnknownTopic: The archive no longer has the whole span.
@@ -177,7 +186,8 @@ async def _reload_partition(span: Span, isolation: str) -> ArchivedPartition:
 
 
 def _read_volumes(span: Span, patience_s: float) -> Iterator[Frames]:
-    """Yield the log frames from a span's archived volume files, in order.
+    """Yield the encoded log entries from the archive files (volumes) that an offset range (span) lists, in
+    order.
 
     Args:
         patience_s: How long to retry if the object store does not respond.

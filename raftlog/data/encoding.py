@@ -47,7 +47,9 @@ class Batch(NamedTuple):
     """An encoded record batch."""
 
     partition: int
-    """The target partition, or ANY_PARTITION if the sender chooses one."""
+    """The partition to write the batch to, or ANY_PARTITION to let the process that sends the batch
+    choose.
+    """
     records: int
     encoded: bytes
 

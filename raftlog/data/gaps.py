@@ -20,8 +20,10 @@ from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameKind, iter_fra
 from raftlog.record.gap import GAP_OFFSETS
 
 ReadFrames: TypeAlias = Callable[[int], Awaitable[Buffer]]
-"""A function that reads some log frames, starting with the batch that contains the given offset or else the
-next batch. It returns an empty buffer if there is no such batch.
+"""A function that takes an offset, and reads some encoded log entries (frames) of a partition.
+
+The entries start with the batch that contains the offset, or with the next batch if none contains it. It
+returns an empty buffer if there is no such batch.
 """
 
 _GAP_SEARCH_MIN_OFFSETS: Final = 1 << 31
@@ -37,8 +39,8 @@ async def split_at_gaps(span: Span, read: ReadFrames) -> list[Span]:
     """Split an offset range (span) at its gaps, which are huge runs of unused offsets, and return the parts
     that contain records.
 
-    At least one part is always returned. Each part's ``position`` points to before the preceding gap, so the
-    parts together still account for all offsets of the span.
+    At least one part is always returned. A part that follows a gap stores in ``position`` where the previous
+    part ended, so the parts together still cover all offsets of the span.
     """
     parts, position, end = [], span.start, span.end
     while end - position >= _GAP_SEARCH_MIN_OFFSETS:

@@ -1,9 +1,10 @@
-"""Tracks, in a consumer group's offset metadata, the tables that the group's pipeline writes to.
+"""Records which tables (Iceberg, Delta or Parquet) a consumer group's pipeline writes to. The list is kept in
+the metadata string of the group's committed offsets.
 
-Each table stores its own offsets, and the group merely *follows* them. However, a table that was recreated
-has no offsets and so cannot say where it must start, and a stream does not know which tables its batches go
-to. The metadata of the group's offsets therefore lists the tables, each as ``digest of its name=first
-offset-last known position``::
+Each table stores its own offsets, and the group only mirrors (*follows*) them. That is not enough in two
+cases. A table that was recreated has no offsets, and so cannot say where it must start. And a stream does not
+know which tables its batches go to. The metadata of the group's offsets therefore lists the tables, each as
+``digest of its name=first offset-last known position``::
 
     tables:5f1c09aa77b2=0-120,c3d41e0b96f8=100-110
 
@@ -72,7 +73,8 @@ def digest_of(table: str) -> str:
 
 
 def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, GroupProgress]:
-    """Return the group's offset and tables for each given partition in which it has committed.
+    """Return a consumer group's committed offset in each given partition, with the output tables that the
+    offset's metadata lists. Partitions without a committed offset are omitted.
 
     Raises the same errors as :func:`committed_rows`.
     """
@@ -87,7 +89,7 @@ def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, 
 def nearest_table_ahead(
     followed: Mapping[Any, GroupProgress], starts: Mapping[Any, int]
 ) -> dict[Any, int] | None:
-    """Among the tables that have progressed beyond ``starts``, return the offsets of the closest one.
+    """Return the offsets of the output table that is least far ahead of the offsets ``starts``.
 
     Return None if no table has progressed beyond ``starts``.
     """
@@ -105,7 +107,8 @@ _last_reads: Final[dict[str, tuple[str, dict[str, dict[Any, int]]]]] = {}
 
 
 def tables_written_from_read(group: str, read: str) -> dict[str, dict[Any, int]]:
-    """Return the tables to which this process has written one Dataset, each with its start offsets.
+    """Return the output tables to which this process has already written a given Dataset, each with the
+    offsets at which its rows started.
 
     ``read`` is the id of the read that created the Dataset. Writers add their table to the returned dict.
     Only the most recent read of each group is remembered.
@@ -116,7 +119,8 @@ def tables_written_from_read(group: str, read: str) -> dict[str, dict[Any, int]]
 
 
 class OpenBatch:
-    """A stream's current batch, which can be written to further tables until the next batch is requested.
+    """Tracks the output tables to which a stream's current micro-batch has been written. The batch stays open
+    until the user requests the next one.
 
     A write finds its batch by consumer group and offsets, because a materialized Dataset no longer refers to
     its source.
@@ -147,7 +151,9 @@ _open_batches: Final[WeakSet[OpenBatch]] = WeakSet()
 
 
 def open_batches(group: str, offsets: Offsets) -> list[OpenBatch]:
-    """Return the open batches of this process's streams that belong to ``group`` and end at these offsets."""
+    """Return the current micro-batches of this process's streams that were read for ``group`` and end at
+    ``offsets``.
+    """
     return [
         each
         for each in _open_batches.copy()

@@ -54,7 +54,9 @@ def committed_rows(log: Log, group: str, places: Sequence[PartitionName]) -> dic
     except UnstableOffsets as error:
         logger.warning("%s: assuming that its driver is dead, and aborting the transaction", error.message)
     with log.producer(transactional_id=transactional_id(group)):
-        pass  # Opening the transactional id aborts its transaction.
+        # Nothing else is needed: opening a producer with this transactional id aborts the id's open
+        # transaction.
+        pass
     return client.io.call(groups.committed_rows(group, places, LOOKUP_TIMEOUT_S))
 
 
@@ -68,7 +70,7 @@ def transactional_id(group: str) -> str:
 
 @contextlib.contextmanager
 def own_transactional_id() -> Iterator[str]:
-    """Lend out a transactional id that no other write is using.
+    """Provide a transactional id that no other write uses during the ``with`` block.
 
     Later writes in this process reuse the id, because coordinators keep every id for a week.
     """
@@ -83,7 +85,9 @@ def own_transactional_id() -> Iterator[str]:
 
 def _after_fork_in_child() -> None:
     global _idle_ids_lock
-    _idle_ids_lock = threading.Lock()  # Another thread may have held the lock during the fork.
+    # Create a new lock in the child process, because another thread may have held the old one during the
+    # fork.
+    _idle_ids_lock = threading.Lock()
     _idle_ids.clear()
 
 

@@ -25,14 +25,16 @@ class Origin:
     """Describes how a Dataset's rows were read from topics, so that a writer can restore their names and
     types.
 
-    The fields are filled in only if every read had a schema.
+    If any of the topics was read without a schema, all fields keep their defaults.
     """
 
     schema: pa.Schema | None = None
     """The Arrow schema of the rows as they were read."""
     naming: Naming | None = None
     is_direct: bool = False
-    """True if the Dataset is an untransformed read that has not been materialized."""
+    """True if the rows come straight from a topic: the Dataset has been neither transformed nor
+    materialized.
+    """
     through_numpy: bool = False
     """True if a user function is known to receive the rows as NumPy arrays, which loses nulls and time
     zones.
@@ -40,7 +42,9 @@ class Origin:
     shapes: Mapping[str, Shape] = field(default_factory=dict)
     """A summary of the JSON values seen in each column whose type was inferred."""
     needed: tuple[str, ...] = ()
-    """The record columns (such as ``_key``) that the writer needs. They are never renamed."""
+    """The columns with record attributes (such as ``_key``) that the table writer needs for upserts and
+    deletes. They are never renamed.
+    """
     added: tuple[str, ...] = ()
     """The columns in ``needed`` that were read only for the writer. The user's program did not request
     them.
@@ -49,7 +53,8 @@ class Origin:
     """The table columns whose integers must not be widened to doubles."""
 
     def restore(self, rows: pa.Table, wanted: Mapping[str, pa.DataType] | None = None) -> pa.Table:
-        """Return the rows with the nulls, integer types and time zones that they lost in NumPy restored.
+        """Restore the nulls, integer types and time zones that the rows lost when they were converted to
+        NumPy arrays.
 
         Args:
             wanted: The types to which some columns will be cast, or None if a schema determines the types of
@@ -86,8 +91,8 @@ class Origin:
 
 
 def origin_of(ds: ray.data.Dataset) -> Origin:
-    """Describe the reads of a Dataset: those that it will perform or, if it is materialized, those that it
-    performed.
+    """Describe how a Dataset's rows are read from topics. This also works for a materialized Dataset, which
+    has already read them.
     """
     sources = sources_of(ds)
     reads = [None if each.typed is None else each.typed.described for each in sources]

@@ -1,4 +1,5 @@
-"""Names the columns of a typed read, which holds both fields of the value and attributes of the record.
+"""Chooses column names when a topic is read with a schema. The columns hold both the fields of each record's
+value and the record's own attributes, such as its timestamp.
 
 With *underscore names*, a field keeps its own name and the record's columns start with an underscore:
 ``timestamp`` is the event's field, and ``_timestamp`` is the record's timestamp.
@@ -33,7 +34,7 @@ _PLAIN: Final = frozenset(SCHEMA.names)
 
 @dataclass(frozen=True)
 class Naming:
-    """The column names of a typed read, and what each column holds."""
+    """The column names of a Dataset that is read with a schema, and what each column holds."""
 
     record: Mapping[str, str]
     """Maps a column name to the record attribute (key, offset, …) that the column holds."""
@@ -87,8 +88,9 @@ class Naming:
         """
         record = {each: self.record[each] for each in columns if each in self.record and each not in kept}
         clashing = {each: self.fields[each] for each in columns if self.fields.get(each) in _PLAIN}
-        # Detect a table whose record columns have no leading underscore (``timestamp`` rather than
-        # ``_timestamp``). Such a table has all of the ``usual`` columns.
+        # Detect whether the table stores record attributes without a leading underscore (``timestamp`` rather
+        # than ``_timestamp``). It is assumed to do so only if it has a column for every attribute in
+        # ``usual``.
         usual = {*record.values()} if self.is_plain else _PLAIN - {"value"}
         filled = {name for name in usual if f"_{name}" not in table} if usual <= {*table} else set()
         prefixed = {

@@ -1,4 +1,4 @@
-"""Adapts the reads of a Dataset to the table that the Dataset will be written to."""
+"""Changes how a Dataset decodes its records, so that its columns suit the output table."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ def prepare_for_table(
     record_columns: Sequence[str] = (),
     exact: Iterable[str] = (),
 ) -> Origin:
-    """Adapt a Dataset's reads to a target table, before the Dataset runs.
+    """Change how a Dataset decodes its records, so that its columns suit the output table. Call this before
+    the Dataset runs.
 
     JSON that is read without a schema gets the table's types; see
     :meth:`~raftlog.data.typed.TypedValues.for_table`.
@@ -38,8 +39,8 @@ def prepare_for_table(
         exact: The table columns whose integers must not be widened to doubles.
 
     Raises:
-        The same errors as :func:`raftlog.write_topic`, if the records that only this table rejects cannot be
-        dead-lettered.
+        The same errors as :func:`raftlog.write_topic`. They can occur because records that do not fit the
+        table's types may be written to a dead-letter topic.
     """
     needed = check_record_columns(record_columns)
     is_direct = not ds._logical_plan.dag.input_dependencies

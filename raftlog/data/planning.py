@@ -44,8 +44,9 @@ COMPACTED_SAMPLES: Final = 4
 DENSE_TABLE_BYTES_MAX: Final = 64 * 1024 * 1024
 """The approximate maximum size of one Arrow table that is read from a compacted partition.
 
-Each such table covers a fixed number of offsets. Without this cap, a mostly sparse partition would get a very
-large number, and the tables from its dense part would be huge.
+Each such table covers a fixed number of offsets. Without this cap, that number would be very large if
+compaction has removed most of the partition's records. The tables from the part that is not compacted yet
+would then be huge.
 """
 
 
@@ -61,8 +62,10 @@ def find_spans(
     isolation: str,
     positions: Mapping[Any, int] | None = None,
 ) -> list[Span]:
-    """Resolve one span for each partition of the topics, or several if the partition has gaps. Spans may be
-    empty.
+    """Return the offset ranges (spans) to read from the topics.
+
+    Each partition normally gets one span, which may be empty. A partition that has skipped a large range of
+    offsets after data loss gets a span on each side of that gap.
 
     Args:
         topics: The names of the topics.
@@ -160,7 +163,9 @@ async def _estimate_size(cluster: ClusterClient, span: Span, isolation: str) -> 
 
 
 def sample_offsets(span: Span, compacted: bool) -> list[int]:
-    """Return the offsets at which to sample a span for its size estimate."""
+    """Return the offsets at which to fetch sample records, in order to estimate the size of an offset range
+    (span).
+    """
     if compacted:  # Sample at several offsets, because compaction leaves fewer records in the older part.
         count = COMPACTED_SAMPLES
         return sorted({span.start + (span.end - span.start) * each // count for each in range(count)})
@@ -172,7 +177,7 @@ def sample_offsets(span: Span, compacted: bool) -> list[int]:
 
 
 def with_size_estimates(span: Span, samples: Sequence[Sample], compacted: bool) -> Span:
-    """Return the span with size estimates computed from the samples."""
+    """Return a copy of an offset range (span), with its size estimated from the sampled records."""
     log_bytes = fmean(each.log_bytes / each.offsets for each in samples)
     memory_bytes = fmean(each.memory_bytes / each.offsets for each in samples)
     if compacted:
@@ -188,6 +193,6 @@ def with_size_estimates(span: Span, samples: Sequence[Sample], compacted: bool) 
 
 
 def _archived_bytes(span: Span) -> float:
-    """Return the average number of bytes per offset in the span's archived volume files."""
+    """Return the average number of bytes per offset in the archive files that hold an offset range (span)."""
     offsets = offsets_between(span.volumes[0].base_offset, span.volumes[-1].end_offset)
     return sum(each.length for each in span.volumes) / max(offsets, 1)

@@ -1,4 +1,4 @@
-"""Attaches a description of the read to a Dataset's context.
+"""Stores a note in a Dataset's context that says how the Dataset was read from its topics.
 
 Ray passes the context on to all derived Datasets. The description is therefore still available after
 ``materialize()``, when the plan no longer contains the source.
@@ -46,8 +46,8 @@ class ReadNote:
 
 
 def note_of(ds: ray.data.Dataset) -> ReadNote:
-    """Return a Dataset's note, or an empty note if it has none. A union or join has the note of its first
-    input.
+    """Return the note that says how a Dataset was read from its topics, or an empty note if it has none. A
+    union or join has the note of its first input.
     """
     note: ReadNote = ds.context.get_config(_KEY) or ReadNote()
     return note

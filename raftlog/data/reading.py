@@ -47,9 +47,13 @@ TABLE_BYTES: Final = 4 * 1024 * 1024
 WAIT_MS: Final = 500
 ERROR_DELAY_S: Final = 0.25
 READ_TIMEOUT_S: Final = 60.0
-"""How long a read task waits for the next records, which existed when the range was resolved."""
+"""How long a read task waits for a fetch to return records. The records are known to exist, because they did
+when the Dataset was created.
+"""
 SMALL_BATCH: Final = 1_000
-"""If a table's batches average fewer records than this, they are combined into one Arrow chunk."""
+"""If the record batches that make up an Arrow table have fewer records than this on average, they are merged
+into one chunk.
+"""
 
 
 class Fetched(NamedTuple):
@@ -128,7 +132,7 @@ async def wait_for_records(
                 polls.append(leader.request(FetchRequest(wait_ms, 1, rows, isolation)))
             done, _ = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
             has_failed = any(each.exception() is not None or _has_error(each.result()[0]) for each in done)
-            if has_failed:  # The next read handles the error. The delay only prevents a busy loop.
+            if has_failed:  # Leave the error to the caller's next fetch. The delay only prevents a busy loop.
                 await asyncio.sleep(ERROR_DELAY_S)
     except TimeoutError:
         pass
@@ -160,7 +164,7 @@ def batches_of(topic: str, partition: int, fetched: Fetched, end: int) -> Iterat
         if parsed.base_offset >= end:
             return
         try:
-            # The frame's CRC already covers the batch.
+            # Skip the batch's own checksum, because the CRC of the enclosing log entry already covers it.
             decoded = decode_columns(batch, topic, partition, check=False)
         except CorruptBatch as error:
             raise unreadable(TopicPartition(topic, partition), parsed, error) from error
@@ -193,7 +197,8 @@ def measure(topic: str, partition: int, fetched: Fetched) -> Sample:
 
 
 def read_span(log: Log | None, span: Span, columns: Sequence[str], isolation: str) -> Iterator[pa.Table]:
-    """Read a span's records in order, as tables of a few MB. If ``log`` is None, read only from the archive.
+    """Read the records of an offset range (span) in order, as tables of a few MB. If ``log`` is None, read
+    only from the archive.
 
     Table boundaries depend only on the records, never on how they were fetched. A task that Ray retries must
     return the same blocks, because Ray skips the blocks that it already has from the first run. In a
@@ -242,7 +247,9 @@ def _group_by_offset(batches: Iterator[pa.RecordBatch], span: Span) -> Iterator[
 
 
 def _read_batches(log: Log | None, span: Span, isolation: str) -> Iterator[pa.RecordBatch]:
-    """Yield a span's records in order: first those in the archive, then those that only the brokers have."""
+    """Yield the records of an offset range (span) in order: first those in the archive, then those that only
+    the brokers have.
+    """
     offset, archived_end = span.start, span.archived_end
     if offset < archived_end:
         for frames in read_without_brokers(span, isolation) if log is None else read_archived(span):
@@ -266,7 +273,8 @@ def _read_batches(log: Log | None, span: Span, isolation: str) -> Iterator[pa.Re
 
 
 async def _partition_of(cluster: ClusterClient, span: Span) -> PartitionView:
-    """Return the view of the span's partition, refreshing the metadata if it is stale.
+    """Return the client's metadata for the partition that an offset range (span) belongs to, refreshing the
+    metadata if it is stale.
 
     A Ray worker reads for many Datasets, so it may still have an earlier topic of the same name in its cache.
 
@@ -296,7 +304,7 @@ async def _partition_of(cluster: ClusterClient, span: Span) -> PartitionView:
 
 
 def _fetch_batches(log: Log, span: Span, isolation: str) -> Iterator[pa.RecordBatch]:
-    """Yield a span's records in order, fetching them from the brokers."""
+    """Yield the records of an offset range (span) in order, fetching them from the brokers."""
     runtime = client_of(log)
     cluster, loop = runtime.cluster, runtime.io.loop
     view = runtime.io.call(_partition_of(cluster, span))

@@ -29,8 +29,8 @@ PRECISION_LOSS_MESSAGE: Final = f"integers of 2**53 or more lose digits in a dou
 
 
 def restored(rows: pa.Table, read: pa.Schema) -> pa.Table:
-    """Return the rows with NaN replaced by null, and with the types in ``read`` restored where NumPy changed
-    them.
+    """Undo the effects of a conversion to NumPy: replace NaN with null, and cast columns back to their
+    original types, which ``read`` holds.
 
     NaN becomes null in new columns too, because values computed from a null are also NaN.
     """
@@ -43,8 +43,8 @@ def restored(rows: pa.Table, read: pa.Schema) -> pa.Table:
 
 
 def check_digits(rows: pa.Table, read: pa.Schema, wanted: Mapping[str, pa.DataType]) -> None:
-    """Raise InvalidRecord if an integer column could not be restored, because NumPy's doubles may have lost
-    digits.
+    """Raise InvalidRecord if NumPy has converted an integer column to doubles that are large enough to have
+    lost digits.
 
     Args:
         wanted: The types to which some columns will be cast. Those columns are skipped, because the cast
@@ -59,8 +59,8 @@ def check_digits(rows: pa.Table, read: pa.Schema, wanted: Mapping[str, pa.DataTy
 
 
 def large_floats(column: Column, path: Path = ()) -> Iterator[tuple[Path, Column]]:
-    """Yield the path and values of each nested part of a column that has a float too large to be an exact
-    integer.
+    """Find floats that are too large to represent an integer exactly. Yield (path, values) for each nested
+    part of the column that contains one.
     """
     kind = column.type
     if pa.types.is_floating(kind):

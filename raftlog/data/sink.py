@@ -140,9 +140,8 @@ def write_topic(
     )
     if commit is not None:
         commit = check_commit(commit, ds)
-        check_group_position(
-            log, *commit
-        )  # This early check only avoids wasted work. It is repeated before the commit.
+        # Checking the group's offsets now only avoids wasted work. They are checked again before the commit.
+        check_group_position(log, *commit)
     if semantics == "at-least-once":
         with all_or_nothing(ds.context):
             ds.write_datasink(TopicDatasink(log.bootstrap, layout))
@@ -251,7 +250,7 @@ def _fetched(blocks: list[Any]) -> Iterator[pa.Table]:
 
 def _send_block(producer: Producer, topic: str, block: pa.Table) -> None:
     if not block.num_rows:
-        return  # Ray returns a block without columns for a task without rows
+        return  # Skip the block without columns that Ray returns for a task without rows.
     rows = zip(
         block.column("partition").to_pylist(),
         block.column("records").to_pylist(),
@@ -276,7 +275,9 @@ def _wait_for_markers(log: Log, topic: str, identity: Identity) -> None:
 
 
 def check_group_position(log: Log, group: str, offsets: Offsets) -> None:
-    """Raise StaleOffsets if the group has committed offsets that differ from where these records start."""
+    """Raise StaleOffsets if the consumer group's committed offsets differ from the offsets at which the
+    Dataset's input starts.
+    """
     committed = committed_offsets(log, group, list(offsets))
     for name, end in offsets.items():
         position = committed.get(name)
@@ -302,7 +303,8 @@ def check_commit(commit: Commit, ds: ray.data.Dataset) -> tuple[str, Offsets]:
     ends = {to_topic_partition(place): offset for place, offset in offsets.items()}
     try:
         read = offsets_of(ds)
-    except ConfigError:  # the Dataset does not read a topic, or is materialized
+    # The Dataset does not read a topic, or is materialized, so it cannot supply the start offsets.
+    except ConfigError:
         read = Offsets()
     given = Offsets(ends, getattr(offsets, "starts", {}), getattr(offsets, "topic_ids", {}))
     return group, Offsets(ends, read.starts | given.starts, read.topic_ids | given.topic_ids)

@@ -91,8 +91,8 @@ class TopicDatasource(Datasource):
 
     @property
     def lost(self) -> dict[TopicPartition, range]:
-        """The offsets of records that the reader consumed earlier but the topic has since lost, by
-        partition.
+        """For each partition, the offsets of records that were consumed before this read, and that the topic
+        has since lost in a data loss.
         """
         return {each.name: lost for each in self._spans if (lost := each.lost)}
 
@@ -141,8 +141,8 @@ class TopicDatasource(Datasource):
         count = max(spread, ceil(size / TASK_BYTES_MAX), 1)
         while (
             possible := max(len(split_spans(self._spans, count)), 1)
-            # ``split_spans`` may return fewer tasks than requested. Lower the count until the two numbers
-            # agree.
+            # ``split_spans`` may return fewer tasks than requested. Lower ``count`` until it returns as many
+            # as requested.
         ) < count:
             count = possible
         return count

@@ -46,18 +46,22 @@ class Span:
     memory_bytes: float = 0.0
     """The estimated number of bytes per offset after decoding into Arrow columns."""
     table_offsets: int = 0
-    """The number of offsets that each Arrow table covers in a compacted topic. With 0, tables are split by
-    size.
+    """For a compacted topic, how many offsets a read task puts into each Arrow table that it yields. The
+    value 0 means that the task splits its output by size instead.
     """
     archive: str = ""
     """The URL of the cluster's folder in the archive, or "" if everything is read from the brokers."""
     volumes: tuple[Volume, ...] = ()
-    """The archived volume files that hold the span's records, from ``start`` onwards."""
+    """The archive files (volumes) that hold the records of this offset range, from ``start`` onwards."""
     newest: NewestRecords | None = None
-    """For reads without brokers, the archive locations of the records that are not in a volume file yet."""
+    """Where the archive holds the newest records, which are not in any of ``volumes`` yet. Only reads without
+    a running cluster use this.
+    """
     position: int | None = None
-    """The reader's offset before it skips the gap (a run of unused offsets) that precedes ``start``. The
-    value is None if no gap precedes the span.
+    """The offset at which the previous read ended, if unused offsets lie between it and ``start``. Otherwise
+    the value is None.
+
+    A partition skips a large range of offsets (a gap) after data loss.
     """
 
     @property
@@ -67,14 +71,14 @@ class Span:
 
     @property
     def begin(self) -> int:
-        """The reader's offset on arrival at this offset range (span). It equals ``start``, or is earlier if
-        the reader first has to skip a gap of unused offsets.
+        """The offset at which the previous read ended. It normally equals ``start``, but is lower if the
+        partition skipped unused offsets just before ``start``.
         """
         return self.start if self.position is None else self.position
 
     @property
     def lost(self) -> range:
-        """The offsets of records that a reader at ``begin`` has consumed, but that the topic has since lost.
+        """The offsets of records that were consumed before this range, and that the topic has since lost.
 
         After a data loss, a partition skips a large run of offsets, called a gap. A reader's offset can lie
         inside a gap only if it has read records that were lost later. If ``begin`` is outside all gaps, the
@@ -95,8 +99,8 @@ class Span:
         return min(volumes[-1].end_offset, self.end) if volumes else self.start
 
     def between(self, start: int, end: int) -> Span:
-        """Return the part of this span from ``start`` to ``end``, with only the volume files that
-        overlap it.
+        """Return the part of this offset range from ``start`` to ``end``. The result lists only the archive
+        files that overlap that part.
         """
         volumes = self.volumes
         first = bisect_right(volumes, start, key=lambda volume: volume.end_offset)
@@ -246,8 +250,8 @@ async def _find_offsets(
     firsts: Sequence[int],
     lasts: Sequence[int],
 ) -> list[int]:
-    """Convert each partition's position to an offset. Partitions with the same timestamp are looked up
-    together.
+    """Convert each partition's start or end position (such as "earliest" or a time) to an offset. Partitions
+    with the same timestamp are looked up together.
     """
     since: dict[P, int] = {}
     for when in dict.fromkeys(each for each in wheres if isinstance(each, datetime)):
@@ -284,7 +288,7 @@ def split_spans(spans: Sequence[Span], parallelism: int) -> list[list[Span]]:
     share = max(total / max(parallelism, 1), TASK_BYTES_MIN)
     tasks: list[list[Span]] = []
     open_size = 0.0
-    """The total size of the pieces assigned to the last task so far."""
+    """The estimated size of the offset ranges that have been assigned to the last task so far."""
     for span in spans:
         for piece in _pieces(span, share):
             if not tasks or open_size + piece.size > share:
@@ -299,7 +303,8 @@ def _pieces(span: Span, share: float) -> list[Span]:
     records = span.end - span.start
     if records == 0:
         return []
-    # Rounding avoids an extra piece for a span that is only slightly larger than one share.
+    # Round to the nearest count, so that an offset range that is only slightly larger than a task's target
+    # size is not split.
     count = max(1, min(records, round(span.size / share)))
     edges = [span.start + records * each // count for each in range(count + 1)]
     return [span.between(low, high) for low, high in pairwise(edges)]

@@ -1,4 +1,4 @@
-"""Scans all records of a ``schema="json"`` read before the read runs, to infer its columns.
+"""Infers the columns of a Dataset with ``schema="json"``, by scanning all of its records in advance.
 
 Every block needs the same columns, and inferring them from a sample would make them depend on chance.
 """
@@ -32,8 +32,9 @@ TASKS_MAX: Final = 1_000
 
 
 def survey(log: Log | None, spans: Sequence[Span], isolation: str, before: Seen) -> Seen:
-    """Scan the records of ``spans``, and return their JSON summaries merged with ``before``, which is not
-    modified.
+    """Scan the records in the offset ranges ``spans``, and return a summary of their JSON fields and types.
+
+    The result also covers the earlier summary ``before``, which is not modified.
     """
     if not before:
         return before

@@ -65,7 +65,9 @@ class TypedValues:
 
     @property
     def wanted(self) -> list[str]:
-        """The raw record columns that must be read to produce the output."""
+        """The record attributes (key, value, offset, …) that must be read from the topic to produce the
+        decoded columns.
+        """
         names = [name for name in self.naming.record.values() if name != TOMBSTONE]
         if self.keys is not None:
             names += ["key", "headers"] if self.keys.schema.reads_headers else ["key"]
@@ -91,7 +93,9 @@ class TypedValues:
 
     @property
     def described(self) -> Columns:
-        """The description of the output columns that writers need."""
+        """A description of the output columns, with which a writer can later restore their names and
+        types.
+        """
         fields = self.seen["value"].fields if "value" in self.seen else {}
         shapes = {column: fields[name] for column, name in self.naming.fields.items() if name in fields}
         return Columns(self.arrow_schema, self.naming, shapes)
@@ -110,9 +114,9 @@ class TypedValues:
         unchanged.
 
         Args:
-            is_direct: True if the rows go to the table without any transformation. A transformation expects
-                the topic's types, and its output may have any type. With False, the table's types therefore
-                only decide between the types that a field actually has in the topic.
+            is_direct: True if the rows go to the table without any transformation, in which case they get the
+                table's types. A transformation expects the topic's types instead. With False, the table's
+                type is therefore used only to choose a type for a field whose JSON values have mixed types.
         """
         columns = self.arrow_schema.names
         names = zip(columns, self.naming.in_table(columns, table.names), strict=True)
@@ -300,7 +304,8 @@ def keys_of(table: pa.Table, name: str, keys: Keys | Literal["json"]) -> pa.Larg
 
 
 def _raw_values(table: pa.Table) -> pa.LargeBinaryArray | None:
-    """Return the raw bytes of the values that were invalid when read, which are written back unchanged.
+    """Return the original bytes of the values that did not match their schema when they were read. The caller
+    writes those bytes unchanged.
 
     Return None if there are no such rows.
     """

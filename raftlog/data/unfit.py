@@ -42,7 +42,8 @@ def write_dead_letters(
     """Write the records in ``spans`` that do not match the schema to the dead-letter topic of their topic.
 
     Args:
-        done: A decoding whose invalid records have already been dead-lettered. Those records are skipped.
+        done: A decoder that was used earlier. The records that it rejects already have dead letters, and are
+            skipped.
 
     Raises:
         The same errors as :func:`raftlog.write_topic`.
@@ -71,7 +72,8 @@ def write_dead_letters(
 
 
 def dead_letter_rewound_records(log: Log, source: TopicDatasource, starts: Mapping[Any, int]) -> None:
-    """Dead-letter the invalid records that were added to a batch by moving its start backwards.
+    """Write dead letters for the invalid records that a stream's batch gained when its start was moved back
+    to a table's offsets.
 
     ``starts`` holds the batch's original start offsets. The added records were read once before, but the
     schema may have changed since then.
@@ -88,8 +90,8 @@ def dead_letter_rewound_records(log: Log, source: TopicDatasource, starts: Mappi
 
 
 def dead_letter_newly_invalid_records(source: TopicDatasource, typed: TypedValues) -> None:
-    """Dead-letter the records that were valid under the batch's previous types, but are invalid under
-    ``typed``.
+    """Write dead letters for the records that match the source's current column types, but not the new types
+    in ``typed``.
 
     Records can become invalid when the types are adapted to a target table.
 
@@ -104,8 +106,8 @@ def dead_letter_newly_invalid_records(source: TopicDatasource, typed: TypedValue
 
 
 def _accepts_same_records(typed: TypedValues, done: TypedValues) -> bool:
-    """Return whether both decodings accept the same records, differing at most in a lossless widening to
-    doubles.
+    """Return whether two decoders accept the same records. They do if they have the same columns and types,
+    apart from integers that are losslessly widened to doubles.
     """
     shapes, done = done.described.shapes, replace(done, marked=typed.marked)
     return typed.arrow_schema.names == done.arrow_schema.names and all(

@@ -102,7 +102,9 @@ class Typing:
         self._seen: Seen = {name: Objects() for name, each in self._schemas.items() if each is None}
         self._inferred: dict[str, ValueSchema] = {}
         self._scanned_offsets: dict[tuple[bytes, int], range] = {}
-        """The offsets that have already been scanned into ``_seen``, by topic id and partition."""
+        """The offsets of the records that have already been scanned for JSON fields, by topic id and
+        partition.
+        """
         self._typed()
 
     def of(self, log: Log | None, spans: Sequence[Span], isolation: str) -> TypedValues:
@@ -125,7 +127,9 @@ class Typing:
         return typed
 
     def _survey(self, log: Log | None, spans: Sequence[Span], isolation: str) -> None:
-        """Scan the records that no earlier call has scanned, and add their JSON fields to ``_seen``."""
+        """Scan the records that no earlier call has scanned, and add their JSON fields to the summary from
+        which schemas are inferred.
+        """
         scanned_offsets, unseen = dict(self._scanned_offsets), []
         for span in spans:
             known = scanned_offsets.get((span.topic_id, span.partition), range(0))

@@ -112,7 +112,7 @@ def _encode_versions(version: int, *, has_queues: bool) -> bytes:
 
 
 async def reject_anonymous(session: Session, request: Any) -> Any:
-    """Reject a request from a client that has not logged in although the cluster requires it.
+    """Reject a request because the cluster requires a login and the client has not logged in.
 
     A Metadata request for specific topics gets a response that reports them as unauthorized.
 

@@ -1,4 +1,6 @@
-"""Extracts record batches from log frames for Kafka clients, up to the size limit of a response."""
+"""Extracts record batches from encoded log entries (frames) for Kafka clients, up to the size limit of a
+response.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ _ABOVE_ALL_OFFSETS: Final = 1 << 63
 
 
 def batches_in(frames: Iterable[Buffer]) -> Iterator[memoryview]:
-    """Yield the record batches in a sequence of log frames. Each buffer must contain only whole frames."""
+    """Yield the record batches in a sequence of encoded log entries (frames). Each buffer must contain only
+    whole frames.
+    """
     for buffer in frames:
         view = memoryview(buffer)
         position, end = 0, len(view)
@@ -58,7 +62,7 @@ class FetchedBatches:
         self._markers: list[memoryview] = []
 
     def add(self, frames: Iterable[Buffer], aborted: Iterable[tuple[int, int, int]] = ()) -> bool:
-        """Add the batches from the next log frames until the size limit is reached.
+        """Add the batches from the next encoded log entries (frames) until the size limit is reached.
 
         Args:
             aborted: the aborted transactions in these frames; see

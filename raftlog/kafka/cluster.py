@@ -126,8 +126,8 @@ async def elect_leaders(session: Session, request: Any) -> Any:
 
 
 async def alter_partition_reassignments(session: Session, request: Any) -> Any:
-    """Accept a reassignment only if it matches the current placement. The controller places replicas, and
-    would undo any other assignment.
+    """Handle AlterPartitionReassignments. A reassignment is accepted only if it names the brokers that
+    already hold the partition. The controller places replicas, and would undo any other assignment.
     """
     refusal = session.refusal(Operation.ALTER, Resource.CLUSTER)
     denied = {} if refusal is None else failure(refusal)

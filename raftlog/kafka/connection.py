@@ -45,9 +45,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftlog.kafka")
 
 _LENGTH: Final = struct.Struct(">i")
-_LENGTH_AND_API_KEY: Final = struct.Struct(">ih")  # length, api key
-_HEADER: Final = struct.Struct(">hhih")  # api key, api version, correlation id, length of the client id
-_RESPONSE: Final = struct.Struct(">ii")  # length, correlation id
+_LENGTH_AND_API_KEY: Final = struct.Struct(">ih")  # The start of a request: its length and its API key.
+# A request header: API key, API version, correlation id, and the length of the client id.
+_HEADER: Final = struct.Struct(">hhih")
+_RESPONSE: Final = struct.Struct(">ii")  # The start of a response: its length and its correlation id.
 _PRODUCE: Final = API_KEYS["produce"]
 _AUTHENTICATE: Final = API_KEYS["sasl_authenticate"]
 _GROUP_MEMBER_API_KEYS: Final = frozenset(
@@ -121,7 +122,9 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._transport: asyncio.Transport | None = None
         self._partial: PartialFrame | None = None
         self._is_reading_in_place = False
-        """True if the current read goes directly into the buffer of the incomplete request."""
+        """True if the socket is being read directly into the buffer of a partly received request, instead of
+        into the shared read buffer.
+        """
         self._waiting: deque[_Call] = deque()
         self._started: deque[_Call] = deque()
         self._held_bytes = 0
@@ -314,7 +317,9 @@ class KafkaConnection(asyncio.BufferedProtocol):
             self._listener.spawn(self._serve_with_quota(call) if self._quotas.is_set else self._serve(call))
 
     async def _serve_with_quota(self, call: _Call) -> None:
-        """Serve a request, and charge the event loop time of each of its steps to the client's quota."""
+        """Serve a request, and charge the time that its handler runs on the event loop to the client's
+        quota.
+        """
         await _run_with_step_hooks(self._serve(call), self._session.begin_step, self._end_step)
 
     def _end_step(self) -> None:
@@ -493,8 +498,8 @@ def _frame_size(data: Buffer, position: int) -> int:
 
 
 def _size_before_login(data: Buffer, position: int) -> int:
-    """Return the size of the frame at ``position`` for a client that has not logged in yet. Produce requests
-    get no higher size limit here.
+    """Return the size of the frame at ``position`` for a client that has not logged in yet. Until the login,
+    Produce requests have the same size limit as all other requests.
     """
     size = _frame_size(data, position)
     if size > _REQUEST_BYTES_MAX:
@@ -520,7 +525,7 @@ def _decode(call: _Call, schema: Schema) -> Any:
     body = check_lengths(schema.step, body)
     try:
         return schema.read(body, 0)[0]
-    except Exception as error:  # kio raises errors of many classes
+    except Exception as error:  # Catch everything, because kio's decoder raises errors of many classes.
         message = f"{call.api.name} {call.version} cannot be decoded: {type(error).__name__} {error}"
         raise ProtocolError(message) from error
 

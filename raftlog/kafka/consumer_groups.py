@@ -162,7 +162,8 @@ async def _heartbeat(
     is_subscribing = request.subscribed_topic_names is not None or expression is not None
     is_complete = request.topic_partitions is not None and is_subscribing
     if answer.assigned is None and member is not None and is_complete:
-        # A full heartbeat means that the client has restarted or missed a response.
+        # A heartbeat with all fields set means that the client has restarted or missed a response, so send
+        # the assignment again.
         return answer, member.assigned
     return answer, None if request.member_epoch < 0 else answer.assigned
 
@@ -207,7 +208,9 @@ def _owned_partitions(request: Any) -> OwnedPartitions:
 
 def _heartbeat_error(error: RaftlogError) -> ErrorCode:
     if isinstance(error, GroupNotEmpty):
-        return ErrorCode.group_id_not_found  # The group has classic members and cannot be converted.
+        # The group has members that use the classic protocol, and cannot be converted to the KIP-848
+        # protocol.
+        return ErrorCode.group_id_not_found
     if isinstance(error, InvalidPattern):
         return ErrorCode.invalid_regular_expression
     if isinstance(error, ConfigError):
@@ -228,7 +231,9 @@ def _rows(assignment: Assignment) -> list[dict[str, Any]]:
 
 
 async def consumer_group_describe(session: Session, request: Any) -> Any:
-    """Describe non-classic groups, including the groups of raftlog's own consumers."""
+    """Describe groups in which the coordinator assigns the partitions (KIP-848), including the groups of
+    raftlog's own consumers.
+    """
 
     async def describe(group_id: str) -> dict[str, Any]:
         try:

@@ -77,7 +77,7 @@ async def _find(session: Session, kind: int, name: str) -> dict[str, Any]:
         await asyncio.sleep(_INTERVAL_S)
     return _failure(
         ErrorCode.coordinator_not_available, "the coordinator is being elected"
-    )  # The client retries.
+    )  # Clients retry FindCoordinator after this error code.
 
 
 def _failure(code: ErrorCode, message: str) -> dict[str, Any]:
@@ -143,7 +143,8 @@ def transaction_error(
         abortable_since_version: the first version of the request that supports TRANSACTION_ABORTABLE
             (KIP-890).
     """
-    is_abort = isinstance(error, TransactionAborted)  # The abort did not come from the producer itself.
+    # TransactionAborted means that a timeout or an operator aborted the transaction, not the producer.
+    is_abort = isinstance(error, TransactionAborted)
     if is_abort and version >= abortable_since_version:
         return ErrorCode.transaction_abortable
     if is_abort and can_recover_from_abort(session):
@@ -153,9 +154,10 @@ def transaction_error(
             ErrorCode.producer_fenced if version >= fenced_since_version else ErrorCode.invalid_producer_epoch
         )
     if isinstance(error, InvalidTopic):
-        return ErrorCode.topic_authorization_failed  # The topic is internal.
+        return ErrorCode.topic_authorization_failed  # The topic is internal, so clients may not access it.
     if isinstance(error, StorageFull | StorageFailed):
-        return ErrorCode.coordinator_not_available  # Clients treat other codes as fatal.
+        # Report a storage problem with this retriable code, because clients treat other codes as fatal.
+        return ErrorCode.coordinator_not_available
     return error_code(error, coordinator=True)
 
 
@@ -168,7 +170,8 @@ def group_error(error: RaftlogError) -> ErrorCode:
     if isinstance(error, StaleMember) and error.member_epoch != LEAVE_EPOCH:
         return ErrorCode.stale_member_epoch
     if isinstance(error, StorageFull | StorageFailed):
-        return ErrorCode.coordinator_not_available  # Clients treat other codes as fatal.
+        # Report a storage problem with this retriable code, because clients treat other codes as fatal.
+        return ErrorCode.coordinator_not_available
     return error_code(error, coordinator=True)
 
 

@@ -30,7 +30,8 @@ CODES: Final[dict[type[BaseException], ErrorCode]] = {
     errors.ConnectionLost: ErrorCode.leader_not_available,
     errors.RequestTimeout: ErrorCode.request_timed_out,
     errors.NotLeader: ErrorCode.not_leader_or_follower,
-    # Not NOT_LEADER_OR_FOLLOWER, from which librdkafka would conclude that nothing was written.
+    # The batch may have been written. With NOT_LEADER_OR_FOLLOWER, librdkafka would wrongly conclude that it
+    # was not.
     errors.LeadershipLost: ErrorCode.not_enough_replicas_after_append,
     errors.UnknownReplica: ErrorCode.not_leader_or_follower,
     errors.Busy: ErrorCode.not_enough_replicas,

@@ -30,7 +30,8 @@ class Allowance(NamedTuple):
 
 
 class FairShare:
-    """The remainder of a member's fair share of one topic.
+    """Tracks how many more records of one topic a share group member may acquire, so that other members get
+    some too.
 
     Attributes:
         left: how many more records the member may acquire.
@@ -52,8 +53,8 @@ class FairShare:
         if workers < 2:
             return cls(member_id, 1, OFFSET_MAX)
         to_scan = wanted * workers
-        # Scan ahead before counting the available records. An offset that has not been scanned may hold a
-        # delayed task, or no task at all.
+        # Let the queue examine more of the log before counting the available records. An offset that has not
+        # been scanned may hold a delayed task, or no task at all.
         for partition in partitions:
             if to_scan > 0:
                 # The member gets the error later, when it acquires records from this partition.

@@ -41,7 +41,7 @@ _ABORTABLE_VERSION: Final = 4
 
 
 async def offset_commit(session: Session, request: Any) -> Any:
-    """Commit offsets for a group. The client must be a member, unless the group is empty."""
+    """Commit offsets for a consumer group. If the group has members, the client must be one of them."""
     generation = request.generation_id_or_member_epoch
 
     async def commit(group: GroupReplica, name: MemberName, offsets: Sequence[GroupOffset]) -> None:
@@ -64,12 +64,13 @@ async def txn_offset_commit(session: Session, request: Any) -> Any:
 
     def code_of(error: RaftlogError) -> ErrorCode:
         if isinstance(error, TransactionAborted) and version < _ABORTABLE_VERSION:
-            # This is the only code after which every client can abort and continue.
+            # ILLEGAL_GENERATION is the only error code after which every client can abort its transaction and
+            # continue.
             return ErrorCode.illegal_generation
         if isinstance(error, TransactionAborted):
             return ErrorCode.transaction_abortable
         if isinstance(error, ConcurrentTransactions):
-            # Not every client retries after CONCURRENT_TRANSACTIONS.
+            # Use a code that every client retries, which CONCURRENT_TRANSACTIONS is not.
             return ErrorCode.coordinator_load_in_progress
         return group_error(error)
 
@@ -130,7 +131,7 @@ def _read_offset(session: Session, topic: Any, row: Any, *, in_transaction: bool
     found = session.image.topic_by_id(topic_id)
     if found is None or not 0 <= row.partition_index < len(found.partitions):
         return ErrorCode.unknown_topic_or_partition
-    # Outside a transaction, a negative offset means "no offset".
+    # Reject a negative offset only in a transaction. In an ordinary commit, it means "no offset".
     if row.committed_offset < 0 and in_transaction:
         return ErrorCode.offset_out_of_range
     metadata = row.committed_metadata or ""

@@ -44,7 +44,9 @@ _UNKNOWN_TAGS_MAX: Final = ELEMENTS_MAX
 element.
 """
 _VARINT_BITS_MAX: Final = 21
-"""Limits the length of a 32-bit varint. A byte at a larger bit shift than this must be the varint's last."""
+"""The largest bit shift at which a byte of a 32-bit varint may be followed by another byte. This limits a
+varint to five bytes.
+"""
 _UnknownTags: TypeAlias = list[tuple[int, int, int]]
 """The locations of the tagged fields that the schema does not know, so that they can be removed.
 

@@ -51,7 +51,8 @@ async def metadata(session: Session, request: Any) -> list[Buffer]:
     when it subscribes by regular expression.
     """
     if session.broker_id not in session.image.brokers:
-        # The metadata predates this broker's registration, so a topic that seems missing may exist.
+        # This broker's copy of the cluster metadata does not even list the broker itself yet. Wait until it
+        # is up to date, or existing topics might be reported as missing.
         await session.ready()
     asked = request.topics
     if asked is not None and (asked or request.__version__ > 0):
@@ -130,7 +131,9 @@ async def _find(
             if topic is not None:
                 found[name] = topic
                 del errors[name]
-            else:  # If the topic was created, this broker's metadata will have it shortly.
+            # If the topic was created but is not in this broker's metadata yet, LEADER_NOT_AVAILABLE makes
+            # the client retry.
+            else:
                 errors[name] = failed.get(name, ErrorCode.leader_not_available)
     refused += [_Rejected(error, name) for name, error in errors.items()]
     return found.values(), refused
@@ -187,7 +190,7 @@ class _Writer:
         for each in refused:
             rows += self._topic(each.code, each.name, each.topic_id, False)
             rows += (length(0, flexible), self._end_of_topic(None))
-        parts = [I32.pack(0)] if version >= 3 else []  # throttle_time_ms
+        parts = [I32.pack(0)] if version >= 3 else []  # The 0 is throttle_time_ms.
         parts += self._brokers()  # The broker list depends on the leaders that were collected above.
         if version >= 2:
             parts.append(text(self._session.identity.cluster_id, flexible))

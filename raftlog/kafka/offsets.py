@@ -87,8 +87,8 @@ async def _answer_partitions(
                 raise refusal
             replica = find_replica(session, topic, partition)
             if getattr(data, "timestamp", None) in _EARLIEST_QUERIES:
-                # As for native clients, the earliest offset is served without confirming leadership with a
-                # quorum.
+                # As for raftlog's own clients, the earliest offset is served without confirming leadership
+                # with a quorum.
                 replica.check_readable(replica.machine.log_start)
             else:
                 # The result must cover every record acknowledged so far, even by a newer leader.
@@ -128,7 +128,8 @@ async def _find_offset(
 async def _find_end_of_term(session: Session, replica: PartitionReplica, data: Any) -> dict[str, Any]:
     if not 0 <= data.leader_epoch <= replica.node.term:
         return {}
-    end = replica.committed_offset  # A client that knows no epoch cannot have diverged from the log.
+    # If the client sent no leader epoch, report the end of the log, so that the client detects no truncation.
+    end = replica.committed_offset
     if data.leader_epoch > UNKNOWN_EPOCH:
         end = await end_of_term(replica, data.leader_epoch)
     return {"leader_epoch": data.leader_epoch, "end_offset": max(end, replica.machine.log_start)}

@@ -83,7 +83,7 @@ def consumer_error_code(error: RaftlogError, topic: Any) -> ErrorCode:
     replaced with REPLICA_NOT_AVAILABLE.
     """
     if isinstance(error, InvalidTopic):
-        return ErrorCode.topic_authorization_failed  # The topic is internal.
+        return ErrorCode.topic_authorization_failed  # The topic is internal, so clients may not access it.
     code = partition_error(error, topic)
     return code if code in _CODES_CONSUMERS_EXPECT else ErrorCode.replica_not_available
 

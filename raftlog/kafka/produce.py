@@ -173,8 +173,8 @@ async def _check(
 
     header = BatchHeader.parse(batch)
     if len(batch) > replica.batch_bytes_max:
-        # Enforce a lowered size limit immediately. The replica itself allows a grace period, which is meant
-        # for native producers.
+        # If the topic's maximum batch size was lowered, enforce the new limit immediately. The replica would
+        # accept the old limit for a while, but that grace period is meant for raftlog's own producers.
         check_batch(batch, replica.batch_bytes_max)
     if header.compression and len(batch) >= _LARGE_BYTES:
         greatest = await session.runtime.compute(check)

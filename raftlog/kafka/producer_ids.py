@@ -1,4 +1,6 @@
-"""Idempotent producers: InitProducerId, and the recovery of producers that a partition has forgotten."""
+"""Idempotent producers: InitProducerId, and the recovery of producers whose state has expired in a
+partition.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ async def allocate_producer_id(session: Session, request: Any) -> Any:
     may_write = session.allows(Operation.IDEMPOTENT_WRITE, Resource.CLUSTER)
     if not may_write and not access.allows_on_any_resource(
         client, Operation.WRITE, Resource.TOPIC
-    ):  # KIP-679
+    ):  # WRITE permission on any topic also allows idempotent writes (KIP-679).
         refusal = access.refusal(client, Operation.IDEMPOTENT_WRITE, Resource.CLUSTER)
         assert refusal is not None
         return response_to(request, error_code=error_code(refusal), producer_id=-1, producer_epoch=-1)

@@ -134,7 +134,7 @@ async def create_acls(session: Session, request: Any) -> Any:
 
 
 def _would_lock_out(session: Session, acls: Iterable[Acl]) -> bool:
-    """Return whether creating these ACLs would take away their creator's right to change ACLs.
+    """Return whether the client would lose its permission to change ACLs by creating these ACLs.
 
     This is checked only for the cluster's first ACLs. Without any ACLs, every client may do everything, so
     one forgotten program that creates an ACL could lock out all the others.
@@ -430,6 +430,7 @@ def _parse_quota(entry: Any) -> AlterQuotaRequest:
     limits = {each.key: None if each.remove else each.value for each in entry.ops}
     if len(limits) < len(entry.ops):
         raise ProtocolError("the request changes a limit more than once")
-    if limits.get(_UNSUPPORTED_LIMIT, 0) is None:  # This limit cannot be set, so removing it is a no-op.
+    # raftlog does not support this quota limit, so a request to remove it is accepted and ignored.
+    if limits.get(_UNSUPPORTED_LIMIT, 0) is None:
         del limits[_UNSUPPORTED_LIMIT]
     return AlterQuotaRequest(names.get(_USER), names.get(_CLIENT_ID), limits)

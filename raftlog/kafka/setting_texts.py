@@ -79,7 +79,8 @@ def _to_kafka_notation(text: str, names: Mapping[str, str], setting: str) -> str
         return names.get(own, own) + equals + value
 
     def constant(found: re.Match[str]) -> str:
-        if found[0] == "None means":  # "no limit", which Kafka writes as a number
+        # In these docstrings, None stands for "no limit", which Kafka writes as a number.
+        if found[0] == "None means":
             return UNLIMITED_VALUES.get(setting, "-1") + " means"
         return {"None": "null"}.get(found[0], found[0].lower())
 

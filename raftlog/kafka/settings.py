@@ -81,7 +81,8 @@ def topic_settings(given: Mapping[str, Any], replicas: int = 1) -> Iterator[Sett
     yield from _own_settings(config, _TOPIC_KINDS)
     for name, stored in TopicConfig.kafka_stored.items():
         value, default = config.kafka_value(name), stored.default
-        # Report the size of a majority, which is what acknowledges a record.
+        # Report the size of a majority of the replicas, because raftlog acknowledges a record once a majority
+        # has it.
         if name == "min.insync.replicas":
             default = str(replicas // 2 + 1)
             value = value if name in given else default
@@ -326,8 +327,9 @@ async def _alter(
 def _check_group_settings_limit(session: Session, group: str, changes: Mapping[str, str | None]) -> None:
     """Keep one user from using up the cluster's limit on the number of groups with settings.
 
-    The last tenth of that limit is reserved for users with few groups. Raise ConfigError if a new group would
-    use the reserve, and this user may already configure many of the existing groups.
+    The last tenth of that limit is reserved for users with few groups. Once only that reserve is left, raise
+    ConfigError if a user who has permission to configure many of the existing groups adds settings for
+    another one.
     """
     known = session.image.group_settings
     is_new = group not in known and any(value is not None for value in changes.values())

@@ -93,7 +93,7 @@ def leader_error_code(error: RaftlogError) -> ErrorCode:
     if isinstance(error, UnknownTopic):
         return ErrorCode.unknown_topic_id
     if isinstance(error, InvalidTopic):
-        return ErrorCode.topic_authorization_failed  # The topic is internal.
+        return ErrorCode.topic_authorization_failed  # The topic is internal, so clients may not access it.
     if isinstance(error, LeadershipLost):
         return ErrorCode.not_leader_or_follower
     return error_code(error)
@@ -121,7 +121,9 @@ class Acknowledgements:
 
     def __init__(self, batches: Iterable[Any], *, renews: bool) -> None:
         self.done = Runs()
-        """The offsets that are finished: accepted or rejected records, and gaps without a record."""
+        """The offsets that need no further delivery: those of accepted or rejected records, and those that
+        hold no record.
+        """
         self.rejected = Runs()
         self.released = Runs()
         self.renewed = Runs()
@@ -164,8 +166,8 @@ class Acknowledgements:
 async def acknowledge(session: Session, share: ShareSession, request: Any) -> Outcomes:
     """Apply the acknowledgements of a request, and return the outcome for each partition.
 
-    Normally the changes are decided synchronously, before this coroutine first waits. They are delayed while
-    an archive cut (cluster snapshot) is in progress, or if dead letters must be written first.
+    The acknowledgements normally take effect before this coroutine first waits. They are delayed while a
+    cluster snapshot is being taken for the archive, or if dead letters must be written first.
     """
     renews = request.__version__ >= _RENEW_VERSION and request.is_renew_ack
     settings = GroupSettings(session.image.group_settings.get(share.group_id, {}))
@@ -175,7 +177,7 @@ async def acknowledge(session: Session, share: ShareSession, request: Any) -> Ou
         for row in topic.partitions
         if row.acknowledgement_batches
     }
-    # Like every request that settles tasks, wait while an archive cut (cluster snapshot) is being taken.
+    # Wait while a cluster snapshot is being taken for the archive, as every request that finishes tasks must.
     if named and session.cut_participant.is_held:
         await session.cut_participant.released()
     waiting: dict[PartitionKey, asyncio.Future[Any]] = {}

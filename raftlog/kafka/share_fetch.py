@@ -143,7 +143,9 @@ class _Acquisition:
             self._woken.set_result(None)
 
     def moved(self) -> None:
-        """Force a new scan of the partitions, because one has a new leader or its queue was reset."""
+        """Make the waiting request check all its partitions again. Called when one of them has a new leader,
+        or its queue was reset.
+        """
         self._must_scan = True
         self.wake()
 
@@ -255,7 +257,7 @@ class _Acquisition:
                     opened.set_exception(error)
 
             QueueRights(session.access, session.client).check_room(replica)
-            # This leaves an existing queue unchanged.
+            # With these flags, ``OpenQueue`` creates a missing queue and leaves an existing one unchanged.
             command = OpenQueue(group_id, start, keeps=False, moves=False)
             refusal = replica.check_leading().check_command(command)
             if refusal is not None:
@@ -294,7 +296,8 @@ class _Acquisition:
         if self._share.is_over:  # The share session ended during the read.
             queue.take_back(member_id, given.tasks)
             return None
-        if given.tasks.size > allowance.hard_limit:  # Leave the rest of the last batch to other members.
+        # The last batch would exceed this member's limit, so leave its remaining records to other members.
+        if given.tasks.size > allowance.hard_limit:
             kept = given.tasks.first(allowance.hard_limit)
             queue.take_back(member_id, given.tasks.without(kept))
             given = given._replace(tasks=kept)

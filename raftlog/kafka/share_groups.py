@@ -1,8 +1,8 @@
 """Share group (KIP-932) requests from members and tools: ShareGroupHeartbeat, ShareGroupDescribe, and the
 requests for a group's start offsets.
 
-A share group is a raftlog task queue, which native workers may use at the same time. The group exists as long
-as a partition has its queue or it has a member.
+A share group is a raftlog task queue, which native workers may use at the same time. A share group exists as
+long as it has a member, or some partition stores queue state for it.
 """
 
 from __future__ import annotations

@@ -110,8 +110,8 @@ def _with_flush(config: dict[str, str]) -> dict[str, str]:
     """Derive raftlog's ``flush`` mode from Kafka's flush settings.
 
     A client that sets only ``flush.ms`` wants records to be acknowledged first and synced within that time,
-    so it gets "interval". A client that sets a number for ``flush.messages``, or sets neither, gets the
-    stronger default.
+    so it gets "interval". A client that sets a number for ``flush.messages``, or sets neither, gets raftlog's
+    default mode, which is more durable.
     """
     interval = config.get("flush.ms", "")
     others = {name: value for name, value in config.items() if (name, value) != ("flush.messages", NEVER)}

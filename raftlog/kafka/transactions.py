@@ -76,7 +76,7 @@ async def init_producer_id(session: Session, request: Any) -> Any:
         try:
             found = await _init(session, name, timeout_ms, known)
         except UnknownTransactionalId:
-            # The id has expired, so start afresh.
+            # The transactional id has expired, so initialise it as a new one.
             found = await _init(session, name, timeout_ms, Identity(-1, -1))
     except ConfigError:
         is_name_wrong = not 1 <= len(name) <= ID_LENGTH_MAX

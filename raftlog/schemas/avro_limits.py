@@ -16,9 +16,11 @@ from raftlog.record.layout import read_varint
 from raftlog.schemas.avro_types import Avro
 
 EMPTY_MAX: Final = 1_000
-"""Limits how many list items an Avro value may claim when those items are encoded in zero bytes.
+"""The limit on list items that take no bytes to encode, such as nulls. Without it, a tiny Avro value could
+declare billions of them.
 
-The limit is this number plus the value's length in bytes. The fields of such items count towards it too.
+A value may have this many such items, plus one for each of its bytes. The fields of such items are counted
+too.
 """
 DECIMAL_BYTES_MAX: Final = 1_024
 TYPES_MAX: Final = 100_000
@@ -59,7 +61,9 @@ class Limits:
             for each in kinds
             if each["type"] == "array" and _is_empty(each["items"])
         }
-        """Maps the ``id()`` of each array type whose items take no bytes to the cost of one item."""
+        """For each Avro array type whose items take no bytes, how much one item counts towards ``EMPTY_MAX``.
+        The key is the type's ``id()``.
+        """
         self._has_decimals = any(each.get("logicalType") == "decimal" for each in kinds)
 
     def check(self, body: bytes) -> None:

@@ -295,8 +295,10 @@ _PROMOTIONS: Final = {"int": ("long", "float", "double"), "long": ("float", "dou
 
 
 def _steps(written: Avro, wanted: Avro) -> list[int | pa.Scalar]:
-    """For each field of the reader schema, return its index in the writer schema, or its default if it is
-    missing there.
+    """Return where each field of the reader schema gets its values from.
+
+    Each item is the field's index in the writer schema. If the writer schema lacks the field, the item is the
+    field's default value.
 
     Raises:
         UnsupportedByPolars: The conversion needs more of Avro's resolution rules than simple type promotion
@@ -363,7 +365,8 @@ def _plan_for_writer(writer: Registered, reader: Registered, is_bare: bool) -> _
                 )
             with suppress(UnsupportedByPolars):
                 fast = _PolarsReader(written, wanted)
-        column_of(written)  # This call rejects recursive schemas.
+        # ``column_of`` is called only because it raises ConfigError for a recursive schema.
+        column_of(written)
         return _WriterPlan(writer.id, _parsed(writer), Limits(written), fast)
     except Exception as error:  # noqa: BLE001  # of any kind, according to where the schema is wrong
         return f"schema {writer.id} cannot be used: {str(error) or type(error).__name__:.300}"

@@ -39,7 +39,9 @@ _LOGICAL: Final = {
 }
 _DEPTH_MAX: Final = 50
 _FIXED_FAST_MAX: Final = 1024
-"""The largest ``fixed`` type that is read with polars, in which even a null occupies the full size."""
+"""The maximum size in bytes of an Avro ``fixed`` type that is decoded with polars. In polars, even a null
+occupies the type's full size.
+"""
 _DIGITS_MAX: Final = 38
 """The maximum precision of a 16-byte decimal (decimal128)."""
 
@@ -178,8 +180,8 @@ def _each(change: Callable[[Any], Any] | None) -> Callable[[Any], Any] | None:
 
 
 def _bytes(value: Any) -> Any:
-    """Convert a bytes default, which Avro writes as a string with one character per byte. Other values pass
-    through.
+    """Convert the default value of a bytes field to bytes. Avro schemas write it as a string with one
+    character per byte. Other values are returned unchanged.
     """
     return value.encode("latin-1") if isinstance(value, str) else value
 

@@ -24,8 +24,8 @@ class Field:
 
     type: pa.DataType
     parsed: pa.DataType | None
-    """The type as which pyarrow parses this field from JSON, or None if records must be decoded one by
-    one.
+    """The Arrow type that pyarrow's JSON parser produces for this field. The value is None if that parser
+    cannot handle the field, so that records must be decoded one by one.
     """
     name: str = ""
     """The name of the column or struct field."""
@@ -115,7 +115,8 @@ def _field_of(name: str, kind: pa.DataType) -> Field:
                 f"field {name!r} has type {kind}, but the keys of a JSON object must be strings"
             )
         return map_of(field_of(kind.key_field), field_of(kind.item_field))
-    # Use the plain value type, because each table would number its dictionary differently.
+    # Replace a dictionary type with the type of its values, because each Arrow table would assign different
+    # dictionary indexes.
     if kinds.is_dictionary(kind):
         kind = kind.value_type
     if kinds.is_null(kind):  # The column had no value from which to infer a type.
@@ -124,8 +125,8 @@ def _field_of(name: str, kind: pa.DataType) -> Field:
 
 
 def parsed_type(name: str, kind: pa.DataType) -> pa.DataType | None:
-    """Return the type as which pyarrow parses values of type ``kind`` from JSON, or None if it cannot parse
-    them.
+    """Return the Arrow type that pyarrow's JSON parser should produce for a column of type ``kind``. Return
+    None if the parser cannot handle that type.
 
     Raises:
         ConfigError: JSON cannot represent this type.

@@ -81,8 +81,8 @@ def schema_for(
 def disambiguating_type(shape: Shape, present: pa.DataType) -> pa.DataType | None:
     """Use the table's type, ``present``, to choose a type for a field whose JSON values have mixed types.
 
-    Return the parts of ``present`` that fit some of the observed values but not the others. Return None if
-    there is no such part.
+    For a nested type, the result contains only the nested fields whose values are mixed. Return None if the
+    table's type does not resolve any ambiguity.
     """
     kinds = pa.types
     if kinds.is_struct(present) and shape.kinds == {dict} and shape.any_name is None:

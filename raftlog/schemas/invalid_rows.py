@@ -8,7 +8,9 @@ from typing import Any, Final, TypeAlias
 from raftlog.record.arrow import Booleans, np, pa
 
 SMALL_RANGE_ROWS: Final = 64
-"""Ranges of up to this many rows are not subdivided, because decoding them one by one is just as fast."""
+"""The search for invalid rows stops splitting a range once it has at most this many rows. Decoding so few
+rows one by one is just as fast.
+"""
 DENSE_ERROR_DISTANCE: Final = 4
 """Invalid rows that are closer together than this suggest that many more will follow. The next
 :data:`SMALL_RANGE_ROWS` rows are then all marked as suspect, instead of being searched.

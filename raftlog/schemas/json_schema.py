@@ -146,8 +146,8 @@ def _converted(array: pa.Array, field: Field) -> pa.Array:
 
 
 def _floats_are_exact(doubles: pa.Array, floats: pa.Array) -> bool:
-    """Return whether all 32-bit floats are certain to preserve the numbers that the doubles were parsed
-    from.
+    """Return True if converting ``doubles`` to the 32-bit ``floats`` has certainly lost no digits of the
+    original JSON numbers.
     """
     printed = floats.cast(pa.string()).cast(doubles.type)
     is_same = pc.or_(pc.equal(floats.cast(doubles.type), doubles), pc.equal(printed, doubles))
@@ -161,7 +161,8 @@ def _mask(array: pa.Array) -> pa.BooleanArray | None:
 def _with_defaults(columns: pa.StructArray, values: pa.BinaryArray, root: Field) -> pa.StructArray:
     """Fill in the defaults of fields that are absent from the JSON.
 
-    A field stays null if its name may appear in the JSON text, because the null could then be explicit.
+    A default is filled in only if the field's name certainly does not occur in the value's JSON text.
+    Otherwise the JSON might contain an explicit null, which must not be replaced.
     """
     parts: Sequence[pa.Array] | None = None
     for number, field in enumerate(root.children):

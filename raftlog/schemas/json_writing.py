@@ -28,7 +28,9 @@ def texts_of(array: pa.Array, field: Field) -> pa.LargeStringArray:
 
 
 def _texts(array: pa.Array, field: Field) -> pa.LargeStringArray:
-    """Encode each item of a column as JSON, but allow null items to remain null."""
+    """Encode each item of a column as JSON. A null item may stay an Arrow null, instead of becoming the text
+    ``null``.
+    """
     kind, kinds = array.type, pa.types
     if kinds.is_dictionary(kind):
         array = array.cast(kind.value_type)

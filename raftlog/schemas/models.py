@@ -37,7 +37,7 @@ _NEUTRAL_NODE_KEYS: Final = {
     "microseconds_precision",
     "schema",
 }
-"""Keys of a core schema node that put no constraint on its values."""
+"""The keys in a node of pydantic's core schema that do not restrict which values are valid."""
 _NEUTRAL_MODEL_SETTINGS: Final = {
     "title",
     "extra_fields_behavior",
@@ -341,7 +341,7 @@ def _leaf(
     by_pydantic: set[str],
     harmless: set[str] | None = None,
 ) -> Field:
-    """Return the field for a scalar value.
+    """Return the :class:`Field` (column type and checks) for a scalar node of pydantic's core schema.
 
     Args:
         checks: The constraints that pyarrow can check in bulk.

@@ -127,8 +127,9 @@ class ProtobufSchema(ValueSchema):
 
 
 def _without_ids(values: pa.BinaryArray, place: list[int]) -> tuple[pa.BinaryArray, dict[int, str]]:
-    """Strip the registry's prefix from the values. Also return a reason for each row whose prefix is
-    wrong.
+    """Strip the schema id and message index path that schema registry serializers put in front of each value.
+
+    Return the stripped values, and an error message for each row whose prefix is wrong.
     """
     has_id = begin_with_zero(values)
     if has_id is None:

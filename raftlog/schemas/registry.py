@@ -23,7 +23,9 @@ from raftlog.telemetry.visible import redact_address, redact_error
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 else:
-    Message = Any  # protobuf is optional, and ``typing.get_type_hints`` needs this name
+    # Define the name without importing protobuf, which is optional, because ``typing.get_type_hints`` needs
+    # it.
+    Message = Any
 
 T = TypeVar("T")
 
@@ -146,9 +148,10 @@ class Connection:
         """Return the schema for each id in ``keys``. For an unavailable schema, return a string with the
         reason instead.
 
-        Failed lookups are rate-limited (see :data:`MISS_S`). When that limit blocks a direct lookup, the id
-        is searched among the subject's versions. Those versions thus stay readable even if a producer sends
-        many unknown ids, or sends an id before its schema is registered.
+        Failed lookups are rate-limited (see :data:`MISS_S`). When that limit prevents asking the registry for
+        an id, the id is searched among the versions of ``subject`` instead. Values written with those
+        versions thus stay readable even if a producer sends many unknown ids, or sends an id before its
+        schema is registered.
         """
         now = self._clock()
         misses = {key: miss for key, miss in self._misses.copy().items() if now - miss[0] < MISS_S}
@@ -274,7 +277,8 @@ def _with_separate_credentials(url: str, settings: dict[str, Any]) -> dict[str, 
             "and a comma in the credentials, and %40 for any @ after them"
         )
     login = urls[0]["login"]
-    # If both are given, pass them on unchanged: the client rejects two logins.
+    # If both the URL and the settings contain credentials, pass them on unchanged, so that the client rejects
+    # the conflict.
     if login is None or _LOGIN in settings:
         return {"url": url} | settings
     user, _, password = login.partition(":")

@@ -45,7 +45,9 @@ class Shape:
     """An upper bound on the absolute value of the integers seen: INT32_MAX, EXACT_MAX or INT64_MAX."""
     names: dict[str, Shape] = field(default_factory=dict)
     any_name: Shape | None = None
-    """The combined shape of all values in the objects. It replaces ``names`` once there are too many keys."""
+    """A single summary of the values under all keys, for objects that are treated as maps. It replaces
+    ``names`` once there are too many distinct keys.
+    """
     items: Shape | None = None
 
     def add(self, value: Any) -> None:
@@ -119,8 +121,8 @@ class Objects:
             except (msgspec.DecodeError, UnicodeDecodeError):
                 self._add(value)
                 misses += 1
-                # Rebuild the decoder only after 1, 2, 4, 8, … misses, because that costs more than examining
-                # a value.
+                # Rebuild the msgspec decoder only after it has rejected 1, 2, 4, 8, … values, because
+                # rebuilding costs more than examining a value in Python.
                 if misses.bit_count() == 1:
                     is_known = self._decoder()
 
@@ -170,7 +172,9 @@ def _check(value: Any) -> None:
 
 
 def _covering_type(shape: Shape) -> Any:
-    """Return a msgspec type that accepts only the values that ``shape`` already covers."""
+    """Return a msgspec type that accepts only JSON values that would add no new field or type to the summary
+    ``shape``.
+    """
     kinds: list[Any] = [each for each in (bool, float, str) if each in shape.kinds]
     # Bound the integers explicitly, because float alone would accept integers of any size.
     if shape.kinds & {int, float}:

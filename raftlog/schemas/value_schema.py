@@ -36,7 +36,9 @@ class ValueSchema(ABC):
     reads_headers: bool = False
     """True if decoding needs the record headers, because a header may hold the schema id."""
     is_bare: bool = False
-    """True if the encoded data is a single bare value instead of a record, as is common for keys."""
+    """True if the schema describes a single value, such as a string, instead of a record with fields. This is
+    common for keys.
+    """
 
     @abstractmethod
     def decode(self, values: pa.BinaryArray, headers: pa.ListArray | None = None) -> Decoded:

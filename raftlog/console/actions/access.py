@@ -35,7 +35,9 @@ if TYPE_CHECKING:
 class _WithPassword(Action, frozen=True):
     user: str
     password: str = ""
-    """The new password. Planning does not need it, because the equivalent shell command prompts for it."""
+    """The new password. It may be empty while the action is only previewed, because the equivalent shell
+    command prompts for it.
+    """
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(user={self.user!r}, …)"

@@ -17,7 +17,9 @@ class Plan(msgspec.Struct, frozen=True):
     command: str
     """The shell command that has the same effect as the action."""
     says: str = ""
-    """A description of the effect. It is not part of the plan's hash, so it may include changing counts."""
+    """The sentence that tells the user what the action will do. It may include counts that keep changing,
+    because it is left out of ``seal``, the hash that detects a changed plan.
+    """
     warnings: list[str] = []
     """Consequences of the action that the user may not expect."""
     destroys: bool = False
@@ -25,7 +27,9 @@ class Plan(msgspec.Struct, frozen=True):
     asks: str = ""
     """The name that the user must type to confirm a very destructive action, or empty if none is needed."""
     subject: str = ""
-    """Identifies the action's target, so that a later object with the same name is not mistaken for it."""
+    """Identifies the object that the action changes. If that object is replaced by another of the same name
+    after the preview, this value differs and the action is rejected.
+    """
 
     @property
     def seal(self) -> str:

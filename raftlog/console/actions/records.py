@@ -34,7 +34,7 @@ class _Content(NamedTuple):
 
 
 class SendRecord(Action, frozen=True):
-    """Sends one record, like ``raftlog produce``. Binary data is entered as in a search: ``hex:00ff``."""
+    """Sends one record, like ``raftlog produce``. The user enters binary data in the form ``hex:00ff``."""
 
     topic: str
     key: str = ""

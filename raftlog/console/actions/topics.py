@@ -64,7 +64,8 @@ class CreateTopic(_TopicForm, frozen=True):
         validate_topic_name(self.topic)
         doubt = TopicConfig.model_validate(self.explicit_settings).doubt
         if self.topic in (await site.latest_sample()).topics:
-            with contextlib.suppress(UnknownTopic):  # the topic was deleted after the last sample
+            # The topic may have been deleted since the console last polled the cluster.
+            with contextlib.suppress(UnknownTopic):
                 await site.log.describe_topic(self.topic)
                 raise TopicExists(f"topic {self.topic!r} already exists")
         command = site.shell.command("raftlog topics create", [self.topic], self.options())

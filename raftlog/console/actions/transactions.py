@@ -35,11 +35,12 @@ class AbortTransaction(Action, frozen=True):
         if self.id is not None:
             found = await site.log.describe_transaction(self.id)
             command = site.shell.command("raftlog transactions abort", [self.id])
-            # This case is not an error: bumping the epoch is the first step in aborting a hanging transaction
-            # of this id.
+            # Allow the abort even though no transaction is open. It bumps the producer epoch, which is the
+            # first step in aborting a hanging transaction of this transactional id.
             if found.state != "ongoing":
                 return Plan(command, warnings=[f"{self.id} has no open transaction: {_ONLY_FENCES_NOTICE}"])
-            which = f"{found.producer_id} {found.epoch}"  # not start_ms, which can vary between responses
+            # Identify the transaction by producer id and epoch. Its ``start_ms`` can vary between responses.
+            which = f"{found.producer_id} {found.epoch}"
             return Plan(
                 command,
                 f"{says} Its producer will get a TransactionAborted error.",

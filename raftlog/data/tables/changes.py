@@ -92,7 +92,8 @@ class Keyed:
 
     @property
     def exact(self) -> tuple[str, ...]:
-        """The columns whose integers must not be widened to doubles.
+        """The columns that must keep their integer types, although other integer columns inferred from JSON
+        are stored as doubles.
 
         These are the key columns. For Debezium events, they are the columns that hold database rows, whose
         types the database has already fixed.
@@ -133,15 +134,16 @@ class Keyed:
         return self.stored(rows, added), deletes
 
     def stored(self, rows: pa.Table, added: Sequence[str]) -> pa.Table:
-        """Return the rows without the control columns (the delete flag and ``added``), unless they are part
-        of the key.
+        """Drop the helper columns that the table does not store: the delete flag, and the columns in
+        ``added``. Key columns are always kept.
         """
         unwanted = {self.delete, *added} - set(self.key)
         return rows.select([name for name in rows.column_names if name not in unwanted])
 
     def as_read(self, target: pa.Schema) -> pa.Schema:
-        """Return the table's schema as it appears in record values: unchanged, or nested in a Debezium
-        envelope.
+        """Return the schema that record values need in order to match the table. For Debezium events, the
+        table's columns are nested in the event's envelope. Otherwise the table's schema is returned
+        unchanged.
         """
         if not self.is_debezium:
             return target
@@ -238,10 +240,10 @@ def _warn_if_keys_differ(rows: pa.Table, name: str) -> None:
     """Warn if the record keys differ from the key column, because tombstones would then delete the wrong
     rows.
 
-    The check runs on blocks without tombstones, because a tombstone may arrive alone in a block, where
-    nothing reveals the mismatch.
+    Blocks without tombstones are checked in advance. A later tombstone may be alone in its block, with no
+    other row to compare its key with.
     """
-    # Ignore these errors, because a tombstone would raise them later anyway.
+    # Skip the warning if the keys cannot be compared. The write then fails when a tombstone arrives.
     with suppress(KeyError, pa.ArrowInvalid, pa.ArrowNotImplementedError):
         column = rows.column(name)
         if pc.any(pc.not_equal(column, _cast_like(rows.column(RECORD_KEY), column))).as_py():

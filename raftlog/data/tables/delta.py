@@ -166,8 +166,8 @@ class DeltaLog:
         return table
 
     def positions(self, step: Step) -> Positions:
-        """Return the offsets that the table has stored for the pipeline and partitions of a pending write,
-        ``step``.
+        """Return the offsets up to which the table already contains a consumer group's input. ``step``
+        describes the pending write, and names the group and the partitions.
         """
 
         def attempt() -> Positions:
@@ -197,7 +197,8 @@ class DeltaLog:
         try:
             if said.get("version") not in (None, "null"):
                 table.load_as_version(int(said["version"]))
-            # deltalake records milliseconds. Spark records a time without a zone, which is rejected below.
+            # The RESTORE named a time instead of a version. deltalake records that time in milliseconds.
+            # Spark records it without a time zone, which causes a ConfigError below.
             else:
                 table.load_as_version(datetime.fromtimestamp(int(said["datetime"]) / 1000, UTC))
         except (DeltaError, KeyError, ValueError) as error:
@@ -281,7 +282,7 @@ class DeltaLog:
                 if fields := additional_fields(schema, arrow_schema(table)):
                     table.alter.add_columns(Schema.from_arrow(pa.schema(fields)).fields)
             except (OSError, CommitFailedError, RaftlogError):
-                raise  # Leave these to the retry loop: the store failed, or another writer committed first.
+                raise  # Let the caller retry: the store failed, or another writer committed first.
             except Exception as error:  # noqa: BLE001 - deltalake has no class for what it refuses
                 raise ConfigError(
                     f"{self} cannot have the columns of these rows ({_listed(schema)}), because Delta "

@@ -58,10 +58,11 @@ def fit(rows: pa.Table, target: pa.Schema) -> pa.Table:
 
 def _cast(given: pa.ChunkedArray, wanted: Kind) -> pa.ChunkedArray:
     """Cast a column, and raise ArrowInvalid even in the cases where pyarrow would silently round."""
-    # A direct cast would require enough precision for every possible integer, not only the actual values.
+    # Avoid a direct cast from integer to decimal. pyarrow would require enough precision for every possible
+    # integer, not only for the actual values.
     if kinds.is_integer(given.type) and kinds.is_decimal(wanted):
         given = given.cast(pa.decimal256(20 + wanted.scale, wanted.scale))
-    # A direct cast would write large whole numbers with an exponent.
+    # Avoid a direct cast from double to string, which would write large integers with an exponent.
     if kinds.is_float64(given.type) and _is_text(wanted):
         is_whole = pc.and_(pc.equal(pc.floor(given), given), pc.less_equal(pc.abs(given), float(EXACT_MAX)))
         integers = pc.if_else(is_whole, given, 0.0).cast(pa.int64())
@@ -72,7 +73,8 @@ def _cast(given: pa.ChunkedArray, wanted: Kind) -> pa.ChunkedArray:
 
 
 def _intermediate_type(given: Kind, wanted: Kind) -> Kind:
-    """Return an intermediate type for the cast, in which decimals that become floats are strings.
+    """Return the type to cast a column to first, before it is cast to ``wanted``. Decimals that will become
+    floats go through strings.
 
     pyarrow's direct cast from decimal to float does not always yield the nearest float.
     """

@@ -188,8 +188,8 @@ class IcebergTable:
         return table
 
     def positions(self, step: Step) -> Positions:
-        """Return the offsets that the table has stored for the pipeline of a pending write, ``step``. See
-        :meth:`OffsetStore.positions`.
+        """Return the offsets up to which the table already contains a consumer group's input. ``step``
+        describes the pending write, and names the group. See :meth:`OffsetStore.positions`.
         """
 
         def attempt() -> Positions:
@@ -286,7 +286,8 @@ class IcebergTable:
         make = update.overwrite if removed else update.merge_append if merges else update.fast_append
         with make() as snapshot:
             if removed:
-                # This predicate only selects the manifests in which to search for the removed files.
+                # This call does not delete all rows. The predicate only selects the manifests in which
+                # pyiceberg searches for the files to remove.
                 snapshot.delete_by_predicate(AlwaysTrue())
             for each in removed:
                 snapshot.delete_data_file(each)

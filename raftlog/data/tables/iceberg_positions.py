@@ -7,8 +7,8 @@ addition, a *table property* holds the offsets of the pipeline's newest snapshot
 expire.
 
 The pipeline's newest snapshot in the history of the branch determines the table's offsets. If snapshot expiry
-has truncated that history, the search continues in the table's earlier metadata files. Only if those are gone
-too is there no proof that the property's snapshot was not rolled back.
+has truncated that history, the search continues in the table's earlier metadata files. If those files are
+gone too, raftlog cannot tell whether the snapshot that the property names was rolled back.
 """
 
 from __future__ import annotations
@@ -61,7 +61,9 @@ class _OffsetsProperty(msgspec.Struct):
     snapshot: int
     positions: msgspec.Raw
     rows: int = 0
-    """The number of rows that the table had in that snapshot."""
+    """The table's row count in the pipeline's newest snapshot. A lower count later suggests that the table
+    was rolled back.
+    """
 
     def decoded(self) -> Positions:
         """Decode the offsets, which are stored as a JSON object or, if they are long, as a packed string."""
@@ -97,8 +99,8 @@ class OffsetStore:
         return {self._key: text if len(text) <= SUMMARY_CHARACTERS_MAX else IN_MANIFEST_LIST}
 
     def keep(self, txn: Transaction, io: FileIO, snapshot_id: int, positions: Positions) -> None:
-        """Store the offsets in the table property and, if they are too long for the summary, in the manifest
-        list.
+        """Store the pipeline's offsets in a table property. If they are too long for the snapshot's summary,
+        also store them in the snapshot's manifest list.
 
         Call this before committing a snapshot that was created with :meth:`summary`.
         """
@@ -202,7 +204,9 @@ class _History:
         self._known = {each.snapshot_id: each for each in table.metadata.snapshots}
         self._earlier = _metadata_files(table) if includes_expired else iter(())
         self.reached_root = False
-        """True if the walk reached the table's very first snapshot, and was not cut short by expiry."""
+        """True if ``walk_from`` reached the table's first snapshot. False if it has not, for example because
+        older snapshots have expired.
+        """
 
     def walk_from(self, snapshot: Snapshot | None) -> Iterator[Snapshot]:
         """Yield the snapshot and then its ancestors, newest first."""

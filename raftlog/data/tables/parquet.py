@@ -38,10 +38,10 @@ T = TypeVar("T")
 MANIFESTS: Final = "_raftlog"
 """The name of the manifest folder. Most Parquet readers skip names that begin with an underscore."""
 NO_PIPELINE_FOLDER: Final = "-"
-"""The folder name for rows that belong to no pipeline."""
+"""The name of the subfolder for rows that are written without a consumer group."""
 SUMMARY_EVERY: Final = 100
-"""Every n-th manifest also lists the files of all earlier manifests, so that readers can skip those. This
-constant is n.
+"""The interval, in commits, between manifests that also list all earlier data files. Readers of such a
+manifest can skip the earlier manifests.
 """
 
 
@@ -85,7 +85,8 @@ class ParquetFolder:
         return f"folder {self._bucket.url}"
 
     def positions(self, step: Step) -> Positions:
-        """Return the offsets that the folder has stored for the pipeline of a pending write, ``step``.
+        """Return the offsets up to which the folder already contains a consumer group's input. ``step``
+        describes the pending write, and names the group.
 
         Raises:
             ConnectionLost: The store does not respond.

@@ -91,7 +91,9 @@ class Positions:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The offset ranges that one write adds to a table."""
+    """Describes one write to a table: the consumer group, and the offset range that the rows cover in each
+    partition.
+    """
 
     pipeline: str
     """The name of the pipeline's consumer group."""
@@ -124,8 +126,8 @@ class Step:
             )
 
     def after(self, stored: Positions) -> Positions:
-        """Return the table's offsets after this write. Offsets of deleted topics whose name was reused are
-        dropped.
+        """Return the table's offsets after this write. If a topic was deleted and recreated under the same
+        name, the old topic's offsets are dropped.
         """
         names = set(self.topics.values())
         kept = {

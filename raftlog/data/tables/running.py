@@ -69,14 +69,16 @@ class Files(Protocol[W_co]):
         """
 
     def written(self, files: list[Any]) -> W_co:
-        """Return the object to commit for the files of all tasks."""
+        """Wrap the data files of all tasks in the format-specific object that ``Table.append`` commits."""
 
     def changed(self, changes: Changes) -> W_co:
-        """Return the object to commit for a set of upserts and deletes."""
+        """Wrap a set of upserts and deletes in the format-specific object that ``Table.append`` commits."""
 
 
 class Table(Protocol[W_contra]):
-    """The operations on a table of any format that do not depend on Ray."""
+    """The interface through which the driver reads a table's stored offsets, commits files and adds columns.
+    Implementations do not depend on Ray.
+    """
 
     def positions(self, step: Step) -> Positions: ...
     def append(self, written: W_contra, step: Step | None) -> None: ...
@@ -156,7 +158,8 @@ class _Sink(Datasink[_Result]):
                 rows, deletes = self._keyed.split(rows, added, columns)
                 kept = rows.filter(~deletes) if deletes.any() else rows
                 if not len(kept) and not (len(rows) and set(self._keyed.key) <= set(columns.names)):
-                    continue  # There is nothing to write, and nothing that could be deleted.
+                    # The block has no rows to upsert, and no deletes that could match a row of the table.
+                    continue
             result.has_rows = True
             found = lacking(kept, columns, files is not None and files.widens) if len(kept) else []
             result.lacking += [each for each in found if each not in result.lacking]

@@ -56,8 +56,8 @@ W = TypeVar("W")
 
 @dataclass(frozen=True, slots=True)
 class Unmade:
-    """The result of a write when the table does not exist yet and the Dataset has no values to derive a
-    schema from.
+    """The result of a write that could not create its table, because the Dataset had no values from which to
+    derive a schema.
     """
 
     has_rows: bool
@@ -70,7 +70,9 @@ class Target(Protocol[W]):
     """
 
     def positions(self, step: Step) -> Positions:
-        """Return the offsets that the table has stored for the pipeline of a pending write, ``step``."""
+        """Return the offsets up to which the table already contains a consumer group's input. ``step``
+        describes the pending write, and names the group.
+        """
 
     def write(self, ds: ray.data.Dataset) -> W:
         """Run a Dataset, and write its rows to files that readers cannot see yet."""
@@ -119,7 +121,8 @@ class _Write:
     """One write of a Dataset to a table, on behalf of a pipeline's consumer group.
 
     Args:
-        offsets: The Dataset's offsets as it was created, before any move.
+        offsets: The offsets that the Dataset was created with, before its start is adjusted to the table's
+            offsets.
         sources: The topic sources that the Dataset reads.
         note: The description of the Dataset's read.
     """
@@ -156,7 +159,9 @@ class _Write:
         stored = target.positions(self._step_of(offsets)).offsets
         self._stored = {name: stored[place] for name in offsets if (place := self._place(name)) in stored}
         self._required_starts = self._origins() | self._stored or self._starts_from_siblings()
-        """The offsets at which the rows must start for this table, for the partitions where that is known."""
+        """For each partition, the offset of the next record that the table needs. Partitions for which it is
+        unknown are omitted.
+        """
         self._skipped_from = self._skip_removed_records()
 
     def run(self, ds: ray.data.Dataset) -> None:
@@ -169,8 +174,8 @@ class _Write:
         step = self._step_of(offsets)
         try:
             step.check(Positions({self._place(name): at for name, at in begins.items()}), str(self._target))
-        # The group's offsets differ from the table's. Correct them, or the next run would fail in the same
-        # way.
+        # The consumer group's offsets differ from those stored in the table. Correct the group's offsets, or
+        # the pipeline would fail in the same way when it is run again.
         except StaleOffsets as stale:
             behind = {name: min(at, given.starts.get(name, at)) for name, at in begins.items()}
             self._report_to_streams(begins)
@@ -272,7 +277,7 @@ class _Write:
         return passed
 
     def _has_nothing_for_table(self) -> bool:
-        """Return whether the batch can be skipped for this table.
+        """Return whether a stream's current micro-batch need not be written to this table.
 
         A batch can be skipped if it starts at different offsets than the table needs, and contains no record
         that the table lacks.
@@ -334,11 +339,11 @@ class _Write:
     # -- group offsets ---------------------------------------------------------------------------------------
 
     def _others(self) -> set[str]:
-        """Return the digests of the other tables that the group has written to."""
+        """Return the name hashes of the other tables that the consumer group's pipeline has written to."""
         return {table for each in self._followed.values() for table in each.tables} - {self._table}
 
     def _is_only_table(self) -> bool:
-        """Return whether the previous batch was written to this table and to no other."""
+        """Return whether the stream's previous micro-batch was written only to this table."""
         known = [self._followed.get(name) for name in self._given]
         return self._required_starts == self._given.starts and all(
             each is not None and each.tables.keys() == {self._table} for each in known
