@@ -70,7 +70,7 @@ def _serde_function(given: Any, name: str) -> Callable[[Any], Any] | None:
     if callable(found):
         return found
     raise ConfigError(
-        f"expected a serde or a function, but {given!r} is not callable, and has no method {name!r}"
+        f"expected a serde or a function, but {given!r} is not callable and has no method {name!r}"
     )
 
 

@@ -223,7 +223,10 @@ def restore(
         options = find_options(cluster)
     url = archive or dict(options.config or {}).get("archive")
     if url is None:
-        raise ConfigError("the location of the archive is unknown", hint="specify it with --archive URL")
+        raise ConfigError(
+            "cannot restore the cluster: the location of the archive is unknown",
+            hint="specify it with --archive URL",
+        )
     bucket = open_bucket(f"{str(url).rstrip('/')}/{cluster}")
     with waiting_for(f"{bucket.url} to be read"):
         lines = asyncio.run(_describe_restore(bucket, running_id, cut))

@@ -150,7 +150,10 @@ def _find_separator(lines: Sequence[str]) -> str:
     likely = [separator for separator, (count, _) in found.items() if count == best]
     if len(likely) > 1:
         names = [name for name, separator in SEPARATORS.items() if separator in likely]
-        raise ConfigError(f"the separator could be {' or '.join(names)}: choose one with --separator")
+        raise ConfigError(
+            f"cannot detect the CSV separator: the separator could be {' or '.join(names)}: choose one "
+            "with --separator"
+        )
     return likely[0]
 
 

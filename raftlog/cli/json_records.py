@@ -115,7 +115,8 @@ def _translate(number: int, text: bytes, error: Exception) -> _Record:
             )
         if name == "timestamp" and isinstance(value, int) and 10**9 <= value < 10**10:
             raise BadLine(
-                f"line {number}: timestamp {value} may be in seconds or milliseconds",
+                f"line {number}: timestamp {value} is ambiguous, because it may be in seconds or "
+                "milliseconds",
                 hint=f'for seconds, write it as the string "{value}"; for milliseconds, name the field '
                 "timestamp_ms",
             )

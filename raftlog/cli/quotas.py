@@ -135,7 +135,9 @@ class _Key(NamedTuple):
 
 def _key(user: str | None, each_user: bool, client_id: str | None, each_client_id: bool) -> _Key:
     if (user is not None and each_user) or (client_id is not None and each_client_id):
-        raise ConfigError("--user cannot be used with --each-user, nor --client-id with --each-client-id")
+        raise ConfigError(
+            "--user cannot be used with --each-user, and --client-id cannot be used with --each-client-id"
+        )
     key = _Key(_DEFAULT if each_user else user, _DEFAULT if each_client_id else client_id)
     if key == (None, None):
         raise ConfigError(

@@ -86,8 +86,8 @@ def _folders(named: list[Path]) -> list[Path]:
     for beside in sorted({path for folder in folders for path in folder.parent.glob(f"*/{IDENTITY_PATH}")}):
         if beside.parent not in folders and parse_identity(beside.read_bytes()).cluster_id in clusters:
             raise RecoveryRefused(
-                f"{beside.parent} belongs to this cluster too: add it with --data-dir, or move it away if "
-                "it must not be used"
+                f"the directory {beside.parent} belongs to this cluster too, but was not specified: add "
+                "it with --data-dir, or move it away if it must not be used"
             )
     return folders
 
@@ -128,8 +128,8 @@ def _check_recovery_needed(loss: LossAssessment, begun: bool) -> None:
         return
     survivors = ", ".join(map(str, loss.survivors))
     raise RecoveryRefused(
-        f"brokers {survivors} form a majority of every Raft group, so nothing is lost: start the cluster "
-        "with `raftlog start`, which replaces lost brokers"
+        f"no recovery is needed: brokers {survivors} form a majority of every Raft group, so nothing is "
+        "lost: start the cluster with `raftlog start`, which replaces lost brokers"
     )
 
 

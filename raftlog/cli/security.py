@@ -76,7 +76,7 @@ def security(
     changes = {name: value for name, value in given if value is not None}
     for name in reset or []:
         if name in changes:
-            raise ConfigError(f"cannot both change and reset {name}")
+            raise ConfigError(f"cannot both change and reset {name} in one command")
         changes[name] = None
     with connected(ctx, cluster) as log:
         found = log.describe_security()

@@ -73,7 +73,7 @@ async def find_archived(
         ArchiveUnavailable, ArchiveRefused, DamagedData.
     """
     if not topics:
-        raise ConfigError("topics must contain at least one topic")
+        raise ConfigError("topics must contain at least one topic name, but it is empty")
     root, bucket = archive.rstrip("/"), bucket_at(f"{archive.rstrip('/')}/{cluster}")
     try:
         found = await ArchivedTopics.read(bucket)
@@ -146,8 +146,8 @@ def _check_no_lost_records(span: Span) -> None:
     for volume in span.volumes:
         if volume.is_lost:
             raise CorruptBatch(
-                f"{span.topic}[{span.partition}]: the records from offset {volume.base_offset} to "
-                f"{volume.end_offset - 1} are lost, and no copy of them remains",
+                f"cannot read {span.topic}[{span.partition}]: the records from offset "
+                f"{volume.base_offset} to {volume.end_offset - 1} are lost, and no copy of them remains",
                 topic=span.topic,
                 partition=span.partition,
                 offset=volume.base_offset,

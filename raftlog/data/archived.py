@@ -171,14 +171,14 @@ async def _reload_partition(span: Span, isolation: str) -> ArchivedPartition:
     topic = topics.topic(span.topic)
     if topic.topic_id != span.topic_id:
         raise UnknownTopic(
-            f"topic {span.topic!r} was deleted and created again since the Dataset was created: create a "
-            "new Dataset"
+            f"topic {span.topic!r} was deleted and created again, so this Dataset's offsets no longer "
+            "apply: create a new Dataset"
         )
     found = await topics.partition(topic, span.partition, isolation)
     if found.start > span.start or found.end < span.end:
         raise OffsetOutOfRange(
-            f"{found} now has offsets {found.start} to {found.end}, but the read needs {span.start} to "
-            f"{span.end}",
+            f"cannot read from the archive: {found} now has offsets {found.start} to {found.end}, but the "
+            f"read needs {span.start} to {span.end}",
             start=found.start,
             end=found.end,
         )

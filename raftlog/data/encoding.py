@@ -158,7 +158,10 @@ def _keys(table: pa.Table, layout: Layout, name: str) -> pa.LargeBinaryArray:
 
 def _column(table: pa.Table, name: str, what: str) -> pa.ChunkedArray:
     if name not in table.column_names:
-        raise ConfigError(f"{what}={name!r} is not a column; the columns are {', '.join(table.column_names)}")
+        raise ConfigError(
+            f"cannot write the Dataset: {what}={name!r} is not a column; the columns are "
+            f"{', '.join(table.column_names)}"
+        )
     return table.column(name)
 
 
@@ -167,7 +170,7 @@ def _bytes(table: pa.Table, name: str, what: str) -> pa.LargeBinaryArray:
     try:
         return as_column(column, what)
     except InvalidRecord as error:
-        raise InvalidRecord(f"column {name!r}: {error.message}") from error
+        raise InvalidRecord(f"cannot write column {name!r}: {error.message}") from error
 
 
 def _by_partition(table: pa.Table, layout: Layout, rows: ArrowRows) -> Iterator[tuple[int, Rows]]:

@@ -62,7 +62,8 @@ class Naming:
             column = f"{PREFIX}{field}" if field in taken else field
             if columns.setdefault(column, field) != field:
                 raise ConfigError(
-                    f"two fields of the schema would both get the column name {column!r}",
+                    f"two fields of the schema would both get the column name {column!r}, because a field "
+                    f"whose name is reserved gets the prefix {PREFIX!r}",
                     hint="pass record_columns=[…] so that fields keep their own names"
                     if plain is not None
                     else "",

@@ -132,7 +132,7 @@ async def _resolve_and_split_at_gaps(
 
 async def _partitions_of(cluster: ClusterClient, topics: Sequence[str]) -> list[PartitionView]:
     if not topics:
-        raise ConfigError("topics must contain at least one topic")
+        raise ConfigError("topics must contain at least one topic name, but it is empty")
     names = dict.fromkeys(validate_topic_name(name) for name in topics)
     # Refresh the metadata, because partitions may have been added.
     await cluster.metadata(list(names), timeout=LOOKUP_TIMEOUT_S)

@@ -289,8 +289,8 @@ async def _partition_of(cluster: ClusterClient, span: Span) -> PartitionView:
             view = await cluster.partition(span.topic, span.partition, timeout=LOOKUP_TIMEOUT_S)
         if view.topic_id != span.topic_id:
             raise UnknownTopic(
-                f"topic {span.topic!r} was deleted and created again since the Dataset was created: "
-                "create a new Dataset"
+                f"topic {span.topic!r} was deleted and created again, so this Dataset's offsets no longer "
+                "apply: create a new Dataset"
             )
         return view
 

@@ -153,8 +153,8 @@ def write_topic(
             _send_all(log, layout, blocks, commit, transaction_timeout_ms or timeout_for(size))
     else:
         raise ConfigError(
-            "semantics must be 'exactly-once' or 'at-least-once', because Ray may run a task more than "
-            f"once; got {semantics!r}"
+            f"semantics must be 'exactly-once' or 'at-least-once', got {semantics!r}: at-most-once is not "
+            "possible, because Ray may run a task more than once"
         )
 
 
@@ -165,7 +165,7 @@ def _limits_of(log: Log, topic: str) -> tuple[int, int]:
         runtime.cluster.topic(validate_topic_name(topic), timeout=LOOKUP_TIMEOUT_S)
     )
     if view.internal:
-        raise InvalidTopic(f"topic {topic!r} is internal: only brokers write to it")
+        raise InvalidTopic(f"cannot write the Dataset: topic {topic!r} is internal: only brokers write to it")
     return len(view.partitions), int(view.config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES_MAX))
 
 
@@ -286,9 +286,9 @@ def check_group_position(log: Log, group: str, offsets: Offsets) -> None:
             continue
         if start is not None or position > end:
             raise StaleOffsets(
-                "committing would repeat or skip records, because they must start at the group's "
-                f"committed offset: group {group!r} is at offset {position} of "
-                f"{name.topic}[{name.partition}], but these are records {start} to {end}"
+                f"cannot commit, because that would repeat or skip records: group {group!r} is at offset "
+                f"{position} of {name.topic}[{name.partition}], but these are records {start} to {end}; "
+                "read again from the group's committed offset"
             )
 
 
@@ -298,7 +298,10 @@ def check_commit(commit: Commit, ds: ray.data.Dataset) -> tuple[str, Offsets]:
     If the offsets are a plain mapping, the start offsets and topic ids are taken from the Dataset.
     """
     if not isinstance(commit, tuple) or len(commit) != 2 or not isinstance(commit[1], Mapping):
-        raise ConfigError(f"commit must be a pair of a group and offsets (see offsets_of), got {commit!r}")
+        raise ConfigError(
+            "commit must be a pair of a group name and offsets, such as ('billing', "
+            f"raftlog.offsets_of(ds)), got {commit!r}"
+        )
     group, offsets = commit
     ends = {to_topic_partition(place): offset for place, offset in offsets.items()}
     try:

@@ -212,12 +212,14 @@ def read_topic(
     checked, wanted = check_isolation(isolation), check_columns(columns, schema is not None)
     if on_error == "dead-letters":
         raise ConfigError(
-            "on_error='dead-letters' works only with raftlog.stream, because a Dataset may run several times"
+            "on_error='dead-letters' works only with raftlog.stream, because a Dataset may run several "
+            "times and would write its dead letters each time"
         )
     typing = make_schema_resolver(schema, names, columns, on_error, record_columns, key_schema)
     if log is not None and (archive or cluster) is not None:
         raise ConfigError(
-            "log= cannot be combined with archive= or cluster=, because it already selects a running cluster"
+            "log= cannot be combined with archive= or cluster=, because log= already selects a running "
+            "cluster"
         )
     if archive is not None:
         if group is not None:
@@ -311,8 +313,8 @@ def offsets_of(ds: ray.data.Dataset) -> Offsets:
             )
             if known != (end, source.offsets.starts[name]):
                 raise ConfigError(
-                    f"{name.topic}[{name.partition}] is read twice, with different offsets, so this "
-                    "Dataset has no single range of offsets for it: read each partition only once"
+                    f"cannot determine the Dataset's offsets, because {name.topic}[{name.partition}] is "
+                    "read twice, with different offsets: read each partition only once"
                 )
     return offsets
 

@@ -221,7 +221,7 @@ async def resolve(
         # With a committed offset or a time as a bound, the end may legitimately precede the start.
         allows_empty = name in committed or isinstance(start, datetime) or isinstance(end, datetime)
         if high < low and not allows_empty:
-            raise ConfigError(f"{view}: start offset {low} is above end offset {high}")
+            raise ConfigError(f"cannot read {view}: start offset {low} is above end offset {high}")
         spans.append(Span(view.topic, view.topic_id, view.index, low, max(high, low)))
     return spans
 
@@ -240,7 +240,10 @@ def _check_partitions(views: Sequence[Place], *wheres: Where) -> None:
         if isinstance(where, Mapping):
             for place in where:
                 if place not in known:
-                    raise ConfigError(f"{place!r} is not a partition of the topics being read")
+                    raise ConfigError(
+                        f"start= or end= gives an offset for {place!r}, which is not a partition of the "
+                        "topics being read"
+                    )
 
 
 async def _find_offsets(

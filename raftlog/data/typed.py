@@ -294,7 +294,8 @@ def keys_of(table: pa.Table, name: str, keys: Keys | Literal["json"]) -> pa.Larg
     if not isinstance(keys, Keys):
         if not pa.types.is_struct(column.type) and column.null_count < len(column):
             raise InvalidRecord(
-                f"key_schema='json' requires a struct column, but {name!r} has type {column.type}"
+                f"key_schema='json' requires a struct column, but the key column {name!r} has type "
+                f"{column.type}"
             )
         keys = Keys(JsonSchema.of_arrow(pa.schema(column.type if column.type.num_fields else [])))
     made = keys.encode(column)
@@ -313,8 +314,9 @@ def _raw_values(table: pa.Table) -> pa.LargeBinaryArray | None:
         return None
     if VALUE not in table.column_names:
         raise InvalidRecord(
-            f"some rows have an {ERROR!r}, but there is no {VALUE!r} column with their original bytes to "
-            "write: drop these rows, or keep both columns"
+            f"cannot write records that were invalid when they were read: some rows have an {ERROR!r}, "
+            f"but there is no {VALUE!r} column with their original bytes to write: drop these rows, or "
+            "keep both columns"
         )
     raw = table.column(VALUE).cast(pa.large_binary())
     return _combine_chunks(

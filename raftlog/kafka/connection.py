@@ -503,7 +503,10 @@ def _size_before_login(data: Buffer, position: int) -> int:
     """
     size = _frame_size(data, position)
     if size > _REQUEST_BYTES_MAX:
-        raise ProtocolError(f"a request of {size} bytes is too large before the login")
+        raise ProtocolError(
+            f"a request of {size} bytes is too large: the limit is {_REQUEST_BYTES_MAX} bytes until the "
+            "client has logged in"
+        )
     return size
 
 
@@ -511,7 +514,9 @@ def _token_size(data: Buffer, position: int) -> int:
     """Return the size of the raw SASL token at ``position``, including its length prefix."""
     (length,) = _LENGTH.unpack_from(data, position)
     if not 0 <= length <= _LOGIN_BYTES_MAX:
-        raise ProtocolError(f"{length} bytes is not a valid size for a SASL token")
+        raise ProtocolError(
+            f"{length} bytes is not a valid size for a SASL token: the limit is {_LOGIN_BYTES_MAX} bytes"
+        )
     return _LENGTH.size + cast(int, length)
 
 

@@ -101,7 +101,9 @@ async def _wait_until_applied(session: Session, version: int, deadline: float) -
     while session.image.applied_index < version:
         if loop.time() >= deadline:
             raise RequestTimeout(
-                "the change was committed, but this broker has not applied it yet", indeterminate=True
+                "timed out waiting for a metadata change: the change was committed, but this broker has "
+                "not applied it yet",
+                indeterminate=True,
             )
         await asyncio.sleep(_RETRY_S / 10)
 
@@ -117,8 +119,8 @@ def check_collision(session: Session, name: str) -> None:
                 may_see = session.allows(Operation.DESCRIBE, Resource.TOPIC, each)
                 other = f"topic {each!r}" if may_see else "another topic"
                 raise InvalidTopic(
-                    f"the topic name {name!r} differs from the name of {other} only in '.' and '_', "
-                    "which Kafka treats as a collision: choose another name"
+                    f"the topic name {name!r} differs from {other} only in '.' and '_', which Kafka "
+                    "treats as a collision: choose another name"
                 )
 
 

@@ -104,7 +104,9 @@ def skip_header_tags(request: memoryview, position: int) -> int:
     try:
         return _skip_tags({}, request, position, len(request), [])
     except IndexError:
-        raise ProtocolError("a tagged field of the header is invalid, or the request is truncated") from None
+        raise ProtocolError(
+            "cannot parse the request: a tagged field of the header is invalid, or the request is truncated"
+        ) from None
 
 
 @cache
@@ -208,7 +210,7 @@ def _field_lines(
 
 
 def _raise_too_many_elements() -> None:
-    raise ProtocolError(f"a request must have at most {ELEMENTS_MAX} elements")
+    raise ProtocolError(f"a request must have at most {ELEMENTS_MAX} elements in all of its arrays together")
 
 
 def _skip_tags(

@@ -31,7 +31,11 @@ def find_topic_id(session: Session, topic: Any) -> bytes:
         wanted = getattr(topic, "topic_id", None)
         found = None if wanted is None else image.topic_by_id(wanted.bytes)
     if found is None:
-        raise UnknownTopic(f"broker {session.broker_id} does not know this topic", topic=name)
+        raise UnknownTopic(
+            f"broker {session.broker_id} does not know this topic: it does not exist, or has only just "
+            "been created",
+            topic=name,
+        )
     return found.topic_id
 
 

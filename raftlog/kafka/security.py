@@ -246,7 +246,10 @@ def _parse_filter(given: Any) -> AclFilter | None:
     known = _RESOURCES, {_MATCH, *Pattern}, _OPERATIONS, frozenset(Permission)
     for number, possible in zip(numbers, known, strict=True):
         if number != _ANY and number not in possible:
-            raise ProtocolError(f"the ACL filter has the unknown type {number}")
+            raise ProtocolError(
+                f"the ACL filter contains {number}, which is not a known resource type, pattern type, "
+                "operation or permission type"
+            )
     resource, pattern, operation, permission = numbers
     if resource not in {_ANY, *Resource} or operation not in {_ANY, *Operation}:
         return None
@@ -353,11 +356,11 @@ async def describe_client_quotas(session: Session, request: Any) -> Any:
     session.check(Operation.DESCRIBE_CONFIGS, Resource.CLUSTER)
     wanted = {each.entity_type: each for each in request.components}
     if len(wanted) < len(request.components):
-        raise ProtocolError("the filter names an entity type more than once")
+        raise ProtocolError("the quota filter names an entity type more than once")
     for kind, each in wanted.items():
         _check_kind(kind)
         if each.match_type not in (_EXACT, _DEFAULT, _SPECIFIED):
-            raise ProtocolError(f"the filter has the unknown match type {each.match_type}")
+            raise ProtocolError(f"the quota filter has the unknown match type {each.match_type}")
 
     def is_chosen(entity: Mapping[str, str]) -> bool:
         if request.strict and len(entity) != len(wanted):
@@ -429,7 +432,9 @@ def _parse_quota(entry: Any) -> AlterQuotaRequest:
         raise ProtocolError("quotas are not supported for IP addresses, only for users and client ids")
     limits = {each.key: None if each.remove else each.value for each in entry.ops}
     if len(limits) < len(entry.ops):
-        raise ProtocolError("the request changes a limit more than once")
+        raise ProtocolError(
+            "the request changes the same quota limit more than once: list each limit only once"
+        )
     # raftlog does not support this quota limit, so a request to remove it is accepted and ignored.
     if limits.get(_UNSUPPORTED_LIMIT, 0) is None:
         del limits[_UNSUPPORTED_LIMIT]

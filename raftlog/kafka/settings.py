@@ -344,7 +344,8 @@ def _check_group_settings_limit(session: Session, group: str, changes: Mapping[s
         >= HEAVY_USER_THRESHOLD
     ):
         raise ConfigError(
-            f"too many groups ({len(known)}) have settings already: delete the settings of some groups first"
+            f"cannot store settings for another group, because too many groups ({len(known)}) have "
+            "settings already: delete the settings of some groups first"
         )
 
 
@@ -385,7 +386,9 @@ def _check_unchanged(settings: Mapping[str, Setting], configs: Iterable[Any]) ->
         else:
             is_same = known is not None and known.value == each.value
         if not is_same:
-            raise ProtocolError(f"{each.name}: broker settings are fixed at startup, and cannot be changed")
+            raise ProtocolError(
+                f"{each.name} cannot be changed, because broker settings are fixed at startup"
+            )
 
 
 def _check_no_duplicates(configs: Iterable[Any]) -> None:
@@ -409,7 +412,7 @@ def _changed_value(topic: Topic, change: Any) -> str | None:
     if operation == _SET:
         return str(value)
     if operation not in (_APPEND, _SUBTRACT):
-        raise ProtocolError(f"unknown config operation {operation}")
+        raise ProtocolError(f"unknown config operation {operation}: expected SET, DELETE, APPEND or SUBTRACT")
     lists = {each.name: each.value for each in topic_settings(topic.config) if each.kind == "list"}
     if name not in lists:
         raise ConfigError(f"cannot append to or subtract from {name}, because it is not a list")

@@ -230,7 +230,10 @@ def _settle(
 ) -> asyncio.Future[Any]:
     queue = find_leader(session, place).queues.get(share.group_id)
     if queue is None:
-        raise UnknownPartition("this broker has not delivered any records of this partition to the group")
+        raise UnknownPartition(
+            "cannot acknowledge records: this broker has not delivered any records of this partition to "
+            "the group"
+        )
     answered: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     def done(refused: Any, error: RaftlogError | None) -> None:

@@ -266,7 +266,7 @@ class _Acquisition:
             await opened
         found = session.queues.deliveries(replica, group_id)
         if found is None:
-            raise Busy(f"queue {group_id!r} is being created")
+            raise Busy(f"queue {group_id!r} is being created: retry the request")
         return found
 
     async def _find_start(self, replica: PartitionReplica) -> int:

@@ -48,7 +48,9 @@ async def share_group_heartbeat(session: Session, request: Any) -> Any:
         if not request.group_id or request.rack_id == "":
             raise ProtocolError("the group id and the rack id must not be empty")
         if request.member_epoch < LEAVE_EPOCH:
-            raise ProtocolError(f"member epoch {request.member_epoch} is invalid")
+            raise ProtocolError(
+                f"member epoch {request.member_epoch} is invalid: it must be at least {LEAVE_EPOCH}"
+            )
         if request.member_epoch == JOIN_EPOCH and not topics:
             raise ProtocolError("a joining member must send its subscribed topic names")
         replica = find_share_coordinator(session, request.group_id)

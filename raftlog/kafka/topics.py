@@ -165,7 +165,10 @@ async def delete_topics(session: Session, request: Any) -> Any:
 
     async def delete(topic: Any) -> Row:
         if (getattr(topic, "topic_id", None) is None) == (topic.name is None):
-            raise ProtocolError("a topic must be identified by either its name or its id")
+            raise ProtocolError(
+                "a topic must be identified by either its name or its id, but the request gives both or "
+                "neither"
+            )
         refusal = None if may_delete_all else topic_denial(session, Operation.DELETE, topic)
         name = name_of(session, topic)
         if refusal is not None and name is not None:

@@ -227,8 +227,8 @@ async def _abort(session: Session, replica: PartitionReplica, identity: Identity
     opened = replica.machine.open.get(identity.producer_id)
     if opened is None or opened.epoch != identity.epoch:
         raise InvalidTransaction(
-            f"{replica.name} has no open transaction of producer {identity.producer_id} with epoch "
-            f"{identity.epoch}"
+            f"cannot abort the transaction: {replica.name} has no open transaction of producer "
+            f"{identity.producer_id} with epoch {identity.epoch}"
         )
     owner = await session.enlistments.find_owner(identity.producer_id)
     name = "" if owner is None else owner.transactional_id

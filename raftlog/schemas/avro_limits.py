@@ -42,7 +42,10 @@ def check_size(schema: Any, named: Mapping[str, Any]) -> None:
         return sizes.get(kind, 1)
 
     if size(schema) > TYPES_MAX:
-        raise ConfigError(f"the schema has more than {TYPES_MAX:,} fields and types")
+        raise ConfigError(
+            "the Avro schema is too large: with its named types expanded, it has more than "
+            f"{TYPES_MAX:,} fields and types"
+        )
 
 
 class Limits:
@@ -88,7 +91,8 @@ class _ValueScanner:
             index = self._long()
             if not 0 <= index < len(schema):
                 raise ValueError(
-                    f"union index {index} is out of range: the Avro union has {len(schema)} branches"
+                    f"the value is malformed: union index {index} is out of range: the Avro union has "
+                    f"{len(schema)} branches"
                 )
             self.skip(schema[index])
             return
@@ -119,8 +123,8 @@ class _ValueScanner:
                 self._empty_item_budget -= abs(count) * self._empty[id(schema)]
                 if self._empty_item_budget < 0:
                     raise ValueError(
-                        f"the value's lists have more than {EMPTY_MAX:,} items that take no bytes (such "
-                        "as nulls), which is the limit"
+                        "the Avro value is too expensive to decode: its lists have more than "
+                        f"{EMPTY_MAX:,} items that take no bytes (such as nulls)"
                     )
                 continue
             for _ in range(abs(count)):
@@ -132,12 +136,14 @@ class _ValueScanner:
         try:
             number, self._at = read_varint(self._body, self._at)
         except IndexError:
-            raise ValueError("the value ends in the middle of a number") from None
+            raise ValueError("the Avro data is truncated: the value ends in the middle of a number") from None
         return number
 
     def _advance(self, size: int) -> None:
         if not 0 <= size <= len(self._body) - self._at:
-            raise ValueError(f"cannot read {size:,} bytes at position {self._at} of the value")
+            raise ValueError(
+                f"the Avro value is truncated or malformed: cannot read {size:,} bytes at position {self._at}"
+            )
         self._at += size
 
 

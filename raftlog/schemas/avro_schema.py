@@ -81,7 +81,10 @@ class AvroSchema(ValueSchema):
         self._parsed = _parsed(reader)
         whole = _expanded(reader)
         if not _is_record(whole):
-            raise ConfigError(f"{registry!r}: the latest schema must be a record, got {reader.text[:100]}")
+            raise ConfigError(
+                f"cannot derive columns from subject {subject!r} of {registry!r}: the latest schema "
+                f"must be a record type in Avro, got {reader.text[:100]}"
+            )
         self._column = column_of(whole)
         self.kind = self._column.type
         self.required = frozenset(
@@ -154,7 +157,8 @@ class AvroSchema(ValueSchema):
                 value: Any = fastavro.schemaless_reader(data, written, self._parsed)
                 if data.tell() < len(body):
                     raise ValueError(
-                        f"{len(body) - data.tell()} bytes are left over after decoding the Avro value"
+                        f"{len(body) - data.tell()} bytes are left over after decoding the Avro value, so "
+                        "it does not match the schema that it names"
                     )
                 found.append(value if plain is None else plain(value))
             except Exception as error:  # noqa: BLE001  # of any kind, according to where the bytes are wrong

@@ -69,13 +69,17 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
         ConfigError: The type is recursive.
     """
     if depth > _DEPTH_MAX:
-        raise ConfigError("the schema contains itself, and recursive types cannot be represented as columns")
+        raise ConfigError(
+            "cannot use the Avro schema: the schema contains itself, and recursive types cannot be "
+            "represented as columns"
+        )
     if isinstance(schema, list):
         return _union(schema, depth)
     if not isinstance(schema, Mapping):
         if schema not in _PLAIN:  # A name that remains after expansion is a recursive reference.
             raise ConfigError(
-                f"{schema} contains itself, and recursive types cannot be represented as columns"
+                f"the Avro type {schema} contains itself, and recursive types cannot be represented as "
+                "columns"
             )
         return Column(
             _PLAIN[schema],

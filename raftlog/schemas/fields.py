@@ -68,7 +68,7 @@ def struct_of(children: Sequence[Field]) -> Field:
     for names in ([each.name for each in children], [each.key for each in children]):
         if len(set(names)) < len(names):
             twice = next(name for name in names if names.count(name) > 1)
-            raise ConfigError(f"the schema has two fields named {twice!r}")
+            raise ConfigError(f"the schema has two fields named {twice!r}, but field names must be unique")
     parsed = None
     if children and all(each.parsed is not None for each in children):
         parsed = pa.struct([pa.field(each.key, each.parsed) for each in children])

@@ -47,7 +47,9 @@ def infer_schema(values: Iterable[bytes]) -> JsonSchema:
 def check_objects(seen: Objects, argument: str = "schema") -> None:
     """Raise ConfigError if values were seen but none of them was a JSON object."""
     if not seen.has_any and seen.refusal is not None:
-        raise ConfigError(f"{argument}='json': no record contains a JSON object ({seen.refusal})")
+        raise ConfigError(
+            f"cannot infer columns for {argument}='json': no record contains a JSON object ({seen.refusal})"
+        )
 
 
 def schema_for(

@@ -327,7 +327,7 @@ def _duration(value: Any, where: str, kind: pa.DataType) -> timedelta:
     try:
         return TypeAdapter(timedelta).validate_python(value)
     except ValueError as error:
-        raise Unfit(f"{where} is not a valid duration") from error
+        raise Unfit(f"{where} is not a valid duration, such as 'PT1H30M'") from error
 
 
 def _text(value: Any, where: str, kind: pa.DataType) -> Any:

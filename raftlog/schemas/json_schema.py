@@ -134,13 +134,13 @@ def _converted(array: pa.Array, field: Field) -> pa.Array:
     elif kinds.is_decimal(kind):
         largest = pa.scalar(Decimal((0, (9,) * kind.precision, -kind.scale)), kind)
         if pc.any(pc.greater(pc.abs(array), largest)).as_py():
-            raise pa.ArrowInvalid(f"a number does not fit into {kind}")
+            raise pa.ArrowInvalid(f"a number does not fit into {kind}, which is its type in the schema")
     elif kinds.is_floating(kind) and kind.bit_width < array.type.bit_width:
         made = array.cast(kind, safe=False)
         if pc.any(pc.and_(pc.is_inf(made), pc.is_finite(array))).as_py():
-            raise pa.ArrowInvalid(f"a number does not fit into {kind}")
+            raise pa.ArrowInvalid(f"a number does not fit into {kind}, which is its type in the schema")
         if field.is_exact and not _floats_are_exact(array, made):
-            raise pa.ArrowInvalid(f"a number may lose digits in a {kind}")
+            raise pa.ArrowInvalid(f"a number may lose digits when it is converted to {kind}")
         return made
     return array if array.type == kind else array.cast(kind)
 

@@ -54,7 +54,8 @@ def _texts(array: pa.Array, field: Field) -> pa.LargeStringArray:
     if kinds.is_floating(kind):
         if pc.any(pc.invert(pc.is_finite(array))).as_py():
             raise InvalidRecord(
-                f"{field.name or 'a list'} contains NaN or infinity, which JSON cannot represent"
+                f"cannot encode the rows: {field.name or 'a list'} contains NaN or infinity, which JSON "
+                "cannot represent"
             )
         return array.cast(TEXT)
     if kinds.is_boolean(kind) or kinds.is_integer(kind):
@@ -118,7 +119,7 @@ def _as_text(array: pa.Array, field: Field) -> pa.LargeStringArray:
         return array.cast(TEXT)
     except pa.ArrowInvalid as error:
         raise InvalidRecord(
-            f"{field.name or 'a list'} has bytes that are not valid UTF-8, which JSON requires"
+            f"cannot encode the rows as JSON: {field.name or 'a list'} has bytes that are not valid UTF-8"
         ) from error
 
 
@@ -141,5 +142,5 @@ def _checked(texts: pa.Array, field: Field) -> pa.LargeStringArray:
         try:
             None if text is None else json.loads(text)
         except ValueError as error:
-            raise InvalidRecord(f"{field.name} must contain JSON text, got {text[:100]!r}") from error
+            raise InvalidRecord(f"field {field.name} must contain JSON text, got {text[:100]!r}") from error
     return texts.cast(TEXT)

@@ -34,7 +34,8 @@ class PlainSchema(ValueSchema):
     def __init__(self, kind: pa.DataType) -> None:
         if kind != pa.string() and kind not in _NUMBERS:
             raise ConfigError(
-                f"key_schema={kind} must be string, one of {', '.join(map(str, _NUMBERS))}, or a schema"
+                f"key_schema={kind} is not supported: key_schema must be string, one of "
+                f"{', '.join(map(str, _NUMBERS))}, or a schema"
             )
         self._type = kind
         self.kind = pa.struct({"key": kind})

@@ -75,7 +75,8 @@ def schema_of_model(model: type[BaseModel]) -> JsonSchema:
     root = reader.field(model.__pydantic_core_schema__, model.__name__)
     if not pa.types.is_struct(root.type):
         raise ConfigError(
-            f"{model.__name__} must have named fields to describe a record, but it is {root.type}"
+            f"the pydantic model {model.__name__} must have named fields to be used as a schema, but it "
+            f"describes a single value of type {root.type}"
         )
     return JsonSchema(
         root,
@@ -283,8 +284,8 @@ class _Reader:
     def _field_without_recursion(self, ref: str, node: Node, where: str) -> Field:
         if ref in self._within:
             raise ConfigError(
-                f"{where} contains itself, and recursive types cannot be represented as columns: read "
-                "it without a schema"
+                f"{where} contains itself, and recursive types cannot be represented as columns: read the "
+                "topic without a schema"
             )
         self._within.append(ref)
         try:

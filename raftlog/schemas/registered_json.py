@@ -59,10 +59,13 @@ class RegisteredJson(JsonSchema):
             jsonschema.SchemaError,
             referencing.exceptions.Unresolvable,
         ) as error:
-            raise ConfigError(f"schema {registered.id} cannot be used: {error!s:.300}") from error
+            raise ConfigError(
+                f"the registered JSON schema {registered.id} cannot be used: {error!s:.300}"
+            ) from error
         if not pa.types.is_struct(root.type):
             raise ConfigError(
-                f"schema {registered.id} must describe an object with properties, got {registered.text[:100]}"
+                f"the registered JSON schema {registered.id} must describe an object with properties, got "
+                f"{registered.text[:100]}"
             )
         super().__init__(root, made_from=(RegisteredJson, (registered,)))
         self._id = registered.id
@@ -107,7 +110,8 @@ class _Columns:
         self._places += 1
         if self._places > EXPANDED_TYPES_MAX:
             raise ValueError(
-                f"the schema has more than {EXPANDED_TYPES_MAX} fields and types, which is the limit"
+                f"the schema has more than {EXPANDED_TYPES_MAX} fields and types once its references are "
+                "expanded, which exceeds the limit"
             )
         if not isinstance(schema, dict) or id(schema) in within:
             return _ANY

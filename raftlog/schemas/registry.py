@@ -137,7 +137,9 @@ class Connection:
                 _SETTINGS | _with_separate_credentials(url, settings)
             )
         except (ValueError, TypeError, OSError) as error:
-            raise ConfigError(f"registry {self._shown_url}: {self._redact(error)}") from None
+            raise ConfigError(
+                f"cannot create a client for registry {self._shown_url}: {self._redact(error)}"
+            ) from None
 
     def latest(self, subject: str) -> Registered:
         """Fetch the newest schema of a subject. The result is never cached."""
@@ -273,8 +275,8 @@ def _with_separate_credentials(url: str, settings: dict[str, Any]) -> dict[str, 
     urls = [each for each in parts if each is not None]
     if len(urls) < len(parts):
         raise ValueError(
-            "the URL must look like http://user:password@host:8081, with %2F, %3F, %23 and %2C for / ? # "
-            "and a comma in the credentials, and %40 for any @ after them"
+            "the URL must look like http://user:password@host:8081. In the user name and password, write "
+            "'/' as %2F, '?' as %3F, '#' as %23 and ',' as %2C. In the rest of the URL, write '@' as %40"
         )
     login = urls[0]["login"]
     # If both the URL and the settings contain credentials, pass them on unchanged, so that the client rejects

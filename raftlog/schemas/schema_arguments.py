@@ -89,6 +89,6 @@ def _registered(registry: Registry, topic: str, of_keys: bool) -> ValueSchema:
 
         return ProtobufSchema(registry.message.DESCRIPTOR, latest.id)
     raise ConfigError(
-        f"the schema type of subject {subject!r} of {registry!r} is {latest.kind}: pass its generated "
-        "message class, as in Registry(url, message=Order)"
+        f"cannot decode the records: the schema type of subject {subject!r} in {registry!r} is "
+        f"{latest.kind}: pass its generated message class, as in Registry(url, message=Order)"
     )

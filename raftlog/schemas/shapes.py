@@ -157,18 +157,18 @@ def _check(value: Any) -> None:
     inference.
     """
     if not isinstance(value, dict):
-        raise Unfit("the value is not an object")
+        raise Unfit("the value is not an object, so it has no fields to infer columns from")
     if len(value) > FIELDS_MAX:
         raise Unfit(f"the object has {len(value)} fields, too many to infer columns: specify a schema")
     level: list[Any] = [value]
     for _ in range(DEPTH_MAX):
         if any(_SURROGATE.search(name) for each in level if isinstance(each, dict) for name in each):
-            raise Unfit("a field name contains an unpaired surrogate")
+            raise Unfit("a field name contains an unpaired surrogate, so it is not valid Unicode")
         inner = (one for each in level for one in (each.values() if isinstance(each, dict) else each))
         level = [each for each in inner if isinstance(each, dict | list)]
         if not level:
             return
-    raise Unfit("the value is nested too deeply")
+    raise Unfit("the value is nested too deeply to infer columns from it")
 
 
 def _covering_type(shape: Shape) -> Any:

@@ -138,7 +138,9 @@ class AlterTopic(_TopicForm, frozen=True):
         except RaftlogError as error:
             if not done:
                 raise
-            raise type(error)(f"topic {self.topic} {' and '.join(done)}, but: {error.message}") from error
+            raise type(error)(
+                f"topic {self.topic} {' and '.join(done)}, but the remaining change failed: {error.message}"
+            ) from error
         return f"Topic {self.topic} {', and '.join(done)}."
 
 

@@ -121,12 +121,14 @@ class Keyed:
         for name in self.key if len(rows) else ():
             if name not in rows.column_names:
                 raise ConfigError(
-                    f"key= names the column {name!r}, but the rows only have {', '.join(rows.column_names)}"
+                    f"key= names the column {name!r}, but the rows only have the columns "
+                    f"{', '.join(rows.column_names)}"
                 )
             if kinds.is_nested(rows.column(name).type):
                 raise ConfigError(
                     f"key= names the column {name!r}, which has the nested type {rows.column(name).type}: "
-                    "name its fields instead"
+                    "a key column cannot be nested, so move the fields that you need to top-level "
+                    "columns and name those"
                 )
             if rows.column(name).null_count:
                 _reject_invalid_records(rows.filter(rows.column(name).is_null()))
@@ -171,7 +173,8 @@ class Keyed:
             rows = rows.append_column(TOMBSTONE, rows.column("value").is_null())
         if self.delete not in rows.column_names or not kinds.is_boolean(rows.column(self.delete).type):
             raise ConfigError(
-                f"the rows have no boolean column {self.delete!r} to mark deletes",
+                f"cannot tell which rows to delete: the rows have no boolean column {self.delete!r} to "
+                "mark deletes",
                 hint="keep that column in your transformations, name another one with delete=, or pass "
                 "delete=None",
             )
@@ -267,10 +270,11 @@ def _fill_from_record_keys(
             column = column.cast(_as_text(keys).type)
         keys = _cast_like(keys, column)
         if pc.any(pc.not_equal(column, keys)).as_py():
-            raise pa.ArrowInvalid("the record key and the column differ in other records")
+            raise pa.ArrowInvalid("the record key and the column differ in other records, which have both")
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
         raise InvalidRecord(
-            f"a tombstone has only a record key, but the record keys do not match column {name!r}: {error}",
+            "cannot tell which rows to delete: a tombstone has only a record key, but the record keys do "
+            f"not match column {name!r}: {error}",
             hint=f"read keys with key_schema=, or write with key={RECORD_KEY!r}",
         ) from error
     return pc.if_else(where, pc.coalesce(column, keys), column)
@@ -303,7 +307,10 @@ def _merge_wrapped_events(
     try:
         both = pa.concat_tables(parts, promote_options="permissive")
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError) as error:
-        raise InvalidRecord(f"events with and without 'payload' have different types: {error}") from error
+        raise InvalidRecord(
+            "cannot combine the Debezium events in this batch: events with and without 'payload' have "
+            f"different types: {error}"
+        ) from error
     count = len(bare["op"])
     events = both.take(np.arange(count) + count * wrapped["op"].is_valid().to_numpy())
     return dict(zip(events.column_names, events.columns, strict=True))
@@ -321,12 +328,16 @@ def _rows_from_debezium(events: pa.Table, key: Sequence[str]) -> tuple[pa.Table,
         columns = _merge_wrapped_events(columns, wrapped) if "op" in columns else wrapped
     if "op" not in columns:
         if any(not name.startswith("_") and name not in RECORD.names for name in columns):
-            raise ConfigError(f"Debezium events must have a column 'op', but these have {', '.join(columns)}")
+            raise ConfigError(
+                "Debezium events must have a column 'op', but these events have only the columns "
+                f"{', '.join(columns)}"
+            )
         return pa.table({}), np.zeros(0, bool)
     operations = columns["op"].cast(pa.string())
     if unknown := set(operations.unique().to_pylist()) - {*_UPSERTS, "d", "m", None}:
         raise InvalidRecord(
-            f"the Debezium operation {min(unknown)!r} cannot be applied to tables",
+            f"the Debezium operation {min(unknown)!r} cannot be applied to tables, which support only "
+            "create, read, update and delete events",
             hint="after a truncation ('t'), empty the table and filter these events out",
         )
     deletes = pc.equal(operations, "d").fill_null(False)
@@ -341,7 +352,7 @@ def _rows_from_debezium(events: pa.Table, key: Sequence[str]) -> tuple[pa.Table,
         return pa.table({}), np.zeros(0, bool)
     if not after:
         raise InvalidRecord(
-            f"cannot tell which rows changed: these events have no row with {', '.join(key)} in "
-            "'before' or 'after'"
+            f"cannot tell which rows changed: these Debezium events have no row with {', '.join(key)} in "
+            "'before' or 'after'; check that key= names columns of the source table"
         )
     return pa.table(after).filter(counts), deletes.filter(counts).to_numpy()

@@ -60,7 +60,8 @@ def check_partitioning(columns: Sequence[str], schema: pa.Schema) -> None:
     for name in columns:
         if name not in schema.names and name.partition(".")[0] not in schema.names:
             raise ConfigError(
-                f"partition_by= names {name!r}, but the table would only have {', '.join(schema.names)}",
+                f"cannot create the table: partition_by= names {name!r}, but the table would only have "
+                f"the columns {', '.join(schema.names)}",
                 hint="if the column is null in all of the first rows, pass a schema as create=",
             )
 

@@ -39,12 +39,14 @@ try:
         TableNotFoundError,
     )
 except ImportError as error:
-    raise ConfigError(f"Delta tables need deltalake ({error}): pip install 'raftlog[data,tables]'") from error
+    raise ConfigError(
+        f"Delta tables need deltalake (importing it failed: {error}): pip install 'raftlog[data,tables]'"
+    ) from error
 
 if tuple(map(int, version("deltalake").split(".")[:2])) < (1, 6):
     raise ConfigError(
-        "Delta tables need deltalake 1.6 or newer, which commits offsets with the rows: pip install "
-        "'raftlog[data,tables]'"
+        "Delta tables need deltalake 1.6 or newer, because older versions cannot commit offsets together "
+        "with the rows: pip install 'raftlog[data,tables]'"
     )
 
 if TYPE_CHECKING:
@@ -106,7 +108,8 @@ class DeltaLog:
     ) -> None:
         if has_password(uri):
             raise ConfigError(
-                f"table {redact_address(uri)}: credentials belong in storage_options, not in the URL"
+                f"cannot open table {redact_address(uri)}: credentials belong in storage_options, not in "
+                "the URL"
             )
         self.uri = uri if "://" in uri else str(Path(uri).absolute())
         self.storage_options = dict(storage_options or {})
@@ -133,7 +136,10 @@ class DeltaLog:
         try:
             return self._attempts.repeat(attempt, what, seconds, _PERMANENT_ERRORS)
         except GaveUp as gave_up:
-            raise ConnectionLost(f"the store of {self} does not respond ({gave_up})") from gave_up
+            raise ConnectionLost(
+                f"the store of {self} does not respond ({gave_up}): check that it is reachable, and run "
+                "the pipeline again"
+            ) from gave_up
 
     def _load(self) -> DeltaTable:
         if (table := self._find()) is None:
@@ -203,8 +209,9 @@ class DeltaLog:
                 table.load_as_version(datetime.fromtimestamp(int(said["datetime"]) / 1000, UTC))
         except (DeltaError, KeyError, ValueError) as error:
             raise ConfigError(
-                f"{self} was restored in version {commit['version']}, but its log does not have the "
-                f"offsets of group {step.pipeline!r} for the restored version: {redact_error(error)}",
+                f"cannot determine where to resume: {self} was restored in version {commit['version']}, "
+                f"but its log does not have the offsets of group {step.pipeline!r} for the restored "
+                f"version: {redact_error(error)}",
                 hint="continue with another group and with start={(topic, partition): offset} set after "
                 "the last records in the table, or recreate the table and keep the group",
             ) from error
@@ -262,10 +269,13 @@ class DeltaLog:
         except GaveUp as gave_up:
             if in_doubt:
                 raise CommitInDoubt(
-                    f"{self}: the store did not confirm whether the rows were committed ({gave_up})",
+                    f"the outcome of the write to {self} is unknown: the store did not confirm whether "
+                    f"the rows were committed ({gave_up})",
                     hint="run the pipeline again: it resumes from the table's offsets",
                 ) from gave_up
-            raise Busy(f"{self}: nothing could be committed ({gave_up})") from gave_up
+            raise Busy(
+                f"cannot write to {self}: nothing could be committed before the retries timed out ({gave_up})"
+            ) from gave_up
 
     def add_columns(self, schema: pa.Schema) -> None:
         """Add the columns of ``schema`` that the table lacks, creating the table if necessary.
@@ -285,8 +295,8 @@ class DeltaLog:
                 raise  # Let the caller retry: the store failed, or another writer committed first.
             except Exception as error:  # noqa: BLE001 - deltalake has no class for what it refuses
                 raise ConfigError(
-                    f"{self} cannot have the columns of these rows ({_listed(schema)}), because Delta "
-                    f"rejected the schema: {redact_error(error)}",
+                    f"cannot write the rows: {self} cannot have the columns of these rows "
+                    f"({_listed(schema)}), because Delta rejected the schema: {redact_error(error)}",
                     hint="cast or rename them: in Delta, column names are case-insensitive, there are no "
                     "time-of-day or duration types, and a column's type cannot change",
                 ) from None

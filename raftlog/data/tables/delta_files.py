@@ -18,7 +18,9 @@ from raftlog.errors import ConfigError, InvalidRecord
 try:
     from ray.data._internal.datasource.delta_datasink import DeltaDatasink
 except ImportError as error:
-    raise ConfigError("Delta tables need Ray 2.58 or newer, which writes their files") from error
+    raise ConfigError(
+        "Delta tables need Ray 2.58 or newer, because raftlog uses Ray to write their data files: upgrade Ray"
+    ) from error
 
 if TYPE_CHECKING:
     import ray.data
@@ -61,8 +63,8 @@ class DeltaFiles(DeltaDatasink):
                 rows.column(name).cast(pa.large_string())
             except pa.ArrowInvalid as error:
                 raise InvalidRecord(
-                    f"partition column {name!r} has bytes that are not valid UTF-8, but Delta's partition "
-                    "values must be strings"
+                    f"cannot write to the Delta table: partition column {name!r} has bytes that are not "
+                    "valid UTF-8, but Delta's partition values must be strings"
                 ) from error
         # Use a fresh id, because Ray would give every attempt the same file names. An attempt that was
         # presumed dead could then overwrite a file that is already in the table.
@@ -87,8 +89,9 @@ class DeltaFiles(DeltaDatasink):
         for name in set(self.partition_columns) & set(changes.deleted.column_names):
             if "" in changes.rows.column(name).unique().to_pylist():
                 raise InvalidRecord(
-                    f"key column {name!r} is empty in some rows, but Delta stores an empty value in a "
-                    "partition column as null"
+                    f"cannot upsert into the Delta table: key column {name!r} is empty in some rows, but "
+                    "Delta stores an empty value in a partition column as null, so later changes to "
+                    "these keys would never match"
                 )
         return Written([], self._table_id, changes)
 

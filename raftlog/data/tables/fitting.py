@@ -52,7 +52,10 @@ def fit(rows: pa.Table, target: pa.Schema) -> pa.Table:
     # unreadable.
     for field in target:
         if not field.nullable and (field.name not in rows.column_names or rows.column(field.name).null_count):
-            raise InvalidRecord(f"column {field.name!r} of the table is required, but is null in some rows")
+            raise InvalidRecord(
+                f"cannot write the rows: column {field.name!r} of the table is required, but is null in "
+                "some rows or missing"
+            )
     return rows
 
 
@@ -106,15 +109,19 @@ def _check_rounding(given: pa.ChunkedArray, cast: pa.ChunkedArray) -> None:
         _check_rounding(_as_pairs(given), _as_pairs(cast))
     elif kinds.is_timestamp(given.type) and kinds.is_date(cast.type):
         if not cast.cast(given.type).equals(given):
-            raise pa.ArrowInvalid("a timestamp has a time of day, which a date cannot hold")
+            raise pa.ArrowInvalid(
+                "a timestamp has a time of day, which a date cannot hold; cast the column to a date yourself"
+            )
     elif kinds.is_decimal(given.type) and kinds.is_floating(cast.type):
         if not cast.cast(pa.string()).cast(given.type).equals(given):
-            raise pa.ArrowInvalid("a number would lose digits; round the column yourself")
+            raise pa.ArrowInvalid("a number would lose digits in the table's type; round the column yourself")
     elif kinds.is_floating(given.type) and (kinds.is_decimal(cast.type) or kinds.is_floating(cast.type)):
         back = (cast.cast(pa.string()) if kinds.is_decimal(cast.type) else cast).cast(given.type)
         rounded = given.filter(pc.and_not(pc.not_equal(back, given), pc.is_nan(given)))
         if len(rounded):
-            raise pa.ArrowInvalid(f"{rounded[0]} would lose digits; round the column yourself")
+            raise pa.ArrowInvalid(
+                f"{rounded[0]} would lose digits in the table's type; round the column yourself"
+            )
 
 
 def _as_pairs(maps: pa.ChunkedArray) -> pa.ChunkedArray:

@@ -35,7 +35,7 @@ try:
     from raftlog.data.tables.iceberg_positions import MAIN, OffsetStore, head_of
 except ImportError as error:
     raise ConfigError(
-        f"Iceberg tables need pyiceberg ({error}): pip install 'raftlog[data,tables]'"
+        f"Iceberg tables need pyiceberg (importing it failed: {error}): pip install 'raftlog[data,tables]'"
     ) from error
 
 if TYPE_CHECKING:
@@ -132,7 +132,9 @@ class IcebergTable:
         creation: Creation | None = None,
     ) -> None:
         if not isinstance(branch, str) or not branch:
-            raise ConfigError(f"branch must be the name of a branch, got {branch!r}")
+            raise ConfigError(
+                f"branch must be a non-empty string that names an Iceberg branch, got {branch!r}"
+            )
         self.name = name
         self.branch = branch
         self._catalog = _catalog_of(catalog)
@@ -159,7 +161,10 @@ class IcebergTable:
         try:
             return self._attempts.repeat(attempt, what, seconds, PERMANENT_ERRORS)
         except GaveUp as gave_up:
-            raise ConnectionLost(f"the catalog of {self} does not respond ({gave_up})") from gave_up
+            raise ConnectionLost(
+                f"the catalog of {self} does not respond ({gave_up}): check that it is reachable, and "
+                "run the pipeline again"
+            ) from gave_up
 
     def _load(self) -> Table:
         if (table := self._find()) is None:
@@ -180,11 +185,14 @@ class IcebergTable:
             ) from error
         if table.format_version > 2:
             raise ConfigError(
-                f"{self} has format version {table.format_version}, but pyiceberg writes only versions "
-                "1 and 2"
+                f"cannot write the rows: {self} has format version {table.format_version}, but pyiceberg "
+                "writes only versions 1 and 2"
             )
         if (ref := table.metadata.refs.get(self.branch)) is not None and ref.snapshot_ref_type != "branch":
-            raise ConfigError(f"{self.branch!r} is a tag of table {self.name}, not a branch")
+            raise ConfigError(
+                f"{self.branch!r} is a tag of table {self.name}, not a branch: rows can only be written "
+                "to a branch"
+            )
         return table
 
     def positions(self, step: Step) -> Positions:
@@ -243,10 +251,13 @@ class IcebergTable:
         except GaveUp as gave_up:
             if in_doubt:
                 raise CommitInDoubt(
-                    f"{self}: the catalog did not confirm whether the rows were committed ({gave_up})",
+                    f"the outcome of the write to {self} is unknown: the catalog did not confirm whether "
+                    f"the rows were committed ({gave_up})",
                     hint="run the pipeline again: it resumes from the table's offsets",
                 ) from gave_up
-            raise Busy(f"{self}: nothing could be committed ({gave_up})") from gave_up
+            raise Busy(
+                f"cannot write to {self}: nothing could be committed before the retries timed out ({gave_up})"
+            ) from gave_up
 
     def _offset_store(self, step: Step) -> OffsetStore:
         return OffsetStore(step.pipeline, self.branch, str(self))
@@ -312,8 +323,8 @@ class IcebergTable:
         is_same = (metadata.table_uuid, metadata.default_spec_id) == (then.table_uuid, then.default_spec_id)
         if not is_same or not set(then.schema().field_ids) <= set(metadata.schema().field_ids):
             raise TransactionAborted(
-                f"{self} was recreated, was repartitioned or lost columns while its rows were being "
-                "written: nothing was committed",
+                f"{self} changed while its rows were being written (it was recreated, was repartitioned "
+                "or lost columns): nothing was committed",
                 hint="run the pipeline again",
             )
 
@@ -338,8 +349,8 @@ class IcebergTable:
                         _check_names(txn.table_metadata)
                     except Exception as error:
                         raise ConfigError(
-                            f"{self} cannot have the columns of these rows, because Iceberg rejected "
-                            f"the schema change: {error}"
+                            f"cannot write the rows: {self} cannot have the columns of these rows, "
+                            f"because Iceberg rejected the schema change: {error}"
                         ) from error
 
         self._with_retries(attempt, f"add columns to {self}", COMMIT_TIMEOUT_S)

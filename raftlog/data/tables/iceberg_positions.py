@@ -158,8 +158,9 @@ class OffsetStore:
             if (kept := self._read_property(metadata)) is not None and kept.snapshot == snapshot.snapshot_id:
                 return kept.decoded()
         raise ConfigError(
-            f"{self.name} was rolled back to snapshot {snapshot.snapshot_id}, whose manifest list is gone, "
-            f"and with it the offsets of group {self.pipeline!r}",
+            f"cannot determine where group {self.pipeline!r} should resume: {self.name} was rolled back "
+            f"to snapshot {snapshot.snapshot_id}, whose manifest list is gone. That file held the group's "
+            "offsets",
             hint=_NEW_GROUP_HINT,
         )
 
@@ -178,7 +179,8 @@ class OffsetStore:
         rows = kept.rows if then is None else _rows_of(then)
         if _rows_of(head) < rows:
             raise ConfigError(
-                f"{unknown}, and it has {_rows_of(head)} rows instead of {rows}: perhaps it was rolled back",
+                f"cannot determine where to resume: {unknown}, and it has {_rows_of(head)} rows instead "
+                f"of {rows}: perhaps it was rolled back",
                 hint=f"if rows were only deleted, set the table's property {vouched!r} to "
                 f"'{kept.snapshot}'. If it was rolled back, {_NEW_GROUP_HINT}",
             )

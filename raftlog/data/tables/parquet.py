@@ -161,10 +161,13 @@ class ParquetFolder:
         except GaveUp as gave_up:
             if in_doubt:
                 raise CommitInDoubt(
-                    f"{self}: the store did not confirm whether the rows were committed ({gave_up})",
+                    f"the outcome of the write to {self} is unknown: the store did not confirm whether "
+                    f"the rows were committed ({gave_up})",
                     hint="run the pipeline again: it resumes from the folder's offsets",
                 ) from gave_up
-            raise Busy(f"{self}: nothing could be committed ({gave_up})") from gave_up
+            raise Busy(
+                f"cannot write to {self}: nothing could be committed before the retries timed out ({gave_up})"
+            ) from gave_up
 
     def write(self, pipeline: str | None, data: Buffer) -> str:
         """Write a data file without committing it, and return its name."""
@@ -192,7 +195,10 @@ class ParquetFolder:
         try:
             return self._attempts.repeat(question, f"read {self}", LOAD_TIMEOUT_S, (ValueError,))
         except GaveUp as gave_up:
-            raise ConnectionLost(f"the store of {self} does not respond ({gave_up})") from gave_up
+            raise ConnectionLost(
+                f"the store of {self} does not respond ({gave_up}): check that it is reachable, and run "
+                "the pipeline again"
+            ) from gave_up
 
     def _newest(self, folder: str) -> tuple[int, Positions]:
         """Return the number of the newest manifest (0 if there is none), and the offsets that it records."""

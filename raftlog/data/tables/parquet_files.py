@@ -136,7 +136,10 @@ def write_parquet(
             f"{min(unknown)}= is only for Iceberg and Delta tables: write_parquet only adds files to a folder"
         )
     if not isinstance(create, pa.Schema | None):
-        raise ConfigError(f"create must be a pyarrow.Schema (the folder is always created), got {create!r}")
+        raise ConfigError(
+            f"create must be a pyarrow.Schema or None, got {create!r}: write_parquet creates a missing "
+            "folder without this argument"
+        )
     pipeline = None if commit is None else commit[0]
     write_table(
         ds, ParquetTarget(ParquetFolder(folder), pipeline, create or pa.schema([]), options), commit, log

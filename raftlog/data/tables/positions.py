@@ -120,8 +120,8 @@ class Step:
             rows = f"up to {end}" if start is None else f"{start} to {end}"
             raise StaleOffsets(
                 f"writing these rows would repeat or skip records: {table} is at offset {position} of "
-                f"{self.topics[place.topic_id]}[{place.partition}] with pipeline {self.pipeline!r}, but "
-                f"these are records {rows}; the pipeline must resume from the table's offset",
+                f"{self.topics[place.topic_id]}[{place.partition}] for pipeline {self.pipeline!r}, but "
+                f"the rows come from offsets {rows}; the pipeline must resume from the table's offset",
                 indeterminate=in_doubt,
             )
 

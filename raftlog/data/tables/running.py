@@ -261,7 +261,9 @@ class TasksTarget(Generic[W]):
 
     def _add(self, schema: pa.Schema, added: list[pa.Schema]) -> None:
         if schema in added:
-            raise ConfigError(f"{self} still lacks these columns after they were added: {schema}")
+            raise ConfigError(
+                f"cannot write the rows: {self} still lacks these columns after they were added: {schema}"
+            )
         added.append(schema)
         logger.info("adding the rows' new columns to %s: %s", self, ", ".join(schema.names))
         self._table.add_columns(schema)
@@ -296,7 +298,10 @@ def schema_for(fields: Sequence[pa.Field]) -> pa.Schema:
         schemas = [pa.schema([each]) for each in dict.fromkeys(fields)]
         return pa.unify_schemas([pa.schema([]), *schemas], promote_options="permissive")
     except (pa.ArrowInvalid, pa.ArrowTypeError) as error:
-        raise InvalidRecord(f"a new column has incompatible types: {error}") from error
+        raise InvalidRecord(
+            "cannot add columns to the table: a new column has incompatible types in different blocks "
+            f"of the Dataset: {error}"
+        ) from error
 
 
 @contextlib.contextmanager

@@ -265,7 +265,7 @@ class _Write:
             if followed is None or self._table in followed.tables or starts[name] != first:
                 reset = shell_command("raftlog groups reset", self._group, name.topic, to="earliest")
                 raise OffsetOutOfRange(
-                    f"{gone}, which the topic no longer has",
+                    f"cannot resume writing: {gone}, which the topic no longer has",
                     start=first,
                     hint=f"to skip them without writing any record twice, run {reset} and keep using the "
                     "same group",
