@@ -186,7 +186,10 @@ async def _name_folder(folder: Path, identity: Identity) -> None:
         return
     existing = (await _identities([target]))[0].get(identity.broker_id)
     if existing is None or existing.disk_id != identity.disk_id:
-        raise ForeignDataDir(f"{target} holds data of another cluster or broker: move that folder away")
+        raise ForeignDataDir(
+            f"cannot add a broker: {target} already holds data of another cluster or broker; move that "
+            "folder away"
+        )
     shutil.rmtree(folder)  # an earlier join that timed out has already created this broker's folder
 
 
@@ -485,7 +488,7 @@ class BrokerHost:
         """
         if self._tunnels is None:
             raise NotRunning(
-                "the broker of this actor is not running: it has not started yet, or has stopped"
+                "cannot connect through this actor: its broker has not started yet, or has stopped"
             )
         return await self._tunnels.exchange(message)
 

@@ -372,15 +372,16 @@ class RayBrokerProcesses:
             )
         except TimeoutError:
             raise RequestTimeout(
-                f"a Ray node did not list its data directory within {FIRST_CALL_TIMEOUT_S:g} s",
+                "cannot look for existing broker data: a Ray node did not list its data directory within "
+                f"{FIRST_CALL_TIMEOUT_S:g} s",
                 hint="try again, because a busy node is slow to start a task; `ray status` lists the nodes",
             ) from None
         probes = _successful_probes(dict(zip(node_ids, answers, strict=True)))
         versions = {probe.version for probe in probes}
         if versions - {software_version()}:
             raise IncompatibleVersion(
-                "every node must have the same raftlog version, but the nodes have "
-                f"{', '.join(sorted(versions))} and the head node has {software_version()}"
+                f"the Ray nodes have raftlog {', '.join(sorted(versions))}, but the head node has "
+                f"{software_version()}: install the same raftlog version on every node"
             )
         for probe in probes:
             if probe.unsafe and not probe.identities:
@@ -470,7 +471,8 @@ class RayBrokerProcesses:
             self._brokers_on_node[probe.node_id] = disks
         if others := sorted(clusters - {self.predecessor}):
             raise ForeignDataDir(
-                f"{self.spec.data_dir} holds data of another cluster ({others[0]}): move its folders away"
+                f"cannot run a broker on this node: {self.spec.data_dir} holds data of another cluster "
+                f"({others[0]}); move that cluster's folders out of the directory"
             )
         if probe.unsafe:
             raise DataDirError(probe.unsafe)
@@ -572,7 +574,7 @@ class RayBrokerProcesses:
                 await asyncio.wait_for(getattr(actor, method).remote(*arguments), timeout)
             except TimeoutError:
                 silent = _timeout_message(where[broker_id].node_id, timeout)
-                raise RequestTimeout(f"broker {broker_id}: {silent}") from None
+                raise RequestTimeout(f"cannot set up broker {broker_id}: {silent}") from None
 
         try:
             await asyncio.gather(*(call_one(*each) for each in actors.items()))

@@ -82,7 +82,10 @@ class ClusterArchive:
             if spec.cut is not None:
                 path = "" if bucket is None else bucket.url
                 raise DataNotFound(
-                    f"cannot restore cut {spec.cut}: there is no archive that contains it", path=path, hint=""
+                    f"cannot restore cut {spec.cut} (a cluster snapshot): no archive was given, or the "
+                    "archive does not contain that cut",
+                    path=path,
+                    hint="",
                 )
             await processes.found(where)
             if bucket is not None:
@@ -143,8 +146,8 @@ class ClusterArchive:
         spec = self._processes.spec
         if spec.cut is not None:
             raise ConfigError(
-                f"cannot restore cut={spec.cut}: {spec.data_dir} already holds the cluster's data, which "
-                "would be used instead",
+                f"cannot restore cut={spec.cut} from the archive: {spec.data_dir} already holds the "
+                "cluster's data, and a restore does not overwrite it",
                 hint="specify an empty data directory",
             )
         claim = ArchiveClaim(self._open_folder, cluster_id, log, take_over=spec.take_over)

@@ -68,7 +68,10 @@ def plan_cluster(
             inconsistent.
     """
     if not nodes:
-        raise ConfigError("brokers need a node that offers CPUs, but no node of the Ray cluster offers CPUs")
+        raise ConfigError(
+            "cannot start any broker: no node of the Ray cluster offers CPUs; add a node with at least "
+            "one CPU"
+        )
     where: dict[int, list[str]] = {}
     found: dict[int, Identity | None] = {}
     for probe in probes:
@@ -92,7 +95,8 @@ def plan_cluster(
     if not found:
         if damaged := [folder for probe in probes for folder in probe.damaged]:
             raise DataDirError(
-                f"the identity files in these broker folders are damaged: {', '.join(damaged)}"
+                f"cannot start cluster {spec.name!r}: the identity files in these broker folders are "
+                f"damaged: {', '.join(damaged)}"
             )
         if count < 1:
             raise ConfigError(f"brokers must be at least 1, got {count}")
@@ -100,8 +104,8 @@ def plan_cluster(
     interrupted = interrupted_restore_plan(found)
     if interrupted is not None and not has_archive:
         raise DataDirError(
-            f"the restore of cluster {spec.name!r} from its archive was interrupted: start it again with "
-            "the same archive"
+            f"cannot start cluster {spec.name!r}: an earlier restore from its archive was interrupted; "
+            "start the cluster with the same archive to finish the restore"
         )
     plan = interrupted or choose_plan(spec.name, found)
     if spec.new_id and plan.cluster_id != spec.new_id:
@@ -169,10 +173,10 @@ def _check_majority(
     voters = list(plan.brokers) if newest_log is None else newest_log.voters
     missing = [each for each in voters if each not in assigned]
     raise MajorityLost(
-        f"brokers {_format_ids(voters)} are the metadata voters of cluster {spec.name!r}, but the data of "
-        f"{len(missing)} of them ({_format_ids(missing)}) is not in {spec.data_dir}, so there is no "
-        "majority: "
-        "bring back their nodes or directories, or see `raftlog recover` if they are permanently lost",
+        f"cannot start cluster {spec.name!r}: brokers {_format_ids(voters)} are the metadata voters (the "
+        f"Raft voters of its metadata log), but the data of {len(missing)} of them "
+        f"({_format_ids(missing)}) is not in {spec.data_dir}, so there is no majority. Bring back their "
+        "nodes or directories, or see `raftlog recover` if they are permanently lost",
         cluster_id=plan.cluster_id,
     )
 

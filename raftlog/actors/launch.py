@@ -138,7 +138,10 @@ def start(options: StartOptions) -> Bootstrap:
             running.moves_archive and running.config.get("archive") == archive
         )
         if options.new or not is_moved or spec.cut not in (None, running.cut):
-            raise AlreadyRunning(f"cluster {name!r} is already running, with its data in {running.data_dir}")
+            raise AlreadyRunning(
+                f"cannot apply the option new, cut or move_archive: cluster {name!r} is already running, "
+                f"with its data in {running.data_dir}"
+            )
         if running.ephemeral and not spec.ephemeral:
             _check_may_join_ephemeral(spec)
     else:
@@ -201,9 +204,9 @@ def _run(
         activity = _current_wait(actor)
         what = f"is waiting for {activity}, and" if activity else "was not placed on the head node, or"
         raise RequestTimeout(
-            f"the metadata actor of cluster {name!r} {what} has not started the cluster within "
-            f"{START_TIMEOUT_S:g} s; it is still trying: start again to keep waiting, or shut the cluster "
-            "down"
+            f"timed out after {START_TIMEOUT_S:g} s: the metadata actor {what} has not started cluster "
+            f"{name!r} yet. The actor is still trying: start the cluster again to keep waiting, or shut "
+            "it down"
         ) from None
     _wait_until_name_is_free(name)
     return _run(spec, default_dir, may_replace=False)
@@ -241,7 +244,7 @@ def _check_may_join_ephemeral(spec: ClusterSpec) -> None:
     what = f"cluster {spec.name!r} is already running and is ephemeral, so its data is deleted when it stops"
     if not spec.is_usual or spec.config.get("archive"):
         raise AlreadyRunning(
-            f"{what}; this start asked for a durable cluster, so it cannot use the running one"
+            f"{what}; to start a durable cluster, shut that one down first or choose another name"
         )
     logger.warning("%s; give a durable cluster another name", what)
 

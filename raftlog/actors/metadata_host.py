@@ -306,7 +306,8 @@ class ClusterHost:
                 return ""
             await asyncio.sleep(1.0)
         raise ArchiveUnavailable(
-            f"the cluster is not using its archive {wanted} yet, so nothing was saved there",
+            f"cannot save the cluster to {wanted}: the cluster was started with this archive, but has not "
+            "begun to use it yet",
             hint="after an upgrade, run `raftlog upgrade` to enable the archive; force=True (--force) "
             "stops without saving",
         )

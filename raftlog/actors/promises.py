@@ -101,7 +101,9 @@ class _Promises:
     def ref(self, batch: Completion, index: int, timestamp_ms: int) -> Ref:
         """Return an ObjectRef that resolves to the metadata of the record at ``index`` in the batch."""
         if not ray.is_initialized():
-            raise NotRunning("delivery.ref requires Ray, but Ray is not initialised in this process")
+            raise NotRunning(
+                "delivery.ref requires Ray, but Ray is not initialised in this process: call ray.init() first"
+            )
         if batch.done and batch.error is None:
             return ray.put(_metadata(_outcome(batch), index, timestamp_ms))
         with self._lock:

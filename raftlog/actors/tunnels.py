@@ -63,7 +63,10 @@ class ActorTunnels:
             await self._refresh()
             known = self._actors.get(address)
         if known is None:
-            raise ConnectionLost(f"no actor of cluster {self._cluster!r} hosts a broker at {host}:{port}")
+            raise ConnectionLost(
+                f"cannot connect to {host}:{port} through Ray: cluster {self._cluster!r} has no broker "
+                "actor with that address"
+            )
         peer = f"the actor of the broker at {host}:{port}"
         try:
             return await dial(partial(_call, known), protocol_factory, peer, timeout=timeout)

@@ -264,7 +264,10 @@ class RpcConnection(FrameStream):
             self._fail_open(decode_error(frame[4]))
             return False
         if frame[0] != kind:
-            raise ProtocolError(f"expected {kind.name}, got a frame of kind {frame[0]}")
+            raise ProtocolError(
+                f"the handshake failed: expected a {kind.name} frame from the server, got a frame of "
+                f"kind {frame[0]}"
+            )
         return True
 
     def _fail_open(self, error: RaftlogError) -> None:
@@ -374,7 +377,10 @@ class RpcConnection(FrameStream):
             try:
                 response = _RESPONSE_DECODERS[api].decode(header)
             except (KeyError, *UNDECODABLE) as cause:
-                raise ProtocolError(f"invalid response to rpc {api}: {cause}") from cause
+                raise ProtocolError(
+                    f"received an invalid response to a request with API number {api}, which cannot be "
+                    f"decoded: {cause}"
+                ) from cause
             if kind == _RESPONSE:
                 del self._pending[correlation]
             answered(response, payload, None)
@@ -383,7 +389,7 @@ class RpcConnection(FrameStream):
             del self._pending[correlation]
             answered(None, None, error)
         else:
-            raise ProtocolError(f"unexpected frame of kind {kind} from the server")
+            raise ProtocolError(f"expected a response from the server, got a frame of kind {kind}")
 
     # -- closing ---------------------------------------------------------------------------------------------
 

@@ -64,7 +64,10 @@ class DirectTransport(asyncio.Transport):
                 return
             try:
                 if self._socket.send(data) < len(data):
-                    raise BlockingIOError("the peer is not reading")
+                    raise BlockingIOError(
+                        "cannot send the message: the socket's buffer is full, because the peer is not "
+                        "reading from the connection"
+                    )
             except OSError as error:
                 self._end(error)
 

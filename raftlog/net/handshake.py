@@ -140,7 +140,7 @@ def decode_error(header: Buffer) -> RaftlogError:
     try:
         error = _error_decoder.decode(header)
     except UNDECODABLE as cause:
-        raise ProtocolError(f"invalid error response: {cause}") from cause
+        raise ProtocolError(f"cannot decode the error that the peer sent: {cause}") from cause
     return from_wire(error.name, error.message, error.details)
 
 
@@ -153,7 +153,9 @@ def decode_proof(header: Buffer) -> bytes:
     try:
         return _proof_decoder.decode(header).mac
     except UNDECODABLE as cause:
-        raise ProtocolError(f"invalid proof message in the handshake: {cause}") from cause
+        raise ProtocolError(
+            f"the handshake failed: cannot decode the peer's authentication message: {cause}"
+        ) from cause
 
 
 class Handshake:

@@ -353,7 +353,10 @@ class ServerConnection(FrameStream):
         """
         logins = self._server.logins
         if logins is None:
-            raise Busy("the broker is starting and has not loaded its users yet")
+            raise Busy(
+                "cannot log in yet: the broker is starting and has not loaded the user accounts; try "
+                "again shortly"
+            )
         if role != "client":
             raise AuthenticationFailed(f"a {role} cannot log in as a user: it must know the cluster's secret")
         mechanism = logins.find(user)[0] if user else OAUTHBEARER
@@ -370,7 +373,8 @@ class ServerConnection(FrameStream):
 
     def _on_unexpected_frame(self, frame: Frame) -> None:
         raise ProtocolError(
-            f"received a frame of kind {frame[0]} before the previous login message was answered"
+            f"login failed: the client sent a frame of kind {frame[0]} without waiting for the response "
+            "to its previous login message"
         )
 
     async def _answer_login(self, message: bytes) -> None:
@@ -418,7 +422,9 @@ class ServerConnection(FrameStream):
         elif kind == _ONE_WAY:
             self._on_one_way(api, header, payload)
         else:
-            raise ProtocolError(f"unexpected frame of kind {kind} from the client")
+            raise ProtocolError(
+                f"expected a request or a one-way message from the client, got a frame of kind {kind}"
+            )
         if began is not None:
             # Settling tasks writes their results, so it counts as producing.
             if api in (ProduceRequest.api, SettleTasksRequest.api):
@@ -450,7 +456,9 @@ class ServerConnection(FrameStream):
         try:
             request = decoder.decode(header)
         except UNDECODABLE as cause:
-            raise ProtocolError(f"invalid request for rpc {api}: {cause}") from cause
+            raise ProtocolError(
+                f"received an invalid request with API number {api}, which cannot be decoded: {cause}"
+            ) from cause
         size = REQUEST_BYTES + PREFIX_BYTES + len(header) + len(payload)
         self.in_flight_bytes += size
         self._server.budget.used += size
@@ -471,7 +479,9 @@ class ServerConnection(FrameStream):
         try:
             message = _ONE_WAY_DECODERS[api].decode(header)
         except (KeyError, *UNDECODABLE) as cause:
-            raise ProtocolError(f"invalid one-way message {api}: {cause}") from cause
+            raise ProtocolError(
+                f"received an invalid one-way message with API number {api}, which cannot be decoded: {cause}"
+            ) from cause
         try:
             self._handler.on_one_way(self, message, payload)
         except Exception as bug:  # noqa: BLE001 - one message must not take the connection down
@@ -645,8 +655,8 @@ class RpcServer:
         newest = self._incarnations.get(broker_id, incarnation)
         if incarnation < newest:
             raise StaleIncarnation(
-                f"this connection is from an outdated process: broker {broker_id} has a newer process "
-                f"(incarnation {newest}, this is {incarnation})",
+                f"incarnation {incarnation} of broker {broker_id} may no longer connect: a newer process "
+                f"(incarnation {newest}) has replaced it",
                 broker_id=broker_id,
                 incarnation=incarnation,
                 newest=newest,

@@ -277,7 +277,10 @@ def _expiry_of(path: str) -> int:
 
 
 def _refuse_password() -> str:
-    raise ValueError("the key is protected by a password: store it without one, readable only by its owner")
+    raise ValueError(
+        "the TLS private key is protected by a password, which raftlog does not support: store the key "
+        "unencrypted, in a file that only its owner can read"
+    )
 
 
 class ClientTls:

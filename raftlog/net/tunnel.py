@@ -250,7 +250,10 @@ class TunnelEnd(asyncio.Transport):
         """
         number = message.number
         if not self._expected <= number < self._expected + 2 * CALLS_MAX or number in self._out_of_order:
-            raise ProtocolError(f"received tunnel message {number}, expected {self._expected}")
+            raise ProtocolError(
+                f"received a duplicate or out-of-sequence tunnel message: its number is {number}, but "
+                f"the next expected number is {self._expected}"
+            )
         self._out_of_order[number] = message
         while not self._ended and (following := self._out_of_order.pop(self._expected, None)) is not None:
             self._expected += 1

@@ -60,7 +60,7 @@ async def dial(
     except Exception as error:  # Any failure of the call means that there is no connection.
         raise ConnectionLost(f"cannot call {peer}: {_brief(error)}") from error
     if first.flags & GONE:
-        raise ConnectionLost(f"{peer} has no running broker")
+        raise ConnectionLost(f"cannot connect through {peer}: the actor has no running broker")
     protocol = as_protocol(protocol_factory())
     tunnel.begin(protocol, first)
     return tunnel, protocol

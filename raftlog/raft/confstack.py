@@ -77,8 +77,8 @@ class ConfStack:
             if start <= index:
                 return conf
         raise AssertionError(
-            f"no configuration known at {index}: that log index is before the oldest configuration that "
-            f"is kept, at index {self._stack[0][0]}"
+            f"no configuration known at {index}: the oldest Raft configuration that is still kept begins "
+            f"at log index {self._stack[0][0]}"
         )
 
     def possible(self, commit: int) -> Iterator[ConfState]:

@@ -41,8 +41,8 @@ def handle_append(node: Node, message: AppendRequest) -> None:
         shown_term = entries[shown - 1].term if shown else prev_term
         if log.term(prev_index + shown) not in (None, shown_term):
             raise LogDiverged(
-                f"entry {prev_index + shown} is committed here, but leader {message.sender} has a "
-                "different entry at that index"
+                f"the Raft logs have diverged: entry {prev_index + shown} is committed here, but leader "
+                f"{message.sender} has a different entry at that index"
             )
         prev_crc = entries[known - 1].crc if len(entries) >= known else UNKNOWN_CRC
         entries = entries[known:]
@@ -54,8 +54,8 @@ def handle_append(node: Node, message: AppendRequest) -> None:
         known = log.crc(prev_index)
         if known not in (UNKNOWN_CRC, prev_crc):
             raise LogDiverged(
-                f"entry {prev_index} of term {prev_term} has crc {known:08x} here and {prev_crc:08x} on "
-                f"leader {message.sender}"
+                f"the Raft logs have diverged: entry {prev_index} of term {prev_term} has crc {known:08x} "
+                f"on this replica, but {prev_crc:08x} on leader {message.sender}"
             )
     if entries:
         _merge(node, entries)
@@ -88,8 +88,8 @@ def _merge(node: Node, entries: tuple[Entry, ...]) -> None:
             known = log.crc(entry.index)
             if known not in (UNKNOWN_CRC, entry.crc):
                 raise LogDiverged(
-                    f"entry {entry.index} of term {entry.term} has crc {known:08x} here and {entry.crc:08x} "
-                    f"on leader {node.leader}"
+                    f"the Raft logs have diverged: entry {entry.index} of term {entry.term} has crc "
+                    f"{known:08x} on this replica, but {entry.crc:08x} on leader {node.leader}"
                 )
             fresh += 1
         else:

@@ -176,9 +176,10 @@ class RaftLog:
             ensure(entry.index == self.last_index + 1, entry.index, self.last_index)
             if entry.prev_crc != self.last_crc:
                 raise LogDiverged(
-                    f"the checksum chain is broken: entry {entry.index} of term {entry.term} follows crc "
-                    f"{entry.prev_crc:08x}, but the previous entry, {self.last_index} of term "
-                    f"{self.last_term}, has crc {self.last_crc:08x}"
+                    "cannot append to the log, because its checksum chain would break: entry "
+                    f"{entry.index} of term {entry.term} follows crc {entry.prev_crc:08x}, but the log's "
+                    f"last entry (index {self.last_index}, term {self.last_term}) has crc "
+                    f"{self.last_crc:08x}"
                 )
             if entry.term != self.last_term or not self._run_starts:
                 ensure(entry.term >= self.last_term, entry.term, self.last_term)

@@ -36,7 +36,9 @@ def propose(node: Node, kind: int, payload: Buffer, leader_time_ms: int, head: b
     limit = node.config.uncommitted_bytes_max
     if node.uncommitted_bytes and node.uncommitted_bytes + size > limit:
         raise Busy(
-            f"{node.uncommitted_bytes} bytes are uncommitted; {size} more would exceed the limit of {limit}"
+            f"cannot append {size} bytes now: together with the leader's {node.uncommitted_bytes} "
+            f"uncommitted bytes, they would exceed the limit of {limit}; retry when the followers have "
+            "caught up"
         )
     return append_entry(node, kind, payload, leader_time_ms, head)
 
@@ -54,7 +56,9 @@ def propose_conf(
     if node.transfer_to:
         raise Busy(f"leadership is being transferred to replica {node.transfer_to}")
     if node.log.commit < node.term_start:
-        raise Busy("this leader has not committed an entry in its term yet")
+        raise Busy(
+            "cannot change the Raft configuration: this leader has not committed an entry in its term yet"
+        )
     if not node.conf_settled:
         raise Busy("a configuration change is already in progress")
     conf = enter(node.confs.current, voters, learners, version)

@@ -148,7 +148,8 @@ class LeaderRouter:
         members = self._members(log)
         if not members:
             raise UnknownReplica(
-                f"cannot route the request: broker {self._broker_id} does not know the partition"
+                "cannot route the request to its leader: the requested partition is not in the metadata "
+                f"of broker {self._broker_id}"
             )
         return members[0]
 
@@ -254,7 +255,10 @@ class _LocalReply:
             self.answer.set_result((response, payload))
 
     def part(self, response: Struct, size: int) -> None:
-        raise AssertionError("only Produce requests are answered in parts, and they are not routed locally")
+        raise AssertionError(
+            "cannot send a partial response to a broker's request to itself: only Produce requests have "
+            "partial responses, and a broker never sends those to itself"
+        )
 
     def fail(self, error: RaftlogError) -> None:
         if not self.answer.done():

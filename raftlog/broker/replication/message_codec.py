@@ -101,7 +101,8 @@ def decode_messages(frame: RaftMessages, payload: memoryview) -> list[t.Message]
     lengths = frame.lengths
     if sum(lengths) != len(payload) or (lengths and min(lengths) < 0):
         raise ProtocolError(
-            f"the header announces entries of {lengths} bytes, but the payload has {len(payload)} bytes"
+            f"malformed Raft message: the entry lengths in its header ({lengths}) must be non-negative "
+            f"and add up to the payload's {len(payload)} bytes"
         )
     messages: list[t.Message] = []
     position = appends = 0
@@ -118,8 +119,8 @@ def decode_messages(frame: RaftMessages, payload: memoryview) -> list[t.Message]
         raise ProtocolError(f"malformed Raft message: {error!r}") from error
     if appends != len(lengths):
         raise ProtocolError(
-            f"malformed Raft message: the header has entry lengths for {len(lengths)} append requests, "
-            f"but contains {appends} such requests"
+            f"malformed Raft message: its header lists {len(lengths)} entry lengths, expected one for "
+            f"each of its {appends} append requests"
         )
     return messages
 
@@ -139,13 +140,13 @@ def _append_request(head: _AppendRow, frames: memoryview) -> t.AppendRequest:
                 ]
             )
     except CorruptFrame as error:
-        raise ProtocolError(f"damaged entry from a peer: {error}") from error
+        raise ProtocolError(f"received a damaged log entry from another broker: {error}") from error
     if entries and (
         entries[0].index != head.prev_index + 1 or entries[-1].index != head.prev_index + len(entries)
     ):
         raise ProtocolError(
-            f"malformed append request: entries {entries[0].index} to {entries[-1].index} do not follow "
-            f"{head.prev_index}, its previous index, consecutively"
+            f"malformed append request: expected {len(entries)} consecutive entries after index "
+            f"{head.prev_index}, got indexes {entries[0].index} to {entries[-1].index}"
         )
     return t.AppendRequest(
         head.to,

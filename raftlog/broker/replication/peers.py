@@ -427,13 +427,14 @@ class Peers:
             if down.is_set():
                 bulk.close()
                 raise ConnectionLost(
-                    f"the control connection to broker {broker_id} broke while the bulk connection was "
-                    "being opened"
+                    f"cannot connect to broker {broker_id}: the first (control) connection broke while "
+                    "the second (bulk) connection was being opened"
                 )
             if bulk.peer.incarnation != control.peer.incarnation:
                 bulk.close()
                 raise ConnectionLost(
-                    f"broker {broker_id} restarted while the two connections were being opened"
+                    f"cannot connect to broker {broker_id}: it restarted while this broker was connecting "
+                    "to it"
                 )
         except BaseException:  # This includes cancellation, because one connection alone is of no use.
             control.close()
@@ -453,7 +454,8 @@ class Peers:
         if connection.peer.broker_id != broker_id:
             connection.close()
             raise ConnectionLost(
-                f"{host}:{port} is broker {connection.peer.broker_id} now, not broker {broker_id}"
+                f"cannot connect to broker {broker_id}: its last known address, {host}:{port}, now "
+                f"belongs to broker {connection.peer.broker_id}"
             )
         return connection
 
