@@ -15,5 +15,5 @@ Ray names, places and supervises processes, and gives users futures. Records pas
 that use ``transport="actor"`` (see ``tunnels.py``).
 
 Three terms come from the storage layers. A *cut* is a snapshot of the whole cluster in the archive, a *tail*
-is an archived log segment, and the *journal* is a broker's write-ahead log (WAL).
+is an archived log file, and the *journal* is a broker's write-ahead log (WAL).
 """

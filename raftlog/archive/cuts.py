@@ -641,7 +641,7 @@ def parse_piece(data: Buffer, tail: Tail, piece: Piece) -> GroupContents:
     """
     if len(data) != piece.length + piece.entries_length:
         raise DamagedData(
-            f"the archived log segment {tail.name} is truncated: read {len(data)} bytes, expected "
+            f"the archived log file {tail.name} is truncated: read {len(data)} bytes, expected "
             f"{piece.length + piece.entries_length}",
             path=tail.name,
             position=piece.position,

@@ -24,5 +24,5 @@ The packages below ``broker.py`` never import it. Instead, each declares in its 
 the broker.
 
 Three terms come from the stored data. A *cut* is a snapshot of the whole cluster in the archive, a *tail* is
-an archived log segment, and a *volume* is a compacted or remote segment file.
+an archived log file, and a *volume* is a compacted or remote segment file.
 """

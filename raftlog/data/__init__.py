@@ -19,7 +19,7 @@ columns, and ``naming.py`` names the columns. ``lineage.py`` and ``read_note.py`
 its rows were read.
 
 Records can also be read directly from the archive (``archive_spans.py``, ``archived.py``). There, a *volume*
-is an immutable file with older records of one partition, a *tail* is an archived log segment with newer
+is an immutable file with older records of one partition, a *tail* is an archived log file with newer
 records, and a *cut* is a snapshot of the whole cluster. A *frame* is the encoded form of one log entry.
 
 Start reading with ``source.py``, and then ``sink.py``.

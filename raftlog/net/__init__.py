@@ -7,6 +7,6 @@ messages), then ``handshake`` (authentication), ``stream`` (the code that both e
 simulate. ``tunnel`` carries a connection inside actor calls, for clients that cannot reach a broker's port.
 
 A *frame* is one message on a connection. A *log frame* is one encoded Raft entry. The archive RPCs also use
-the words *cut* (a snapshot of the whole cluster in the archive), *tail* (an archived log segment) and
+the words *cut* (a snapshot of the whole cluster in the archive), *tail* (an archived log file) and
 *volume* (an immutable file of compacted or archived records).
 """

@@ -15,7 +15,7 @@ whole cuts      no cut contains part of a transaction (``whole_cuts``). After ea
                 the workers have caught up, ``out`` and ``kafka-out`` contain each input once
 nothing is lost every record acknowledged before a cut began survives a restore from that cut
 one owner       an old cluster that is still running when a new one takes over takes no further cuts
-named stays     every tail (archived log segment) and volume file that a recent cut refers to exists
+named stays     every tail (archived log file) and volume file that a recent cut refers to exists
 =============== ========================================================================================
 """
 

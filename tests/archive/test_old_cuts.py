@@ -1,4 +1,4 @@
-"""Old cuts (cluster snapshots) and tails (archived log segments) are removed from an archive once they are no
+"""Old cuts (cluster snapshots) and tails (archived log files) are removed from an archive once they are no
 longer needed.
 """
 

@@ -75,7 +75,8 @@ def test_oversized_decimal_is_rejected_without_computing_it(subject) -> None:
     right = written(number, schema, {"note": "x" * 5000, "price": Decimal(7)})
     columns, reasons = decode(subject.of_topic(), right, named(number, b"\0" + varint(9000) + 9000 * b"\1"))
     assert columns[0].as_py()["price"] == 7
-    assert reasons == {1: f"not valid Avro for schema {number}: a decimal of 9,000 bytes is too long"}
+    too_long = "a decimal of 9,000 bytes is too long: the limit is 1,024 bytes"
+    assert reasons == {1: f"not valid Avro for schema {number}: {too_long}"}
 
 
 def test_a_value_may_name_any_schema_of_the_registry(subject) -> None:

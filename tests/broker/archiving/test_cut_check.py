@@ -1,6 +1,6 @@
 """A damaged object in the archive loses only the data that it holds, and the restore reports what is missing.
 
-A *cut* is a snapshot of the cluster in the archive. It refers to *tails* (archived log segments) and
+A *cut* is a snapshot of the cluster in the archive. It refers to *tails* (archived log files) and
 *volumes* (files of older records).
 """
 
