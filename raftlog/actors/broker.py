@@ -174,7 +174,7 @@ def set_aside(data_dir: str, cluster_id: str) -> list[str]:
     return renamed
 
 
-async def _name_folder(folder: Path, identity: Identity) -> None:
+async def _rename_to_broker_folder(folder: Path, identity: Identity) -> None:
     """Rename the folder of a broker that has just joined to ``broker-<id>``.
 
     Raises:
@@ -203,7 +203,7 @@ async def _join(folder: Path, plan: JoiningPlan, node_id: str, zone: str) -> int
     try:
         await disk.lock()
         identity = await join(real_runtime(), disk, plan, node_id=node_id, zone=zone)
-        await _name_folder(folder, identity)
+        await _rename_to_broker_folder(folder, identity)
     finally:
         await disk.close()
     return identity.broker_id
@@ -236,7 +236,7 @@ def _load_kafka() -> Callable[[Broker], Coroutine[Any, Any, None]]:
     return start_listener
 
 
-class _ActorsBroker(Broker):
+class _RayHostedBroker(Broker):
     def open_bucket(self, url: str) -> Bucket:
         """Open the cluster's archive folder, which must already exist.
 
@@ -257,7 +257,7 @@ class BrokerHost:
         self._launch = launch
         self._broker: Broker | None = None
         self._tunnels: Tunnels | None = None
-        self._recovered = "reading the journal"
+        self._recovery_progress = "reading the journal"
         self._stopping = asyncio.Lock()
         self._drain_watch: asyncio.Task[None] | None = None
 
@@ -375,7 +375,7 @@ class BrokerHost:
                 config=config,
                 place=place,
                 progress=self._note_progress,
-                broker_class=_ActorsBroker,
+                broker_class=_RayHostedBroker,
             )
             if loading is not None:
                 try:
@@ -420,14 +420,14 @@ class BrokerHost:
         os._exit(0)
 
     def _note_progress(self, recovered: int, replicas: int) -> None:
-        self._recovered = f"{recovered} of {replicas} replicas are recovered"
+        self._recovery_progress = f"{recovered} of {replicas} replicas are recovered"
 
     async def progress(self) -> tuple[str, float]:
         """Return a description of the broker's startup progress, and the CPU time that the process has used.
 
         As long as the CPU time keeps growing, the broker is not stuck.
         """
-        return self._recovered, time.process_time()
+        return self._recovery_progress, time.process_time()
 
     def _export_metrics(self, broker: Broker, disk: RealDisk) -> None:
         config = broker.config

@@ -227,9 +227,9 @@ class RayBrokerProcesses:
         """Maps a node id to the reason why no broker may join on that node."""
         self.predecessor = ""
         self.gone: set[int] = set()
-        self._failed_to_start: set[int] = set()
+        self._brokers_that_failed_to_start: set[int] = set()
         """The ids of the brokers whose last start failed."""
-        self._in_progress: set[object] = set()
+        self._background_task_keys: set[object] = set()
         """Identifies the background tasks that are running, so that none is started twice.
 
         The key depends on what the task does. Starting a broker uses the broker id, and inspecting a node
@@ -262,7 +262,7 @@ class RayBrokerProcesses:
         for known in (self._brokers_on_node, self._unusable_reasons):
             for node_id in known.keys() - self._nodes.keys():
                 del known[node_id]
-        busy = {each for each in self._in_progress if isinstance(each, int)}
+        busy = {each for each in self._background_task_keys if isinstance(each, int)}
         return ObservedProcesses(
             {
                 node_id: self._nodes[node_id].to_controller_node(disks, draining.get(node_id))
@@ -270,8 +270,8 @@ class RayBrokerProcesses:
             },
             frozenset(self.running.keys() | busy),
             frozenset(self.gone),
-            any(isinstance(each, RayNode) for each in self._in_progress),
-            frozenset(busy - self._failed_to_start),
+            any(isinstance(each, RayNode) for each in self._background_task_keys),
+            frozenset(busy - self._brokers_that_failed_to_start),
             dict.fromkeys(without_cpus, "the node offers no CPUs") | self._unusable_reasons,
         )
 
@@ -305,16 +305,16 @@ class RayBrokerProcesses:
 
     def _run_once(self, key: object, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background, unless one with the same key is running."""
-        if key in self._in_progress:
+        if key in self._background_task_keys:
             work.close()
             return
-        self._in_progress.add(key)
+        self._background_task_keys.add(key)
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
 
         def done(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
-            self._in_progress.discard(key)
+            self._background_task_keys.discard(key)
             if not task.cancelled() and task.exception() is not None:
                 logger.error(
                     "background task %s of cluster %s failed", key, self.spec.name, exc_info=task.exception()
@@ -438,7 +438,7 @@ class RayBrokerProcesses:
         """
         try:
             for probe in await self.probe([node_id]):
-                await self._check_usable(probe)
+                await self._check_node_usable(probe)
         except RaftlogError as error:
             self._brokers_on_node.pop(node_id, None)
             if self._unusable_reasons.get(node_id) != error.message:
@@ -453,7 +453,7 @@ class RayBrokerProcesses:
         else:
             self._unusable_reasons.pop(node_id, None)
 
-    async def _check_usable(self, probe: NodeProbe) -> None:
+    async def _check_node_usable(self, probe: NodeProbe) -> None:
         """Check that a node may run a broker of this cluster, and raise DataDirError otherwise.
 
         A node that already has data of this cluster always may. Any other node is rejected if its data
@@ -643,7 +643,7 @@ class RayBrokerProcesses:
         except (RayError, RaftlogError, TimeoutError) as error:
             # an unschedulable actor only means that its node died
             if not isinstance(error, ActorUnschedulableError):
-                self._failed_to_start.add(broker_id)
+                self._brokers_that_failed_to_start.add(broker_id)
             if not isinstance(error, RayActorError):
                 ray.kill(actor)
             self.start_errors[broker_id] = why = str(error) or _timeout_message(node_id)
@@ -686,7 +686,7 @@ class RayBrokerProcesses:
     def add_running(self, broker_id: int, actor: Actor, info: BrokerInfo) -> None:
         """Record that a broker is running, and start watching it for failure."""
         self.start_errors.pop(broker_id, None)
-        self._failed_to_start.discard(broker_id)
+        self._brokers_that_failed_to_start.discard(broker_id)
         self.gone.discard(broker_id)
         self.running[broker_id] = (actor, info)
         self._run_once(("watch", broker_id), self._watch(broker_id, actor))

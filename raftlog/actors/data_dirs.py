@@ -30,7 +30,7 @@ from raftlog.telemetry.visible import redact_address, shell_command
 logger = logging.getLogger("raftlog.actors")
 
 _FOLDER_MODE: Final = 0o700
-_VARIABLE: Final = re.compile(r"\$(\w+|\{[^}]*\})")
+_ENV_VARIABLE_PATTERN: Final = re.compile(r"\$(\w+|\{[^}]*\})")
 
 
 class KnownDataDir(msgspec.Struct, frozen=True):
@@ -83,7 +83,7 @@ def resolve_data_dir(data_dir: str) -> Path:
 def check_location(data_dir: str) -> str:
     """Return why new data must not be put into this directory on this node, or "" if it is safe."""
     path = resolve_data_dir(data_dir)
-    if unset := _VARIABLE.search(str(path)):
+    if unset := _ENV_VARIABLE_PATTERN.search(str(path)):
         return f"data_dir {data_dir!r} uses the variable {unset[0]}, which is not set on the node"
     if not path.is_absolute():
         return f"data_dir {data_dir!r} must be an absolute path on the node, got {str(path)!r}"
@@ -97,7 +97,7 @@ def record_data_dir(cluster: str, cluster_id: str, data_dir: str, archive: str =
     broker keeps running.
     """
     path = str(resolve_data_dir(data_dir).absolute())
-    before_ms = max((each.used_ms for each in _recorded() if each.cluster == cluster), default=0)
+    before_ms = max((each.used_ms for each in _read_data_dir_records() if each.cluster == cluster), default=0)
     used_ms = max(int(time.time() * 1000), before_ms + 1)
     place = KnownDataDir(
         cluster, cluster_id, data_dir, path, _mount_of(Path(path)), used_ms, redact_address(archive)
@@ -129,7 +129,7 @@ def recorded_data_dirs(cluster: str, data_dir: str) -> tuple[Known, ...]:
     asked = str(resolve_data_dir(data_dir).absolute())
     return tuple(
         Known(place, _state_of(place), place.path == asked)
-        for place in _recorded()
+        for place in _read_data_dir_records()
         if place.cluster == cluster
     )
 
@@ -138,7 +138,7 @@ def _state_folder() -> Path:
     return (Environment.read().state_dir or default_state_dir()) / "clusters"
 
 
-def _recorded() -> Iterator[KnownDataDir]:
+def _read_data_dir_records() -> Iterator[KnownDataDir]:
     """Yield the data directories that are recorded in this node's state folder.
 
     If a record names a temporary folder whose data is gone, the record is deleted and not yielded.
@@ -213,7 +213,7 @@ def choose_data_dir(
             return each.place.data_dir
     if is_archived and all(each.state is State.GONE for each in candidates):
         return default_dir
-    raise _not_found(cluster, candidates[0], other_clusters_data_dirs(last, known))
+    raise _data_not_found_error(cluster, candidates[0], other_clusters_data_dirs(last, known))
 
 
 def check_explicit_data_dir(cluster: str, known: Collection[Known], data_dir: str = "") -> None:
@@ -237,10 +237,12 @@ def check_explicit_data_dir(cluster: str, known: Collection[Known], data_dir: st
         was_relative = not before.startswith(("/", "~", "$")) and data_dir.endswith(f"/{Path(before)}")
         has_moved = each.state in (State.HERE, State.ASTRAY) and (before == data_dir or was_relative)
         if each.is_asked and each.state is State.UNMOUNTED:
-            raise _not_found(cluster, each, other_clusters_data_dirs(each.place.cluster_id, known))
+            raise _data_not_found_error(cluster, each, other_clusters_data_dirs(each.place.cluster_id, known))
         if has_moved and not each.is_asked:
             astray = msgspec.structs.replace(each, state=State.ASTRAY)
-            raise _not_found(cluster, astray, other_clusters_data_dirs(each.place.cluster_id, known))
+            raise _data_not_found_error(
+                cluster, astray, other_clusters_data_dirs(each.place.cluster_id, known)
+            )
 
 
 def other_clusters_data_dirs(cluster_id: str, known: Collection[Known]) -> list[str]:
@@ -260,7 +262,7 @@ def last_archive_url(cluster_id: str, known: Collection[Known]) -> str:
     return max(places, key=lambda place: place.used_ms).archive if places else ""
 
 
-def _not_found(cluster: str, known: Known, others: list[str]) -> DataNotFound:
+def _data_not_found_error(cluster: str, known: Known, others: list[str]) -> DataNotFound:
     place = known.place
     had = f"cluster {cluster!r} has run here before, with its data in {place.path}"
     what = {

@@ -143,7 +143,7 @@ def start(options: StartOptions) -> Bootstrap:
                 f"with its data in {running.data_dir}"
             )
         if running.ephemeral and not spec.ephemeral:
-            _check_may_join_ephemeral(spec)
+            _check_may_use_ephemeral_cluster(spec)
     else:
         _warn_of_job_environment(name)
     _log_origin(name, origin)
@@ -174,8 +174,10 @@ def _run(
     spec_to_send = all_or_nothing(spec) if spec.cut is not None or spec.moves_archive else spec
     actor = MetadataActor.options(**metadata_options(name)).remote(spec_to_send)
     try:
-        with waiting_for(lambda: _current_wait(actor) or f"Ray to start the brokers of cluster {name!r}"):
-            if spec.take_over and archive is not None and _current_wait(actor):
+        with waiting_for(
+            lambda: _describe_current_wait(actor) or f"Ray to start the brokers of cluster {name!r}"
+        ):
+            if spec.take_over and archive is not None and _describe_current_wait(actor):
                 # make an earlier start stop waiting for the archive
                 _call(actor, "bootstrap", archive, timeout=START_TIMEOUT_S)
             return (
@@ -201,7 +203,7 @@ def _run(
         if not only_recovers:
             raise
     except GetTimeoutError:
-        activity = _current_wait(actor)
+        activity = _describe_current_wait(actor)
         what = f"is waiting for {activity}, and" if activity else "was not placed on the head node, or"
         raise RequestTimeout(
             f"timed out after {START_TIMEOUT_S:g} s: the metadata actor {what} has not started cluster "
@@ -235,7 +237,7 @@ def _should_replace_actor(
     )
 
 
-def _check_may_join_ephemeral(spec: ClusterSpec) -> None:
+def _check_may_use_ephemeral_cluster(spec: ClusterSpec) -> None:
     """Handle a ``raftlog.start`` call for a durable cluster that finds an ephemeral one running under its
     name.
 
@@ -263,7 +265,7 @@ def _warn_of_job_environment(name: str) -> None:
         )
 
 
-def _current_wait(actor: Actor) -> str:
+def _describe_current_wait(actor: Actor) -> str:
     """Return a description of what delays the cluster's start, for progress messages.
 
     The result is "" if the metadata actor reports nothing. It does not report waits for Ray itself.
@@ -320,7 +322,7 @@ def find(name: str = "default", timeout: float = 30.0) -> Bootstrap:
 def _find(name: str, timeout: float) -> Bootstrap:
     deadline = time.monotonic() + timeout
     while True:
-        _check_attached()
+        _check_attached_to_ray()
         actor = metadata_actor(name)
         remaining_s = deadline - time.monotonic()
         try:
@@ -433,7 +435,7 @@ def metadata_actor(name: str) -> Actor:
         raise NotRunning(f"no raftlog cluster {name!r} on this Ray cluster", is_absent=True) from None
 
 
-def _check_attached() -> None:
+def _check_attached_to_ray() -> None:
     """Raise NotRunning unless this process is attached to Ray.
 
     Without this check, a Ray call from a background thread would attach the process automatically. If the
@@ -451,7 +453,7 @@ def _call(actor: Actor, method: str, *args: object, timeout: float) -> Any:
     """
     deadline = time.monotonic() + timeout
     while True:
-        _check_attached()
+        _check_attached_to_ray()
         try:
             return ray.get(
                 getattr(actor, method).remote(*args), timeout=max(deadline - time.monotonic(), 0.1)

@@ -111,7 +111,7 @@ class ClusterHost:
         self._client: ClusterClient | None = None
         self._retry: asyncio.TimerHandle | None = None
         self._was_restarted = _was_restarted()
-        self._is_user_requested = not self._was_restarted
+        self._is_user_requested_start = not self._was_restarted
         """True only during the attempt to start the cluster that a user has just requested."""
         self._try_to_start()
         self._controller_task: asyncio.Task[None] | None = None
@@ -120,8 +120,8 @@ class ClusterHost:
 
     def _try_to_start(self) -> None:
         if self._retry is not None:
-            self._is_user_requested = False
-        if not self._is_user_requested:
+            self._is_user_requested_start = False
+        if not self._is_user_requested_start:
             self._processes.spec = self._processes.spec.without_one_time_options()
             self._processes.predecessor = ""
         self._started: asyncio.Task[None] = asyncio.get_running_loop().create_task(self._start())
@@ -157,7 +157,7 @@ class ClusterHost:
         """
         if take_over:
             self._archive.skip_takeover_wait(take_over)
-        is_requested = self._is_user_requested
+        is_requested = self._is_user_requested_start
         try:
             await asyncio.shield(self._started)
         except RaftlogError as error:
@@ -316,7 +316,7 @@ class ClusterHost:
 
     async def _start(self) -> None:
         processes = self._processes
-        running = await self._adopt_running()
+        running = await self._adopt_running_brokers()
         nodes = await processes.list_nodes()
         known: list[Known] = []
         archive = self._archive = ClusterArchive(processes)
@@ -396,7 +396,7 @@ class ClusterHost:
             probes,
             logs,
             has_archive=has_archive,
-            may_bootstrap=self._is_user_requested,
+            may_bootstrap=self._is_user_requested_start,
         )
 
     async def _readmit_clients(self) -> None:
@@ -450,7 +450,7 @@ class ClusterHost:
         )
         return Controller(client, self._processes, policy)
 
-    async def _adopt_running(self) -> dict[int, tuple[BrokerLaunch, BrokerInfo]]:
+    async def _adopt_running_brokers(self) -> dict[int, tuple[BrokerLaunch, BrokerInfo]]:
         """Find the brokers that are already running, because this actor was restarted or replaced.
 
         Their data directory and settings override those in this actor's own arguments.

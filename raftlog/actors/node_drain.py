@@ -21,14 +21,14 @@ from raftlog.actors.ray_internals import ray_private
 logger = logging.getLogger("raftlog.actors")
 
 _POLL_S: Final = 1.0
-_STOPPING_S: Final = 60.0
+_STOPPING_WINDOW_S: Final = 60.0
 """A draining Ray node counts as about to stop once its drain deadline is at most this far away.
 
 Until then, the broker on that node keeps serving.
 """
 _HANDOVER_S: Final = 10.0
 """How long the broker of a restarting node waits for other brokers to take over its leaderships."""
-_CLOSE_S: Final = 10.0
+_CLOSE_BEFORE_DEADLINE_S: Final = 10.0
 """The time that a broker reserves for flushing its data before Ray stops its node.
 
 The broker begins to close at least this long before the node's drain deadline.
@@ -55,7 +55,7 @@ def is_stopping(deadline_ms: int) -> bool:
     becomes False again a minute after the deadline. The node's closed broker is then replaced like any other
     unreachable broker.
     """
-    return bool(deadline_ms) and abs(_seconds_until(deadline_ms)) <= _STOPPING_S
+    return bool(deadline_ms) and abs(_seconds_until(deadline_ms)) <= _STOPPING_WINDOW_S
 
 
 def _seconds_until(deadline_ms: int) -> float:
@@ -79,7 +79,7 @@ async def wait_until_node_stops(node_id: str, *, is_transient: bool, leads: Call
             deadline_ms = (await asyncio.to_thread(draining_nodes)).get(node_id, 0)
         except Exception as error:  # noqa: BLE001 - whatever Ray raises while its control store (GCS) is down
             logger.debug("cannot list the draining nodes of the Ray cluster: %s", error)
-    wait_s = _seconds_until(deadline_ms) - _CLOSE_S
+    wait_s = _seconds_until(deadline_ms) - _CLOSE_BEFORE_DEADLINE_S
     close_at = loop.time() + (wait_s if is_transient else min(wait_s, _HANDOVER_S))
     while loop.time() < close_at and (is_transient or leads()):  # noqa: ASYNC110 - no event covers all replicas
         await asyncio.sleep(_POLL_S / 10)

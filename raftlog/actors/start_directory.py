@@ -48,14 +48,16 @@ def choose_directory(options: StartOptions, environment: Environment) -> StartDi
         path = str(Path(temporary) / f"raftlog-{uuid.uuid4().hex}")
         return StartDirectory(path, path, is_usual=False)
     if environment.data_dir is not None:
-        configured = _absolute(environment.data_dir, is_remote=is_remote)
+        configured = _absolute_data_dir(environment.data_dir, is_remote=is_remote)
     usual = configured or default
     if options.data_dir:
-        return StartDirectory(_absolute(options.data_dir, is_remote=is_remote), usual, is_usual=False)
+        return StartDirectory(
+            _absolute_data_dir(options.data_dir, is_remote=is_remote), usual, is_usual=False
+        )
     return StartDirectory(usual, usual, is_usual=not configured)
 
 
-def _absolute(data_dir: str | Path, *, is_remote: bool) -> str:
+def _absolute_data_dir(data_dir: str | Path, *, is_remote: bool) -> str:
     """Resolve a relative path against the caller's working directory.
 
     A broker must not resolve the path itself, because its working directory is Ray's cache of the job's code.

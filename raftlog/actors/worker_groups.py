@@ -44,8 +44,8 @@ class WorkerGroups:
 
     def __init__(self) -> None:
         self._groups: dict[str, WorkerGroup | None] = {}
-        self._minimums: dict[str, int] | None = None
-        self._read_at = -math.inf
+        self._min_nodes_by_group: dict[str, int] | None = None
+        self._last_read_time = -math.inf
 
     async def groups_by_node(self, hosts: Mapping[str, str]) -> Mapping[str, WorkerGroup | None]:
         """Return the worker group of each node, by node id. The group is None if no autoscaler manages the
@@ -55,8 +55,8 @@ class WorkerGroups:
             hosts: The IP address of each node to look up, by node id.
         """
         now = asyncio.get_running_loop().time()
-        if hosts.keys() - self._groups.keys() or now - self._read_at >= _REFRESH_S:
-            self._groups, self._read_at = await asyncio.to_thread(self._read, hosts), now
+        if hosts.keys() - self._groups.keys() or now - self._last_read_time >= _REFRESH_S:
+            self._groups, self._last_read_time = await asyncio.to_thread(self._read, hosts), now
         return self._groups
 
     def _read(self, hosts: Mapping[str, str]) -> dict[str, WorkerGroup | None]:
@@ -67,14 +67,16 @@ class WorkerGroups:
                 "cannot read the autoscaler's configuration (%s); %s",
                 error,
                 "assuming that its worker groups may shrink to zero"
-                if self._minimums is None
+                if self._min_nodes_by_group is None
                 else "using the previous one",
             )
         else:
             if config is None:
                 return dict.fromkeys(hosts)
-            self._minimums = {name: each.min_workers for name, each in config.available_node_types.items()}
-        types, minimums = _node_types(hosts), self._minimums
+            self._min_nodes_by_group = {
+                name: each.min_workers for name, each in config.available_node_types.items()
+            }
+        types, minimums = _node_types(hosts), self._min_nodes_by_group
         groups: dict[str, WorkerGroup | None] = dict.fromkeys(hosts)
         head = ray.get_runtime_context().get_node_id()  # the autoscaler never removes the head
         for node_id, name in types.items():

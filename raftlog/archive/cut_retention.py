@@ -74,7 +74,7 @@ class KeptCuts:
         self._cuts: dict[int, _CutInfo] = {}
         self._last_reference: dict[str, int] = {}
         """Maps the name of each archived log file (tail) to the number of the last cut that references it."""
-        self._unreferenced: set[str] = set()
+        self._unreferenced_tails: set[str] = set()
         """The archived log files (tails) that no cut referenced at the time of the last listing."""
         self._listed_s = 0.0
         self._garbage: set[str] = set()
@@ -86,8 +86,8 @@ class KeptCuts:
         """
         self._add(cut, asyncio.get_running_loop().time())
         if began_s > self._listed_s:
-            self._garbage |= self._unreferenced - self._last_reference.keys()
-            self._unreferenced.clear()
+            self._garbage |= self._unreferenced_tails - self._last_reference.keys()
+            self._unreferenced_tails.clear()
 
     def _add(self, cut: Cut, created_s: float | None) -> None:
         is_permanent = cut.kind == TAKEOVER
@@ -112,10 +112,10 @@ class KeptCuts:
         for number in [each for each in self._cuts if each not in there and each < max(there, default=0)]:
             del self._cuts[number]  # Another leader has removed this cut.
         await self._read(sorted(there - self._cuts.keys()))
-        self.oldest = self._find_oldest(listed)
-        self.taken = self._find_taken()
+        self.oldest = self._find_oldest_cut_to_keep(listed)
+        self.taken = self._find_takeover_cut_number()
         sizes = {each.name: each.size async for part in self._bucket.list(TAILS) for each in part}
-        self._unreferenced = sizes.keys() - self._last_reference.keys() - self._garbage
+        self._unreferenced_tails = sizes.keys() - self._last_reference.keys() - self._garbage
         self._listed_s = asyncio.get_running_loop().time()
         return sizes
 
@@ -133,7 +133,7 @@ class KeptCuts:
         for start in range(0, len(numbers), _CONCURRENT_READS):
             await asyncio.gather(*map(read, numbers[start : start + _CONCURRENT_READS]))
 
-    def _find_oldest(self, listed: Sequence[ListedObject]) -> int:
+    def _find_oldest_cut_to_keep(self, listed: Sequence[ListedObject]) -> int:
         """Return the number of the oldest cut (cluster snapshot) to keep.
 
         A cut is kept until its successor is an hour old. Cut numbers give the order of creation. If a
@@ -158,7 +158,7 @@ class KeptCuts:
                 return cut_number(each.name)
         return cut_number(listed[-1].name)
 
-    def _find_taken(self) -> int:
+    def _find_takeover_cut_number(self) -> int:
         """Return the number of the cut (cluster snapshot) with which the archive's current owner took it
         over.
 

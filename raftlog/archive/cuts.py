@@ -413,7 +413,7 @@ class CutIndex:
         self._chains: dict[Group, list[tuple[Tail, Piece]]] = {}
         self._tails: dict[Tail, int] = {}
         """The size of each needed archived log file (tail), in the order in which the files were written."""
-        self._uses: Counter[Tail] = Counter()
+        self._tail_use_counts: Counter[Tail] = Counter()
 
     @classmethod
     async def read(cls, bucket: Bucket, cut: Cut, lost: set[Tail] | None = None) -> CutIndex:
@@ -586,7 +586,7 @@ class CutIndex:
         """Return a copy that can be modified independently."""
         other = type(self)(self._bucket)
         other._chains = {group: chain.copy() for group, chain in self._chains.items()}
-        other._tails, other._uses = self._tails.copy(), self._uses.copy()
+        other._tails, other._tail_use_counts = self._tails.copy(), self._tail_use_counts.copy()
         return other
 
     def add(self, tail: Tail, pieces: Sequence[Piece], known: Sequence[Piece] | None = None) -> None:
@@ -603,7 +603,7 @@ class CutIndex:
             kept = [each for each in before if not piece.replaces(each[1])]
             self._chains[piece.group] = [*kept, (tail, piece)]
             self._tails[tail] = size
-            self._uses[tail] += 1
+            self._tail_use_counts[tail] += 1
             self._release(each for each in before if each not in kept)
 
     def forget(self, is_needed: Callable[[Group], bool]) -> None:
@@ -628,9 +628,9 @@ class CutIndex:
 
     def _release(self, chain: Iterator[tuple[Tail, Piece]] | list[tuple[Tail, Piece]]) -> None:
         for tail, _ in chain:
-            self._uses[tail] -= 1
-            if not self._uses[tail]:
-                del self._uses[tail], self._tails[tail]
+            self._tail_use_counts[tail] -= 1
+            if not self._tail_use_counts[tail]:
+                del self._tail_use_counts[tail], self._tails[tail]
 
 
 def parse_piece(data: Buffer, tail: Tail, piece: Piece) -> GroupContents:

@@ -92,7 +92,7 @@ class FolderBucket:
         """
         try:
             return await asyncio.get_running_loop().run_in_executor(
-                self._threads, partial(self._checked, work, *arguments)
+                self._threads, partial(self._call_with_folder_check, work, *arguments)
             )
         except (FileNotFoundError, FileExistsError, RaftlogError):
             raise
@@ -103,7 +103,7 @@ class FolderBucket:
                 f"cannot access the archive {self.url}: {error}", indeterminate=True
             ) from error
 
-    def _checked(self, work: Callable[..., T], *arguments: object) -> T:
+    def _call_with_folder_check(self, work: Callable[..., T], *arguments: object) -> T:
         if self._exists and not self._folder.is_dir():
             raise ArchiveUnavailable(f"{self.url} does not exist: is its file system mounted on this node?")
         return work(*arguments)

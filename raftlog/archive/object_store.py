@@ -116,7 +116,7 @@ class ObjectStoreBucket:
     # -- writing ---------------------------------------------------------------------------------------------
 
     async def create(self, name: str, data: Buffer) -> None:
-        data = _immutable(data)
+        data = _as_immutable(data)
 
         def send() -> Awaitable[Any]:
             return obstore.put_async(
@@ -144,7 +144,7 @@ class ObjectStoreBucket:
             return obstore.put_async(
                 self._writer,
                 name,
-                _joined(parts),
+                _join_small_buffers(parts),
                 use_multipart=size > _PART_BYTES,
                 chunk_size=_PART_BYTES,
                 max_concurrency=self._bandwidth.parts(_PART_BYTES, _PARTS_MAX),
@@ -291,7 +291,7 @@ def _range_options(at: int, end: int | None, e_tag: str | None) -> Any:
     return options
 
 
-def _joined(parts: Sequence[Buffer]) -> Iterator[Buffer]:
+def _join_small_buffers(parts: Sequence[Buffer]) -> Iterator[Buffer]:
     """Yield the same bytes with small buffers joined, so that obstore's overhead per buffer is negligible."""
     small: list[Buffer] = []
     size = 0
@@ -304,7 +304,7 @@ def _joined(parts: Sequence[Buffer]) -> Iterator[Buffer]:
     yield small[0] if len(small) == 1 else b"".join(small)
 
 
-def _immutable(data: Buffer) -> Buffer:
+def _as_immutable(data: Buffer) -> Buffer:
     """Return ``data`` if it is immutable, and a copy otherwise, because obstore reads it from other
     threads.
     """

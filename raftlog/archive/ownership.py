@@ -91,7 +91,7 @@ async def find_cut(
         )
     if cut.kind != CLEAN_STOP and cut.cluster_id != cluster_id and not take_over:
         waits()
-        cut = await _wait_for_end(bucket, cut)
+        cut = await _wait_for_cluster_to_stop(bucket, cut)
     if not cut.tails and cut.missing:
         raise DamagedData(
             f"cannot restore from the archive {bucket.url}: {cut.missing[-1]}", path=bucket.url, position=0
@@ -112,7 +112,7 @@ def taken(bucket: Bucket, cluster_id: str, more: str = "") -> ArchiveTaken:
     )
 
 
-async def _wait_for_end(bucket: Bucket, cut: Cut) -> Cut:
+async def _wait_for_cluster_to_stop(bucket: Bucket, cut: Cut) -> Cut:
     """Wait until the previous cluster's next cut (snapshot) is overdue, and return its newest cut.
 
     Raises:

@@ -99,16 +99,16 @@ async def check_bucket(bucket: Bucket) -> AsyncIterator[Step]:
             return
         raise _StoreMisbehaved("an object that was removed can still be read")
 
-    first = await _try("create an object", create)
+    first = await _run_step("create an object", create)
     yield first
     if first.problem:
         return
-    yield await _try("create it only if absent", create_again)
-    yield await _try("read it, and a part of it", read)
-    yield await _try("list the folder", list_)
-    yield await _try("read the oldest object there", read_old)
-    yield await _try("replace it", replace)
-    removed = await _try("remove it", remove)
+    yield await _run_step("create it only if absent", create_again)
+    yield await _run_step("read it, and a part of it", read)
+    yield await _run_step("list the folder", list_)
+    yield await _run_step("read the oldest object there", read_old)
+    yield await _run_step("replace it", replace)
+    removed = await _run_step("remove it", remove)
     yield msgspec.structs.replace(removed, advice=_VERSIONING_ADVICE if bucket.keeps_versions else "")
 
 
@@ -122,7 +122,7 @@ async def _first_objects(bucket: Bucket) -> AsyncIterator[ListedObject]:
             return
 
 
-async def _try(name: str, work: Callable[[], Awaitable[None]]) -> Step:
+async def _run_step(name: str, work: Callable[[], Awaitable[None]]) -> Step:
     start = time.monotonic()
     problem = ""
     try:

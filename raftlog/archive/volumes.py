@@ -29,7 +29,7 @@ from raftlog.storage.volumes.volume_file import TRAILER_BYTES, VolumeIndex, read
 
 VOLUMES: Final = "volumes"
 _NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{64})\.vol")
-_CHECKED_BYTES: Final = 4 << 20
+_VERIFY_CHUNK_BYTES: Final = 4 << 20
 _SMALL_BYTES: Final = 1 << 20
 """A volume file up to this size is read with a single request."""
 _BYTES_PER_INDEX_BYTE: Final = 1024
@@ -76,8 +76,8 @@ async def is_volume_intact(bucket: Bucket, topic_id: bytes, partition: int, volu
     """
     name, digest = volume_name(topic_id, partition, volume), sha256()
     try:
-        for start in range(0, volume.length, _CHECKED_BYTES):
-            digest.update(await bucket.read(name, start, _CHECKED_BYTES))
+        for start in range(0, volume.length, _VERIFY_CHUNK_BYTES):
+            digest.update(await bucket.read(name, start, _VERIFY_CHUNK_BYTES))
     except FileNotFoundError:
         return False
     return digest.digest() == volume.sha256
@@ -109,20 +109,20 @@ class _PrefetchedObject:
         self.path = f"{bucket.url}/{name}"
         self._bucket = bucket
         self._name = name
-        self._known = known
+        self._known_ranges = known
 
     def prefetched_end(self, position: int) -> int:
         """Return the end of the prefetched range that contains ``position``, or ``position`` itself if none
         does.
         """
-        for start, data in self._known:
+        for start, data in self._known_ranges:
             if start <= position < start + len(data):
                 return start + len(data)
         return position
 
     async def read(self, position: int, size: int) -> Buffer:
         """Read a byte range, from prefetched data if possible."""
-        for start, data in self._known:
+        for start, data in self._known_ranges:
             if start <= position and position + size <= start + len(data):
                 return memoryview(data)[position - start : position - start + size]
         return await self._bucket.read(self._name, position, size)

@@ -32,17 +32,17 @@ PATIENCE_S: Final = 5.0
 
 def complete_topic(ctx: typer.Context, incomplete: str) -> list[str]:
     """Return the topic names that start with ``incomplete``."""
-    return _complete(ctx, incomplete, lambda log: log.topics())
+    return _complete_names(ctx, incomplete, lambda log: log.topics())
 
 
 def complete_group(ctx: typer.Context, incomplete: str) -> list[str]:
     """Return the group names that start with ``incomplete``."""
-    return _complete(ctx, incomplete, lambda log: log.groups())
+    return _complete_names(ctx, incomplete, lambda log: log.groups())
 
 
 def complete_user(ctx: typer.Context, incomplete: str) -> list[str]:
     """Return the user names that start with ``incomplete``."""
-    return _complete(ctx, incomplete, lambda log: log.describe_security().users)
+    return _complete_names(ctx, incomplete, lambda log: log.describe_security().users)
 
 
 def complete_operation(incomplete: str) -> list[str]:
@@ -66,7 +66,7 @@ def complete_acl_name(ctx: typer.Context, incomplete: str) -> list[str]:
     return [] if complete is None else complete(ctx, incomplete)
 
 
-def _complete(ctx: typer.Context, incomplete: str, names: Callable[[Log], list[str]]) -> list[str]:
+def _complete_names(ctx: typer.Context, incomplete: str, names: Callable[[Log], list[str]]) -> list[str]:
     cluster = ctx.params.get("cluster") or os.environ.get("RAFTLOG_CLUSTER") or "default"
     found: list[str] = []
     silence_library_stderr(ctx)

@@ -75,10 +75,10 @@ def remember(bootstrap: Bootstrap) -> None:
         _seal(bootstrap.secret, nonce),
         _check(bootstrap.secret, nonce),
     )
-    file = _file_of(bootstrap.name)
+    file = _cache_file_path(bootstrap.name)
     try:
         file.parent.mkdir(mode=_FOLDER_MODE, parents=True, exist_ok=True)
-        _drop_old(file.parent)
+        _delete_expired_files(file.parent)
         # The temporary file is created with mode 0600.
         with tempfile.NamedTemporaryFile(dir=file.parent, prefix=".", delete=False) as new:
             new.write(msgspec.json.encode(known))
@@ -94,7 +94,7 @@ def recall(name: str) -> Bootstrap | None:
     current one.
     """
     try:
-        known = msgspec.json.decode(_read_private_file(_file_of(name)), type=_CacheEntry)
+        known = msgspec.json.decode(_read_private_file(_cache_file_path(name)), type=_CacheEntry)
     except (OSError, msgspec.DecodeError) as error:
         logger.debug("no usable cached connection details for cluster %r: %s", name, error)
         return None
@@ -113,10 +113,10 @@ def forget(name: str) -> None:
     cached addresses.
     """
     with contextlib.suppress(OSError):
-        _file_of(name).unlink()
+        _cache_file_path(name).unlink()
 
 
-def _file_of(name: str) -> Path:
+def _cache_file_path(name: str) -> Path:
     """Return the path of a cluster's cache file.
 
     The path depends on RAY_ADDRESS and on the host name, because home directories may be shared between
@@ -146,7 +146,7 @@ def _read_private_file(file: Path) -> bytes:
         return opened.read()
 
 
-def _drop_old(folder: Path) -> None:
+def _delete_expired_files(folder: Path) -> None:
     for file in folder.iterdir():
         with contextlib.suppress(FileNotFoundError):  # Another command may have just removed the file.
             if time.time() - file.stat().st_mtime >= MAX_AGE_S:

@@ -46,7 +46,7 @@ class Rows:
         key: str | None = None,
         time: str | None = None,
     ) -> None:
-        self._lines = _decoded(lines)
+        self._lines = _decode_lines(lines)
         self._separator = separator
         self._key = key
         self._time = time
@@ -98,7 +98,7 @@ class Rows:
             )
 
 
-def _decoded(lines: Iterable[bytes]) -> Iterator[str]:
+def _decode_lines(lines: Iterable[bytes]) -> Iterator[str]:
     for number, line in enumerate(lines, 1):
         try:
             text = line.decode()

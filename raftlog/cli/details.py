@@ -20,7 +20,7 @@ _PREVIEW_CHARS: Final = 60
 
 def preview(given: bytes | str | None) -> str:
     """Return the beginning of a value as a string that is short enough for a table cell."""
-    text = _text(given[: 4 * _PREVIEW_CHARS + 4]) if given is not None else "-"
+    text = _as_text(given[: 4 * _PREVIEW_CHARS + 4]) if given is not None else "-"
     return text if len(text) <= _PREVIEW_CHARS else f"{text[: _PREVIEW_CHARS - 1]}…"
 
 
@@ -41,13 +41,13 @@ def print_details(
     lines = [
         *facts.items(),
         ("key", key),
-        *(("header", f"{name}={_text(each or b'')}") for name, each in headers),
+        *(("header", f"{name}={_as_text(each or b'')}") for name, each in headers),
         ("value", value),
     ]
     width = max(len(name) for name, _ in lines)
-    shown = (f"{name:{width}}  {visible(_text(each))}\n" for name, each in lines if each is not None)
+    shown = (f"{name:{width}}  {visible(_as_text(each))}\n" for name, each in lines if each is not None)
     write_out("".join(shown).encode())
 
 
-def _text(given: object) -> str:
+def _as_text(given: object) -> str:
     return given.decode(errors="backslashreplace") if isinstance(given, bytes) else str(given)

@@ -99,7 +99,7 @@ def _print_group(group: GroupDescription) -> None:
         )
         for member in group.members:
             rows.add_row(
-                _short(member.member_id),
+                _shorten_member_id(member.member_id),
                 member.client_id,
                 member.host,
                 member.state,
@@ -121,13 +121,13 @@ def _print_group(group: GroupDescription) -> None:
             "-" if each.committed is None else str(each.committed),
             str(each.end),
             str(each.lag),
-            _short(each.member_id or "-"),
+            _shorten_member_id(each.member_id or "-"),
             each.metadata,
         )
     out.print(rows, markup=False)
 
 
-def _short(member_id: str) -> str:
+def _shorten_member_id(member_id: str) -> str:
     """Shorten a member id to the first 8 characters of the UUID at its end.
 
     The start of the id would not tell members apart: with Kafka's classic group protocol, every id begins

@@ -51,14 +51,14 @@ def json_values(
             continue
         try:
             fields = _FIELDS_DECODER.decode(value)
-            name, moment = (None if each is None else _text(fields, each) for each in (key, time))
+            name, moment = (None if each is None else _string_field(fields, each) for each in (key, time))
             timestamp_ms = None if time is None else parse_timestamp_ms(moment or "")
         except ValueError as error:  # msgspec's errors are ValueErrors too.
             raise BadLine(f"line {number}: {error}") from None
         yield Line(None if name is None else name.encode(), value, timestamp_ms=timestamp_ms)
 
 
-def _text(fields: dict[str, msgspec.Raw], name: str) -> str | None:
+def _string_field(fields: dict[str, msgspec.Raw], name: str) -> str | None:
     """Return a JSON field as a string, or None if it is null.
 
     Raises:

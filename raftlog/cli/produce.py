@@ -211,7 +211,7 @@ def produce(
             progress.is_sending = False
             if names_partitions and isinstance(error, UnknownPartition):
                 error = UnknownPartition(error.message, hint=_too_few_partitions_hint(topic, "N"))
-            raise _line_error(error, source.number, _written(producer, count)) from error
+            raise _line_error(error, source.number, _flush_and_count_acknowledged(producer, count)) from error
         finally:
             progress.is_sending = False
     if not quiet:
@@ -277,7 +277,7 @@ def _line_error(error: RaftlogError, number: int, written: int) -> RaftlogError:
     return BadLine(message, hint=f"{error.hint}; {before}" if error.hint else before)
 
 
-def _written(producer: Producer, count: int) -> int:
+def _flush_and_count_acknowledged(producer: Producer, count: int) -> int:
     """Flush the producer, and return how many of the ``count`` sent records were acknowledged."""
     try:
         producer.flush()

@@ -37,11 +37,11 @@ class Progress:
     ) -> None:
         self.latest: Delivery | None = None
         self.is_sending = False
-        self._say = say
+        self._warn = say
         self._diagnose = why
         self._clock = clock
-        self._watched: Delivery | None = None
-        self._since = clock()
+        self._watched_delivery: Delivery | None = None
+        self._watched_since = clock()
         self._has_warned = False
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="raftlog-progress", daemon=True)
@@ -50,13 +50,13 @@ class Progress:
         """Check whether the producer has made progress, and warn once if it has been stalled for
         PATIENCE_S.
         """
-        now, watched = self._clock(), self._watched
+        now, watched = self._clock(), self._watched_delivery
         if (watched is None or watched.done()) and not (self.is_sending and self.latest is watched):
-            self._watched, self._since, self._has_warned = self.latest, now, False
-        elif not self._has_warned and now - self._since >= PATIENCE_S:
+            self._watched_delivery, self._watched_since, self._has_warned = self.latest, now, False
+        elif not self._has_warned and now - self._watched_since >= PATIENCE_S:
             self._has_warned = True
-            seconds = f"{now - self._since:.0f} s"
-            self._say(f"nothing was acknowledged for {seconds}, still trying: {self._diagnose()}")
+            seconds = f"{now - self._watched_since:.0f} s"
+            self._warn(f"nothing was acknowledged for {seconds}, still trying: {self._diagnose()}")
 
     def _run(self) -> None:
         while not self._stopped.wait(_CHECK_INTERVAL_S):

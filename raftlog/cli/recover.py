@@ -137,7 +137,8 @@ def _print(out: Console, loss: LossAssessment, stores: Mapping[int, OfflineStore
     identity = stores[loss.survivors[0]].identity
     out.print(f"cluster [bold]{identity.cluster_name}[/bold]  {identity.cluster_id}")
     out.print(
-        f"here: brokers {_listed(loss.survivors)}; [red]lost: brokers {_listed(loss.lost) or 'none'}[/red]"
+        f"here: brokers {_format_numbers(loss.survivors)}; "
+        f"[red]lost: brokers {_format_numbers(loss.lost) or 'none'}[/red]"
     )
     out.print()
     rows = Table(
@@ -184,5 +185,5 @@ def _row(group: GroupAssessment) -> tuple[str, ...]:
     )
 
 
-def _listed(numbers: tuple[int, ...]) -> str:
+def _format_numbers(numbers: tuple[int, ...]) -> str:
     return ", ".join(map(str, numbers))

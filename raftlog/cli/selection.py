@@ -83,7 +83,7 @@ class Selection:
         self.places: dict[int, PartitionRange] = {each.partition: each for each in distinct}
         if len(self.places) < len(distinct):
             raise ConfigError("--partition lists the same partition several times with different offsets")
-        self._wanted = wanted
+        self._record_filter = wanted
         self._unfinished_partitions = {each.partition for each in distinct if each.last is not None}
         """The partitions for which the user gave a last offset that reading has not reached yet."""
         self._all_ranges_bounded = bool(distinct) and len(self._unfinished_partitions) == len(distinct)
@@ -95,7 +95,7 @@ class Selection:
 
     def select(self, consumer: Consumer, chunks: Iterable[list[Record]]) -> Iterator[list[Record]]:
         """Yield the selected records of each chunk, and stop once no further record can match."""
-        if not self._wanted and not self.first_offsets:
+        if not self._record_filter and not self.first_offsets:
             yield from chunks
             return
         for chunk in chunks:
@@ -128,4 +128,4 @@ class Selection:
                 return False
             if place.last is not None and record.offset > place.last:
                 return False
-        return not self._wanted or self._wanted.matches(record.key, record.value)
+        return not self._record_filter or self._record_filter.matches(record.key, record.value)

@@ -96,7 +96,7 @@ def session(ctx: typer.Context) -> Session:
     if _real_stdout is None:
         _real_stdout, sys.stdout = sys.stdout, sys.stderr
     return Session(
-        connect=_connect, start=_start, shutdown=_shutdown, plan=_plan, origin=_origin, options=_options
+        connect=_connect, start=_start, shutdown=_shutdown, plan=_plan, origin=_start_report, options=_options
     )
 
 
@@ -216,7 +216,7 @@ def _start(options: StartOptions) -> Log:
     return log
 
 
-def _origin(name: str) -> object:
+def _start_report(name: str) -> object:
     from raftlog.actors.launch import start_report_of
 
     return start_report_of(name)

@@ -225,14 +225,14 @@ class Watcher:
         groups: Callable[[ClusterDescription], list[GroupDescription]] = lambda _: [],
         queues: Callable[[ClusterDescription], list[QueueDescription]] = lambda _: [],
     ) -> None:
-        self._look = look
+        self._describe_cluster = look
         self._sleep = sleep
         self._clock = clock
         self._groups = groups
         self._queues = queues
 
     def _take_snapshot(self) -> StatusSnapshot:
-        at, (cluster, topics) = self._clock(), self._look()
+        at, (cluster, topics) = self._clock(), self._describe_cluster()
         return StatusSnapshot(at, cluster, topics, groups=self._groups(cluster), queues=self._queues(cluster))
 
     def snapshots(self, *, forever: bool) -> Iterator[StatusSnapshot]:
@@ -295,12 +295,12 @@ def brokers_table(described: ClusterDescription, rates: dict[int, Rates] | None 
             str(broker.pid),
             str(broker.replicas),
             str(broker.leaders),
-            *([] if rates is None else _cells(rates.get(broker.id))),
+            *([] if rates is None else _rate_cells(rates.get(broker.id))),
         )
     return rows
 
 
-def _cells(rates: Rates | None) -> list[str]:
+def _rate_cells(rates: Rates | None) -> list[str]:
     if rates is None:  # There are no rates for a broker that is down or has just restarted.
         return [""] * 4
     elections = f"[yellow]{rates.elections}[/yellow]" if rates.elections else "0"
@@ -348,7 +348,7 @@ def partitions_table(
                 rate = records.get((topic.name, partition.index))
                 cells.insert(-1, "" if rate is None else f"{rate:,.0f}")
             if has_dirty:
-                cells.insert(-1, _dirty(partition) if is_compacted(topic.config) else "")
+                cells.insert(-1, _format_dirty_ratio(partition) if is_compacted(topic.config) else "")
             rows.add_row(*cells)
     return rows
 
@@ -390,7 +390,7 @@ def _format_lag(replica: ReplicaDescription) -> str:
     return "?" if replica.lag is None and replica.lag_entries is None else "0"
 
 
-def _dirty(partition: PartitionDescription) -> str:
+def _format_dirty_ratio(partition: PartitionDescription) -> str:
     """Format the share of a compacted partition that was written since its last compaction."""
     size = partition.clean_bytes + partition.dirty_bytes
     return f"{partition.dirty_bytes / max(size, 1):.0%} of {format_rounded_size(size)}"

@@ -87,9 +87,9 @@ class Table:
         optional: Sequence[str] = (),
     ) -> None:
         self._headers = columns
-        self._right = right
+        self._right_aligned_columns = right
         self._names = names
-        self._optional = optional
+        self._optional_columns = optional
         self._rows: list[tuple[Cell, ...]] = []
 
     def add_row(self, *cells: Cell) -> None:
@@ -105,7 +105,12 @@ class Table:
             return cell
 
         columns = [
-            _Column(name, [text_of(row[at]) for row in self._rows], name in self._right, name in self._names)
+            _Column(
+                name,
+                [text_of(row[at]) for row in self._rows],
+                name in self._right_aligned_columns,
+                name in self._names,
+            )
             for at, name in enumerate(self._headers)
         ]
         if console.is_terminal:
@@ -119,12 +124,12 @@ class Table:
         left_out = []
         if _total_width(columns) > width and self._rows:
             columns = [each for each in columns if each.longest]
-            for name in self._optional:
+            for name in self._optional_columns:
                 if _total_width(columns, _NAME_PREFERRED_WIDTH) <= width:
                     break
                 left_out += [each.header for each in columns if each.header == name]
                 columns = [each for each in columns if each.header != name]
-        in_order = sorted(columns, key=lambda each: self._rank(each.header))
+        in_order = sorted(columns, key=lambda each: self._shortening_order(each.header))
         for name_max in (None, _NAME_PREFERRED_WIDTH, _NAME_MIN_WIDTH):
             for each in in_order:
                 each.width = max(each.width - max(_total_width(columns) - width, 0), each.min_width(name_max))
@@ -135,7 +140,7 @@ class Table:
         if left_out:
             yield Text(f"a wider terminal also shows: {', '.join(reversed(left_out))}", style="dim")
 
-    def _rank(self, name: str) -> int:
+    def _shortening_order(self, name: str) -> int:
         return self._names.index(name) if name in self._names else len(self._names)
 
 
@@ -156,7 +161,7 @@ class _Column:
         """Return the column's minimum width if names are shortened to ``name_max``, or kept whole if that is
         None.
         """
-        words = max(map(len, _words(self.header)))
+        words = max(map(len, _split_header(self.header)))
         if name_max is None or not self._is_name:
             return min(max(words, self.longest), self.width)
         return min(max([words, *(_length(each, name_max) for each in self._cells)]), self.width)
@@ -166,12 +171,12 @@ class _Column:
         from rich.text import Text
 
         lines = [""]
-        for word in _words(self.header):
+        for word in _split_header(self.header):
             if len(lines[-1] + word.rstrip()) <= self.width:
                 lines[-1] += word
             else:
                 lines.append(word)
-        return [self._aligned(Text(each.rstrip(), style="bold")) for each in lines]
+        return [self._align_text(Text(each.rstrip(), style="bold")) for each in lines]
 
     def cell(self, row: int) -> Text:
         """Return the cell in ``row``, shortened or padded to the column's width."""
@@ -179,17 +184,17 @@ class _Column:
 
         found = self._cells[row]
         if isinstance(found, ShrinkableCell):
-            return self._aligned(Text(found.within(self.width)))
+            return self._align_text(Text(found.within(self.width)))
         if found.cell_len > self.width:
             found = Text(shortened(found.plain, self.width), style=found.style)
-        return self._aligned(found.copy())
+        return self._align_text(found.copy())
 
     @property
     def rows(self) -> int:
         """The number of rows in the column."""
         return len(self._cells)
 
-    def _aligned(self, text: Text) -> Text:
+    def _align_text(self, text: Text) -> Text:
         room = max(self.width - text.cell_len, 0)
         if self._is_right:
             text.pad_left(room)
@@ -207,7 +212,7 @@ def _length(cell: Text | ShrinkableCell, max_width: int | None = None) -> int:
     return cell.cell_len if max_width is None else min(cell.cell_len, max_width)
 
 
-def _words(header: str) -> list[str]:
+def _split_header(header: str) -> list[str]:
     """Split a header at the spaces and hyphens where it may be wrapped."""
     return re.findall(r"[^ -]+[ -]?", header) or [""]
 
@@ -241,13 +246,15 @@ def _render_lines(lines: Sequence[Sequence[_Column]]) -> Iterator[Text]:
         headers = [each.lines_of_header() for each in columns]
         for at in range(max(map(len, headers), default=0)):
             blank = [header[0].blank_copy(" " * header[0].cell_len) for header in headers]
-            yield _joined([h[at] if at < len(h) else b for h, b in zip(headers, blank, strict=True)], number)
+            yield _join_cells(
+                [h[at] if at < len(h) else b for h, b in zip(headers, blank, strict=True)], number
+            )
     for row in range(lines[0][0].rows if lines[0] else 0):
         for number, columns in enumerate(lines):
-            yield _joined([each.cell(row) for each in columns], number)
+            yield _join_cells([each.cell(row) for each in columns], number)
 
 
-def _joined(cells: Sequence[Text], number: int) -> Text:
+def _join_cells(cells: Sequence[Text], number: int) -> Text:
     from rich.text import Text
 
     line = Text(" " * _GAP).join(cells)

@@ -56,7 +56,7 @@ def list_tasks(
             optional=("due", "failed"),
         )
         for each in tasks:
-            due, progress = _time(each.due_ms) or "-", preview(_progress(each))
+            due, progress = _time(each.due_ms) or "-", preview(_format_progress(each))
             rows.add_row(each.id, each.state, str(each.failed), due, progress, preview(each.value))
         console().print(rows, markup=False)
     if len(found) > limit:
@@ -85,7 +85,7 @@ def show(
         "put at": _time(task.timestamp_ms) or "unknown: its record was removed",
         "due at": _time(task.due_ms),
         "failed attempts": task.failed,
-        "progress": _progress(task),
+        "progress": _format_progress(task),
         "result": task.result,
         "reason": task.reason,
         "dead letter": task.letter,
@@ -140,5 +140,5 @@ def _time(ms: int | None) -> str | None:
     return None if ms is None else say_time(ms)
 
 
-def _progress(task: TaskDetails) -> str | None:
+def _format_progress(task: TaskDetails) -> str | None:
     return None if task.progress is None else f"{task.progress:.0%} {task.note or ''}".rstrip()

@@ -152,15 +152,15 @@ class GroupLagCell:
         :class:`raftlog.cli.tables.ShrinkableCell`.
         """
         for shown in range(min(GROUPS_SHOWN, len(self._readers)), 0, -1):
-            text = self._text(shown)
+            text = self._format_readers(shown)
             if width_of(text) <= width:
                 return text
         if not self._readers:
             return ""
-        others = width_of(self._text(1)) - width_of(self._readers[0].group)
-        return self._text(1, max(width - others, _GROUP_NAME_MIN_WIDTH))
+        others = width_of(self._format_readers(1)) - width_of(self._readers[0].group)
+        return self._format_readers(1, max(width - others, _GROUP_NAME_MIN_WIDTH))
 
-    def _text(self, shown: int, name_max: int = sys.maxsize) -> str:
+    def _format_readers(self, shown: int, name_max: int = sys.maxsize) -> str:
         parts = [
             f"{shortened(each.group, name_max)} {each.lag:,}" + (f" ({each.doubt})" if each.doubt else "")
             for each in self._readers[:shown]

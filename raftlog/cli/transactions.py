@@ -60,7 +60,7 @@ def list_transactions(
         rows.add_row(
             each.transactional_id,
             each.state,
-            _since(each.start_ms),
+            _format_age(each.start_ms),
             format_duration(each.timeout_ms / 1000),
             str(len(each.partitions)),
             str(len(each.groups)),
@@ -90,7 +90,7 @@ def _list_open(ctx: typer.Context, cluster: str, topic: str, as_json: bool) -> N
             each.transactional_id or "hanging: no known owner",
             str(each.partition),
             str(each.first_offset),
-            _since(each.start_ms),
+            _format_age(each.start_ms),
             str(each.producer_id),
             str(each.epoch),
         )
@@ -124,7 +124,8 @@ def _print(found: TransactionDescription) -> None:
     )
     if found.state in OPEN:
         out.print(
-            f"open for {_since(found.start_ms)}, aborted after {format_duration(found.timeout_ms / 1000)}"
+            f"open for {_format_age(found.start_ms)}, "
+            f"aborted after {format_duration(found.timeout_ms / 1000)}"
         )
     rows = Table("enlisted", "partition", right=frozenset({"partition"}), names=("enlisted",))
     for topic, index in found.partitions:
@@ -186,5 +187,5 @@ def abort(
     console().print("the transaction is aborted")
 
 
-def _since(start_ms: int) -> str:
+def _format_age(start_ms: int) -> str:
     return "-" if not start_ms else format_rounded_duration(max(time.time() - start_ms / 1000, 0.0))

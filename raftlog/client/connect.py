@@ -202,8 +202,8 @@ def find_as_user(
             "password= and ca_file="
         )
     check_credentials(user, password, token)
-    authority = _read_authority(ca_file or environment.ca_file)
-    credentials = Credentials(user or "", password or "", _hashable(token), authority)
+    authority = _read_ca_certificate(ca_file or environment.ca_file)
+    credentials = Credentials(user or "", password or "", _token_as_key(token), authority)
     if servers is None:
         found = find(name or environment.cluster, timeout, transport)
         if authority is None:
@@ -232,7 +232,7 @@ def warn_of_unused_name(name: str | None, environment: Environment) -> None:
         )
 
 
-def _hashable(token: Any) -> Any:
+def _token_as_key(token: Any) -> Any:
     """Return a login token, or a callable that provides tokens, in a form that can be part of a dict key.
 
     A callable object that provides tokens may be unhashable, but its bound ``__call__`` method is hashable.
@@ -240,7 +240,7 @@ def _hashable(token: Any) -> Any:
     return token if isinstance(token, Hashable) else token.__call__
 
 
-def _read_authority(ca_file: str | Path | None) -> bytes | None:
+def _read_ca_certificate(ca_file: str | Path | None) -> bytes | None:
     if ca_file is None:
         return None
     try:

@@ -61,7 +61,7 @@ async def groups(request: web.Request) -> web.Response:
         "state": lambda group: group.state,
         "members": lambda group: len(group.members),
         "lag": lambda group: group.lag,
-        "trend": lambda group: _trend(site.sampler.lag.get(group.name)),
+        "trend": lambda group: _growth_per_s(site.sampler.lag.get(group.name)),
     }
     found = paginate(
         request,
@@ -86,12 +86,12 @@ def _row(group: GroupDescription, sampler: Sampler, history: int = SPARKLINE_POI
         _topics(group),
         group.lag,
         group.doubt,
-        _trend(series),
+        _growth_per_s(series),
         [] if series is None else series.points(history),
     )
 
 
-def _trend(series: Series | None) -> float | None:
+def _growth_per_s(series: Series | None) -> float | None:
     """Return how much the value has recently grown per second, or None if there are too few points."""
     if series is None:
         return None

@@ -257,13 +257,13 @@ def to_display_data(given: bytes | None, size_max: int = PREVIEW_BYTES) -> Displ
     is_cut = len(head) < len(given)
     controls = len(head) - len(head.translate(None, _CONTROL_BYTES))
     if 0 not in head and controls <= len(head) * _CONTROL_FRACTION_MAX:
-        text = _decoded(head, is_cut)
+        text = _decode_utf8(head, is_cut)
         if text is not None:
             return DisplayData(len(given), text, is_cut=is_cut)
     return DisplayData(len(given), bytes=head, is_cut=is_cut)
 
 
-def _decoded(head: bytes, is_cut: bool) -> str | None:
+def _decode_utf8(head: bytes, is_cut: bool) -> str | None:
     """Decode ``head`` as UTF-8, or return None if it is not valid UTF-8."""
     try:
         return head.decode()

@@ -66,7 +66,7 @@ _Fetched = tuple[memoryview, Aborted]
 
 
 @dataclass(eq=False, slots=True)
-class _Lane:
+class _PartitionCursor:
     """The scan's cursor in one partition.
 
     Args:
@@ -137,7 +137,7 @@ class Scan:
         self._executor = executor
         self._committed = OffsetFinder(cluster, READ_COMMITTED)
         self._uncommitted = OffsetFinder(cluster, READ_UNCOMMITTED)
-        self._lanes: list[_Lane] = []
+        self._cursors: list[_PartitionCursor] = []
         self._last_stable_offsets: dict[int, int] = {}
         """Maps each partition to its last stable offset. Transactions at or after that offset count as
         open.
@@ -150,12 +150,12 @@ class Scan:
     @property
     def offsets_scanned(self) -> int:
         """The number of offsets that have been scanned so far."""
-        return self.total - sum(abs(lane.limit - lane.position) for lane in self._lanes)
+        return self.total - sum(abs(lane.limit - lane.position) for lane in self._cursors)
 
     @property
     def is_at_end(self) -> bool:
         """Whether all partitions have been scanned and all rows have been returned."""
-        return all(lane.is_at_end for lane in self._lanes)
+        return all(lane.is_at_end for lane in self._cursors)
 
     async def begin(self, views: Sequence[PartitionView], offset: int | None, time_ms: int | None) -> None:
         """Look up the range of offsets to scan in each partition.
@@ -181,10 +181,10 @@ class Scan:
             if begin is None:
                 begin = end if self.newest else start
             begin = min(max(begin, start), end)
-            lane = _Lane(view, begin, start if self.newest else end)
+            lane = _PartitionCursor(view, begin, start if self.newest else end)
             if not lane.is_at_end:
-                self._lanes.append(lane)
-        self.total = sum(abs(lane.limit - lane.position) for lane in self._lanes)
+                self._cursors.append(lane)
+        self.total = sum(abs(lane.limit - lane.position) for lane in self._cursors)
 
     async def rows(self, count: int) -> AsyncGenerator[list[Row]]:
         """Yield the next ``count`` rows, in lists, as they are found.
@@ -194,7 +194,7 @@ class Scan:
         Raises:
             RaftlogError: A partition could not be read.
         """
-        lanes = self._lanes = [lane for lane in self._lanes if not lane.is_at_end]
+        lanes = self._cursors = [lane for lane in self._cursors if not lane.is_at_end]
         prefetch = bool(self._filter) and len(lanes) <= PREFETCH_LANES_MAX
         rows_max = 1 + 2 * count // max(len(lanes), 1)
         self._fetch_bytes = SEARCH_BYTES
@@ -206,7 +206,7 @@ class Scan:
                 for connection, some in self._unread_lanes_by_leader(lanes):
                     await self._fetch_combined(connection, some, rows_max)
                     for lane in some:
-                        await self._advance(lane, rows_max, prefetch)
+                        await self._read_next_range(lane, rows_max, prefetch)
                     yield []
             order = [(self._heap_key(lane), number) for number, lane in enumerate(lanes)]
             heapify(order)
@@ -222,7 +222,7 @@ class Scan:
                 else:
                     yield found
                     found = []
-                    await self._advance(lane, rows_max, prefetch)
+                    await self._read_next_range(lane, rows_max, prefetch)
                 heapreplace(order, (self._heap_key(lane), number))
             yield found
         finally:
@@ -230,7 +230,7 @@ class Scan:
                 lane.cancel_prefetch()
                 lane.rewind(self.newest)
 
-    def _heap_key(self, lane: _Lane) -> float:
+    def _heap_key(self, lane: _PartitionCursor) -> float:
         """Return the heap key of a partition's cursor. The cursor with the lowest key is read next."""
         time_ms = lane.position_ms
         if lane.rows:
@@ -241,7 +241,7 @@ class Scan:
 
     # -- reading ---------------------------------------------------------------------------------------------
 
-    async def _advance(self, lane: _Lane, rows_max: int, prefetch: bool) -> None:
+    async def _read_next_range(self, lane: _PartitionCursor, rows_max: int, prefetch: bool) -> None:
         """Read the next range of offsets from one partition, and buffer the matching rows in ``lane``."""
         try:
             await (self._read_backward if self.newest else self._read_forward)(lane, rows_max, prefetch)
@@ -253,7 +253,7 @@ class Scan:
             lane.position = min(max(lane.position, start), end)
             lane.limit = min(max(lane.limit, start), end)
 
-    async def _read_forward(self, lane: _Lane, rows_max: int, prefetch: bool) -> None:
+    async def _read_forward(self, lane: _PartitionCursor, rows_max: int, prefetch: bool) -> None:
         fetched = await self._fetch(lane, lane.position)
         last = end_of(fetched[0])
         if last is None:
@@ -266,7 +266,7 @@ class Scan:
         lane.position_ms = lane.position_ms if found.last_ms is None else found.last_ms
         lane.rows.extend(found.rows)
 
-    async def _read_backward(self, lane: _Lane, rows_max: int, prefetch: bool) -> None:
+    async def _read_backward(self, lane: _PartitionCursor, rows_max: int, prefetch: bool) -> None:
         end = lane.position
         lane.step = lane.step or rows_max
         first = max(end - lane.step, lane.limit) if lane.prefetch is None else lane.prefetch[0]
@@ -307,11 +307,13 @@ class Scan:
             lane.position, lane.position_ms = rows[0].offset, rows[0].timestamp_ms
         lane.rows.extend(reversed(rows))
 
-    def _unread_lanes_by_leader(self, lanes: list[_Lane]) -> Iterator[tuple[RpcConnection, list[_Lane]]]:
+    def _unread_lanes_by_leader(
+        self, lanes: list[_PartitionCursor]
+    ) -> Iterator[tuple[RpcConnection, list[_PartitionCursor]]]:
         """Yield (connection to a leader, cursors of some of its partitions) for the partitions that the scan
         has not read yet. Each pair can be served by one fetch request.
         """
-        led: dict[RpcConnection, list[_Lane]] = {}
+        led: dict[RpcConnection, list[_PartitionCursor]] = {}
         for lane in lanes:
             connection = self._cluster.route(lane.view) if lane.position_ms is None else None
             if connection is not None:
@@ -320,7 +322,9 @@ class Scan:
             for first in range(0, len(all_led), _COMBINED_FETCHES_MAX):
                 yield connection, all_led[first : first + _COMBINED_FETCHES_MAX]
 
-    async def _fetch_combined(self, connection: RpcConnection, lanes: list[_Lane], rows_max: int) -> None:
+    async def _fetch_combined(
+        self, connection: RpcConnection, lanes: list[_PartitionCursor], rows_max: int
+    ) -> None:
         """Prefetch the first batch of many partitions with one request.
 
         Errors are ignored here. A partition that gets no data sends its own request later, which reports the
@@ -351,7 +355,9 @@ class Scan:
                 lane.prefetch = at, fetched
             begin += row.length
 
-    async def _find(self, lane: _Lane, fetched: _Fetched, first: int, rows_max: int) -> SearchResult:
+    async def _find(
+        self, lane: _PartitionCursor, fetched: _Fetched, first: int, rows_max: int
+    ) -> SearchResult:
         frames, aborted = fetched
         search = partial(
             find_rows,
@@ -367,7 +373,7 @@ class Scan:
         )
         return await asyncio.get_running_loop().run_in_executor(self._executor, search)
 
-    async def _fetch(self, lane: _Lane, offset: int) -> _Fetched:
+    async def _fetch(self, lane: _PartitionCursor, offset: int) -> _Fetched:
         if lane.prefetch is not None:
             begin, task = lane.prefetch
             if begin == offset:
@@ -376,7 +382,7 @@ class Scan:
             lane.cancel_prefetch()
         return await self._request(lane.view, offset)
 
-    def _start_prefetch(self, lane: _Lane, offset: int) -> None:
+    def _start_prefetch(self, lane: _PartitionCursor, offset: int) -> None:
         lane.prefetch = offset, asyncio.get_running_loop().create_task(self._request(lane.view, offset))
 
     async def _request(self, view: PartitionView, offset: int) -> _Fetched:

@@ -139,9 +139,9 @@ async def _stream(request: web.Request, lines: AsyncGenerator[dict[str, Any]]) -
         async with aclosing(lines):
             try:
                 async for line in lines:
-                    await response.write(_line(line))
+                    await response.write(_json_line(line))
             except RaftlogError as error:
-                await response.write(_line({"error": error.message}))
+                await response.write(_json_line({"error": error.message}))
         await response.write_eof()
     except ConnectionResetError:  # the browser has disconnected
         pass
@@ -150,7 +150,7 @@ async def _stream(request: web.Request, lines: AsyncGenerator[dict[str, Any]]) -
     return response
 
 
-def _line(content: dict[str, Any]) -> bytes:
+def _json_line(content: dict[str, Any]) -> bytes:
     return msgspec.json.encode(content) + b"\n"
 
 

@@ -62,8 +62,8 @@ def lag_causes(sample: Sample) -> list[LagCause]:
             continue
         key = replica.broker, replica.state, replica.reason
         cause = found.setdefault(key, LagCause(*key))
-        cause.lag = _larger(cause.lag, replica.lag)
-        cause.lag_entries = _larger(cause.lag_entries, replica.lag_entries)
+        cause.lag = _max_ignoring_none(cause.lag, replica.lag)
+        cause.lag_entries = _max_ignoring_none(cause.lag_entries, replica.lag_entries)
         if not row.topic:
             cause.has_metadata = True
         elif row.is_internal:
@@ -74,5 +74,5 @@ def lag_causes(sample: Sample) -> list[LagCause]:
     return sorted(found.values(), key=lambda each: (-each.partitions, each.broker))
 
 
-def _larger(one: int | None, other: int | None) -> int | None:
+def _max_ignoring_none(one: int | None, other: int | None) -> int | None:
     return max((each for each in (one, other) if each is not None), default=None)

@@ -90,11 +90,11 @@ class Console:
         """The temporary HTML file that redirects the browser to the console's URL."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closing: asyncio.Event | None = None
-        self._started = threading.Event()
-        self._ended = threading.Event()
+        self._started_event = threading.Event()
+        self._ended_event = threading.Event()
         self._thread = threading.Thread(target=self._run, name="raftlog-console", daemon=True)
         self._thread.start()
-        self._started.wait()
+        self._started_event.wait()
         atexit.register(self.close)
 
     @property
@@ -130,7 +130,7 @@ class Console:
 
     def wait(self) -> None:
         """Wait until the console is closed."""
-        self._ended.wait()
+        self._ended_event.wait()
 
     def close(self) -> None:
         """Stop the server. Calling this method again has no effect."""
@@ -159,8 +159,8 @@ class Console:
         try:
             asyncio.run(self._serve())
         finally:
-            self._ended.set()
-            self._started.set()
+            self._ended_event.set()
+            self._started_event.set()
 
     async def _serve(self) -> None:
         self._loop, self._closing = asyncio.get_running_loop(), asyncio.Event()
@@ -173,7 +173,7 @@ class Console:
         await runner.setup()
         try:
             await web.SockSite(runner, self._socket).start()
-            self._started.set()
+            self._started_event.set()
             await self._closing.wait()
         finally:
             await runner.cleanup()

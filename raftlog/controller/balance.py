@@ -126,36 +126,41 @@ class Planner:
     """
 
     def __init__(self, current: Sequence[PartitionAssignment], brokers: Iterable[BrokerSummary]) -> None:
-        self._current = current
+        self._current_assignments = current
         self._brokers = {each.id: each for each in sorted(brokers, key=lambda each: each.id)}
         for each in current:
             for broker_id in each.brokers:
                 self._brokers.setdefault(
                     broker_id, BrokerSummary(broker_id, f"lost {broker_id}", "", BrokerState.LOST)
                 )
-        self._alive = [broker for broker in self._brokers.values() if broker.state is BrokerState.ALIVE]
-        self._planned = [list(each.brokers) for each in current]
+        self._alive_brokers = [
+            broker for broker in self._brokers.values() if broker.state is BrokerState.ALIVE
+        ]
+        self._planned_replicas = [list(each.brokers) for each in current]
         self._reasons: dict[int, Reason] = {}
         self._partitions_on: dict[int, dict[int, None]] = {broker_id: {} for broker_id in self._brokers}
-        """The partitions planned for each broker, as an ordered set of indexes into ``_current``."""
+        """The partitions planned for each broker, as an ordered set of indexes into
+        ``_current_assignments``.
+        """
         self._bytes: Counter[int] = Counter()
-        self._led_by: dict[int, dict[int, None]] = {broker_id: {} for broker_id in self._brokers}
-        for number, replicas in enumerate(self._planned):
+        self._partitions_led_by: dict[int, dict[int, None]] = {broker_id: {} for broker_id in self._brokers}
+        for number, replicas in enumerate(self._planned_replicas):
             for broker_id in replicas:
                 self._partitions_on[broker_id][number] = None
                 self._bytes[broker_id] += current[number].size
             if replicas:
-                self._led_by[replicas[0]][number] = None
-        self._by_load = sorted(self._load_of(broker.id) for broker in self._alive)
+                self._partitions_led_by[replicas[0]][number] = None
+        self._sorted_broker_loads = sorted(self._load_of(broker.id) for broker in self._alive_brokers)
         """The loads of the live brokers, least loaded first."""
         nodes_of = {
-            zone: {each.node_id for each in self._alive if each.zone == zone} for zone in self._zones()
+            zone: {each.node_id for each in self._alive_brokers if each.zone == zone}
+            for zone in self._zones()
         }
         self._nodes_per_zone = {zone: len(nodes) for zone, nodes in nodes_of.items()}
         self._cost_lower_bounds: dict[int, _Cost] = {}
 
     def _zones(self) -> set[str]:
-        return {broker.zone for broker in self._alive}
+        return {broker.zone for broker in self._alive_brokers}
 
     def _load_of(self, broker_id: int) -> _Load:
         return len(self._partitions_on[broker_id]), self._bytes[broker_id], broker_id
@@ -165,7 +170,9 @@ class Planner:
         urgency = {reason: rank for rank, reason in enumerate(Reason)}
         found = [
             Move(current, tuple(planned), self._reasons[number])
-            for number, (current, planned) in enumerate(zip(self._current, self._planned, strict=True))
+            for number, (current, planned) in enumerate(
+                zip(self._current_assignments, self._planned_replicas, strict=True)
+            )
             if tuple(planned) != current.brokers
         ]
         return sorted(found, key=lambda move: urgency[move.reason])
@@ -176,13 +183,13 @@ class Planner:
         """Restore every partition's replication factor, and spread its replicas over nodes and zones (goals 1
         and 2).
         """
-        if not self._alive:
+        if not self._alive_brokers:
             return
-        for number, current in enumerate(self._current):
+        for number, current in enumerate(self._current_assignments):
             states = {self._brokers[each].state for each in current.brokers}
             if not states <= STAYING_STATES or len(current.brokers) != current.factor:
                 self._restore_factor(number)
-            planned = self._planned[number]
+            planned = self._planned_replicas[number]
             if planned and self._brokers[planned[0]].state is BrokerState.RESTARTING:
                 self._prefer_staying_broker(number, Reason.LEADER_LEAVES)
         self.spread()
@@ -191,12 +198,12 @@ class Planner:
         """Spread every partition's replicas over nodes and zones (goal 2). Return whether anything
         changed.
         """
-        if not self._alive:
+        if not self._alive_brokers:
             return False
-        return sum(self._spread(number) for number in range(len(self._planned))) > 0
+        return sum(self._improve_spread(number) for number in range(len(self._planned_replicas))) > 0
 
     def _restore_factor(self, number: int) -> None:
-        current = self._current[number]
+        current = self._current_assignments[number]
         reason = Reason.FACTOR
         for position, broker_id in enumerate(current.brokers):
             state = self._brokers[broker_id].state
@@ -205,52 +212,56 @@ class Planner:
                     reason = Reason.LOST
                 elif reason is not Reason.LOST:
                     reason = Reason.LEADER_LEAVES if position == 0 else Reason.DRAIN
-                if len(self._planned[number]) > current.factor:
+                if len(self._planned_replicas[number]) > current.factor:
                     self._replace(number, broker_id, None, reason)
                 else:
                     new = self._choose_broker(number, broker_id)
                     if new is not None:
                         self._replace(number, broker_id, new, reason)
-        while len(self._planned[number]) < current.factor:
+        while len(self._planned_replicas[number]) < current.factor:
             new = self._choose_broker(number, None)
             if new is None:
                 break
             self._replace(number, None, new, Reason.FACTOR)
-        while len(self._planned[number]) > current.factor:
-            self._replace(number, self._choose_surplus(number), None, Reason.FACTOR)
-        planned = self._planned[number]
+        while len(self._planned_replicas[number]) > current.factor:
+            self._replace(number, self._choose_replica_to_remove(number), None, Reason.FACTOR)
+        planned = self._planned_replicas[number]
         if planned and self._brokers[planned[0]].state in (BrokerState.LOST, BrokerState.DRAINING):
             self._prefer_staying_broker(number, reason)
 
     def _prefer_staying_broker(self, number: int, reason: Reason) -> None:
-        staying = [each for each in self._planned[number] if self._brokers[each].state is BrokerState.ALIVE]
+        staying = [
+            each for each in self._planned_replicas[number] if self._brokers[each].state is BrokerState.ALIVE
+        ]
         if staying:
-            self._set_preferred_leader(number, min(staying, key=lambda each: len(self._led_by[each])), reason)
+            self._set_preferred_leader(
+                number, min(staying, key=lambda each: len(self._partitions_led_by[each])), reason
+            )
 
     def _choose_broker(self, number: int, instead_of: int | None) -> int | None:
         """Choose the broker that should receive a new replica of the partition, or return None if none is
         available.
         """
-        planned = self._planned[number]
+        planned = self._planned_replicas[number]
         others = [each for each in planned if each != instead_of]
         nodes = Counter(self._brokers[each].node_id for each in others)
         zones = Counter(self._brokers[each].zone for each in others)
         for rank in sorted({zones[zone] for zone in self._nodes_per_zone}):
-            for _, _, broker_id in self._by_load:
+            for _, _, broker_id in self._sorted_broker_loads:
                 broker = self._brokers[broker_id]
                 if zones[broker.zone] == rank and not nodes[broker.node_id] and broker_id not in planned:
                     return broker_id
-        free = (self._brokers[rank[2]] for rank in self._by_load if rank[2] not in planned)
+        free = (self._brokers[rank[2]] for rank in self._sorted_broker_loads if rank[2] not in planned)
         found = min(free, key=lambda broker: (nodes[broker.node_id], zones[broker.zone]), default=None)
         return None if found is None else found.id
 
-    def _choose_surplus(self, number: int) -> int:
+    def _choose_replica_to_remove(self, number: int) -> int:
         """Return the broker whose replica of the partition is the best one to remove."""
 
         def key(broker_id: int) -> tuple[object, ...]:
-            others = [each for each in self._planned[number] if each != broker_id]
+            others = [each for each in self._planned_replicas[number] if each != broker_id]
             stays = self._brokers[broker_id].state is BrokerState.ALIVE
-            is_first = broker_id == self._planned[number][0]
+            is_first = broker_id == self._planned_replicas[number][0]
             return (
                 stays,
                 *self._cost(others),
@@ -259,7 +270,7 @@ class Planner:
                 -self._bytes[broker_id],
             )
 
-        return min(self._planned[number], key=key)
+        return min(self._planned_replicas[number], key=key)
 
     def _cost(self, brokers: Iterable[int]) -> _Cost:
         sites = [self._brokers[each] for each in brokers]
@@ -283,9 +294,9 @@ class Planner:
             found = self._cost_lower_bounds[count] = node_cost, sum(n * n for n in zones.values())
         return found
 
-    def _spread(self, number: int) -> bool:
+    def _improve_spread(self, number: int) -> bool:
         """Move replicas of the partition for as long as that improves their spread over nodes and zones."""
-        planned = self._planned[number]
+        planned = self._planned_replicas[number]
         has_changed = False
         while len(planned) > 1 and (cost := self._cost(planned)) > self._cost_lower_bound(len(planned)):
             found = None
@@ -309,7 +320,7 @@ class Planner:
         """Replace broker ``old`` with ``new`` in the partition's plan. If ``old`` is None, only add; if
         ``new`` is None, only remove.
         """
-        planned, size = self._planned[number], self._current[number].size
+        planned, size = self._planned_replicas[number], self._current_assignments[number].size
         first = planned[0] if planned else None
         if old is None:
             assert new is not None
@@ -332,17 +343,17 @@ class Planner:
         """
         is_ranked = self._brokers[broker_id].state is BrokerState.ALIVE
         if is_ranked:
-            del self._by_load[bisect_left(self._by_load, self._load_of(broker_id))]
+            del self._sorted_broker_loads[bisect_left(self._sorted_broker_loads, self._load_of(broker_id))]
         if number in self._partitions_on[broker_id]:
             del self._partitions_on[broker_id][number]
         else:
             self._partitions_on[broker_id][number] = None
         self._bytes[broker_id] += size
         if is_ranked:
-            insort(self._by_load, self._load_of(broker_id))
+            insort(self._sorted_broker_loads, self._load_of(broker_id))
 
     def _set_preferred_leader(self, number: int, broker_id: int, reason: Reason) -> None:
-        planned = self._planned[number]
+        planned = self._planned_replicas[number]
         first = planned[0]
         planned.remove(broker_id)
         planned.insert(0, broker_id)
@@ -350,10 +361,10 @@ class Planner:
         self._reasons.setdefault(number, reason)
 
     def _update_leader(self, number: int, first: int | None) -> None:
-        planned = self._planned[number]
+        planned = self._planned_replicas[number]
         if first is not None and first != planned[0]:
-            del self._led_by[first][number]
-        self._led_by[planned[0]][number] = None
+            del self._partitions_led_by[first][number]
+        self._partitions_led_by[planned[0]][number] = None
 
     # -- replicas --------------------------------------------------------------------------------------------
 
@@ -375,9 +386,9 @@ class Planner:
         ``blocked`` caches failed searches. A pair (broker id, zone) in it means that no partition of that
         broker can currently move to that zone.
         """
-        for source_count, _, source_id in reversed(self._by_load):
+        for source_count, _, source_id in reversed(self._sorted_broker_loads):
             source = self._brokers[source_id]
-            for target_count, _, target_id in self._by_load:
+            for target_count, _, target_id in self._sorted_broker_loads:
                 target = self._brokers[target_id]
                 if source_count - target_count < 2:
                     break
@@ -386,7 +397,7 @@ class Planner:
                 number = self._choose_partition(source, target)
                 if number is not None:
                     self._replace(number, source.id, target.id, Reason.BALANCE)
-                    others = {*self._planned[number], source.id}
+                    others = {*self._planned_replicas[number], source.id}
                     blocked.difference_update([each for each in blocked if each[0] in others])
                     return True
                 if not any(
@@ -402,7 +413,7 @@ class Planner:
         counts.
         """
         wanted = (self._bytes[source.id] - self._bytes[target.id]) // 2
-        leads = len(self._led_by[source.id]) - len(self._led_by[target.id]) >= 2
+        leads = len(self._partitions_led_by[source.id]) - len(self._partitions_led_by[target.id]) >= 2
         here = self._partitions_on[target.id]
         legal = (
             number
@@ -412,8 +423,8 @@ class Planner:
         return min(
             islice(legal, _CANDIDATES_MAX),
             key=lambda number: (
-                abs(self._current[number].size - wanted),
-                (self._planned[number][0] == source.id) != leads,
+                abs(self._current_assignments[number].size - wanted),
+                (self._planned_replicas[number][0] == source.id) != leads,
             ),
             default=None,
         )
@@ -423,7 +434,7 @@ class Planner:
         ``target``.
         """
         if source.node_id != target.node_id:
-            nodes = [self._brokers[each].node_id for each in self._planned[number]]
+            nodes = [self._brokers[each].node_id for each in self._planned_replicas[number]]
             if nodes.count(target.node_id) > nodes.count(source.node_id) - 1:
                 return False
         return source.zone == target.zone or self._can_move_to_zone(number, source, target)
@@ -431,7 +442,7 @@ class Planner:
     def _can_move_to_zone(self, number: int, source: BrokerSummary, target: BrokerSummary) -> bool:
         if source.zone == target.zone:
             return True
-        zones = [self._brokers[each].zone for each in self._planned[number]]
+        zones = [self._brokers[each].zone for each in self._planned_replicas[number]]
         return zones.count(target.zone) <= zones.count(source.zone) - 1
 
     # -- bytes -----------------------------------------------------------------------------------------------
@@ -441,12 +452,12 @@ class Planner:
         anything changed.
         """
         has_changed = False
-        while self._exchange_once():
+        while self._swap_one_partition_pair():
             has_changed = True
         return has_changed
 
-    def _exchange_once(self) -> bool:
-        ranked = sorted(self._alive, key=lambda broker: (self._bytes[broker.id], broker.id))
+    def _swap_one_partition_pair(self) -> bool:
+        ranked = sorted(self._alive_brokers, key=lambda broker: (self._bytes[broker.id], broker.id))
         mean = sum(self._bytes[broker.id] for broker in ranked) // max(1, len(ranked))
         tolerance = max(_BYTES_TOLERANCE_MIN, int(mean * _BYTES_TOLERANCE_RATIO))
         for source in reversed(ranked):
@@ -462,7 +473,7 @@ class Planner:
         """Swap two partitions between the brokers, if that reduces their difference in bytes by at least a
         quarter.
         """
-        sizes = self._current
+        sizes = self._current_assignments
         large = [
             n
             for n in self._partitions_on[source.id]
@@ -494,15 +505,15 @@ class Planner:
         Leadership can shift along a chain of partitions, from one broker to the next. See
         :func:`raftlog.broker.metadata.placement.place_replicas`.
         """
-        for number, planned in enumerate(self._planned):
+        for number, planned in enumerate(self._planned_replicas):
             if planned and self._brokers[planned[0]].state is not BrokerState.ALIVE:
                 self._prefer_staying_broker(number, Reason.LEADERS)
         done: set[int] = set()
         while True:
-            sources = [broker.id for broker in self._alive if broker.id not in done]
+            sources = [broker.id for broker in self._alive_brokers if broker.id not in done]
             if not sources:
                 return
-            source = max(sources, key=lambda each: (len(self._led_by[each]), -each))
+            source = max(sources, key=lambda each: (len(self._partitions_led_by[each]), -each))
             done |= self._hand_over_leadership(source)
 
     def _hand_over_leadership(self, source: int) -> set[int]:
@@ -515,21 +526,21 @@ class Planner:
             An empty set on success. Otherwise all brokers that were reached, none of which can shed a
             leadership either.
         """
-        least = len(self._led_by[source]) - 2
+        least = len(self._partitions_led_by[source]) - 2
         reached: dict[int, int | None] = {source: None}
         queue = deque([source])
         while queue:
             holder = queue.popleft()
-            if len(self._led_by[holder]) <= least:
+            if len(self._partitions_led_by[holder]) <= least:
                 while (number := reached[holder]) is not None:
-                    previous = self._planned[number][0]
+                    previous = self._planned_replicas[number][0]
                     self._set_preferred_leader(number, holder, Reason.LEADERS)
                     holder = previous
                 return set()
-            if len(reached) == len(self._alive) and not queue:
+            if len(reached) == len(self._alive_brokers) and not queue:
                 break
-            for number in self._led_by[holder]:
-                for follower in self._planned[number]:
+            for number in self._partitions_led_by[holder]:
+                for follower in self._planned_replicas[number]:
                     if follower not in reached and self._brokers[follower].state is BrokerState.ALIVE:
                         reached[follower] = number
                         queue.append(follower)

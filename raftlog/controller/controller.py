@@ -144,9 +144,9 @@ class Controller:
         """Maps a broker id to the time at which this controller marked the broker as draining for a node
         restart.
         """
-        self._intended_brokers = 0
+        self._intended_broker_count = 0
         self._epoch: int | None = None
-        self._yields_until = 0.0
+        self._yield_control_until = 0.0
         self.idle_since: float | None = None
         self.decided_at_index = -1
         self.view: ClusterView | None = None
@@ -191,7 +191,7 @@ class Controller:
         tracker = self._observer.tracker
         before, self.view = self.view, ClusterView(image, observed, self._loop.time(), +tracker.held)
         log_changes(logger, before, self.view)
-        actions = await self._decide(image, observed)
+        actions = await self._decide_actions(image, observed)
         if (
             actions
             or self.decided_at_index != image.applied_index
@@ -202,7 +202,7 @@ class Controller:
         elif self.idle_since is None:
             self.idle_since = self._loop.time()
         self.decided_at_index = image.applied_index
-        await self._act(image, actions)
+        await self._execute_actions(image, actions)
         return actions
 
     async def plan(self) -> list[PlannedMove]:
@@ -278,14 +278,14 @@ class Controller:
             processes.is_joining,
             poll.voters,
             dict(observer.loads),
-            self._intended_brokers,
+            self._intended_broker_count,
             restarting,
         )
 
-    async def _decide(self, image: MetadataState, observed: ObservedCluster) -> list[Action]:
+    async def _decide_actions(self, image: MetadataState, observed: ObservedCluster) -> list[Action]:
         tracker, now_ms = self._observer.tracker, self._now_ms()
         states = broker_states(image, observed, now_ms, self._policy)
-        self._intended_brokers = intended_broker_count(image, states, self._intended_brokers)
+        self._intended_broker_count = intended_broker_count(image, states, self._intended_broker_count)
         if tracker.needs_plan(image, states, now_ms):
             if tracker.partitions > _PLAN_IN_THREAD_PARTITIONS:
                 moves = await asyncio.to_thread(plan_moves, image, observed, states)
@@ -296,7 +296,7 @@ class Controller:
 
     # -- acting ----------------------------------------------------------------------------------------------
 
-    async def _act(self, image: MetadataState, actions: list[Action]) -> None:
+    async def _execute_actions(self, image: MetadataState, actions: list[Action]) -> None:
         commands: list[AssignReplicas | RemoveEmptyBroker] = []
         for action in actions:
             if isinstance(action, JoinBroker):
@@ -320,7 +320,7 @@ class Controller:
         if self._epoch is not None and self._epoch != image.controller_epoch:
             logger.warning("another controller has taken control, so this one is pausing")
             self._yield_control()
-        if self._epoch is None and self._loop.time() >= self._yields_until:
+        if self._epoch is None and self._loop.time() >= self._yield_control_until:
             self._epoch = await self._call(TakeControl())
             self._wake.set()
             return False
@@ -328,7 +328,7 @@ class Controller:
 
     def _yield_control(self) -> None:
         self._epoch = None
-        self._yields_until = self._loop.time() + YIELD_CONTROL_S * self._client.runtime.random.uniform(
+        self._yield_control_until = self._loop.time() + YIELD_CONTROL_S * self._client.runtime.random.uniform(
             0.5, 1.5
         )
 

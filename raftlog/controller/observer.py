@@ -71,7 +71,7 @@ class Observer:
         self._leader_timeout_s = CALL_TIMEOUT_S
         self._term = 0
         """The Raft term of the metadata leader that supplied ``image``."""
-        self._heard: frozenset[int] = frozenset()
+        self._heard_broker_ids: frozenset[int] = frozenset()
         self._digests: dict[int, bytes] = {}
         """Maps a broker id to the hash of the broker's last report. The next poll sends it, so that an
         unchanged report is not sent again.
@@ -104,8 +104,8 @@ class Observer:
         self.tracker.update_metadata(image)
         for broker_id in self._digests.keys() - image.brokers.keys():
             self._forget(broker_id)
-        heard, before = frozenset(answer.heard), self._heard
-        self._heard = heard
+        heard, before = frozenset(answer.heard), self._heard_broker_ids
+        self._heard_broker_ids = heard
         unconfirmed = image.brokers.keys() - (heard & before & self._digests.keys())
         moving = {broker_id for partition in self.tracker.unconverged() for _, broker_id in partition.members}
         asked = unconfirmed | moving | self._next_round_robin(list(image.brokers))
@@ -140,7 +140,7 @@ class Observer:
         if image is None or (payload and not answer.payload_is_entries):
             image = MetadataState.restore(payload)
         elif payload:
-            image = _with_entries(image, payload)
+            image = _metadata_with_entries_applied(image, payload)
         self.image, self._term = image, answer.term
         return image, answer
 
@@ -176,7 +176,7 @@ class Observer:
 
     async def _report(self, broker_id: int) -> ReportResponse | None:
         request = ReportRequest(self._digests.get(broker_id, b""), self._nodes_without_brokers)
-        is_reachable = broker_id in self._heard or broker_id in self._digests
+        is_reachable = broker_id in self._heard_broker_ids or broker_id in self._digests
         try:
             async with asyncio.timeout(REPORT_TIMEOUT_S if is_reachable else _AWAY_TIMEOUT_S):
                 connection = await self._client.connections.to(broker_id)
@@ -186,7 +186,7 @@ class Observer:
         return answer
 
 
-def _with_entries(image: MetadataState, frames: memoryview) -> MetadataState:
+def _metadata_with_entries_applied(image: MetadataState, frames: memoryview) -> MetadataState:
     """Return a copy of the metadata with these log entries applied. Unchanged parts are shared with the
     original.
     """

@@ -51,7 +51,7 @@ from raftlog.net.rpc_cluster import LedPartitionRow
 from raftlog.state.image import REPLICATION_AUTO, Partition, internal_replication
 from raftlog.state.metadata import MetadataState
 
-_ALIVE_MIN_FOR_REMOVAL: Final = 3
+_LIVE_BROKERS_MIN_FOR_REMOVAL: Final = 3
 """The minimum number of live brokers that is required to remove an unreachable broker from the metadata
 group.
 """
@@ -555,7 +555,7 @@ def _brokers_to_remove(
             continue
         is_drained = image.brokers[broker_id].draining and broker_id not in observed.restarting
         is_wanted = not is_drained and not is_gone
-        if alive >= _ALIVE_MIN_FOR_REMOVAL or not is_wanted:
+        if alive >= _LIVE_BROKERS_MIN_FOR_REMOVAL or not is_wanted:
             yield RemoveEmptyBroker(broker_id)
 
 
@@ -574,7 +574,7 @@ def current_assignments(
     internal_factor = internal_replication(image.topics.values())
     alive = sum(state is BrokerState.ALIVE for state in states.values())
     staying = sum(state in STAYING_STATES for state in states.values())
-    leaving = _drained_of_user_topics(image)
+    leaving = _draining_brokers_without_user_topics(image)
     for topic in image.topics.values():
         wanted = internal_factor if topic.internal else REPLICATION_AUTO
         for index, partition in enumerate(topic.partitions):
@@ -591,7 +591,7 @@ def current_assignments(
     return found
 
 
-def _drained_of_user_topics(image: MetadataState) -> set[int]:
+def _draining_brokers_without_user_topics(image: MetadataState) -> set[int]:
     """Return the ids of all draining brokers if none of them holds a replica of a user topic, else an empty
     set.
 
@@ -696,7 +696,7 @@ def _assignments(
     for move in work.moves:
         partition = image.partition(move.current.topic_id, move.current.index)
         if _moves_leader_first(move, states):
-            yield _assign(image, move, _with_staying_leader(move, states))
+            yield _assign(image, move, _brokers_with_live_leader_first(move, states))
         elif set(move.brokers) == set(move.current.brokers):
             if leaders > 0:
                 leaders -= 1
@@ -722,7 +722,7 @@ def _moves_leader_first(move: Move, states: Mapping[int, BrokerState]) -> bool:
     )
 
 
-def _with_staying_leader(move: Move, states: Mapping[int, BrokerState]) -> tuple[int, ...]:
+def _brokers_with_live_leader_first(move: Move, states: Mapping[int, BrokerState]) -> tuple[int, ...]:
     """Return the partition's current brokers, reordered so that a live broker is the preferred leader."""
     holders = move.current.brokers
     staying = [each for each in move.brokers if each in holders] + [*holders]

@@ -33,7 +33,7 @@ TARGET_DISK_USAGE: Final = 0.6
 The headroom lets the cluster absorb the loss of a third of its brokers.
 """
 _PERMANENT_NODES_MIN: Final = 3
-_VOTERS: Final = 5
+_METADATA_VOTERS: Final = 5
 
 
 _FALLBACK_NODES: Final = 3
@@ -125,10 +125,10 @@ def baseline_broker_count(nodes: Collection[CandidateNode], brokers_per_node: in
     """
     permanent = sum(not node.is_transient for node in nodes)
     if len(nodes) > USUAL_NODES and permanent >= _PERMANENT_NODES_MIN:
-        return brokers_per_node * min(max(permanent, _VOTERS), USUAL_NODES)
+        return brokers_per_node * min(max(permanent, _METADATA_VOTERS), USUAL_NODES)
     baseline = brokers_per_node * min(len(nodes), USUAL_NODES)
     if len(nodes) > USUAL_NODES and permanent and present:
-        return min(baseline, max(present, brokers_per_node * _VOTERS))
+        return min(baseline, max(present, brokers_per_node * _METADATA_VOTERS))
     return baseline
 
 

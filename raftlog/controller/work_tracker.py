@@ -55,11 +55,11 @@ class WorkTracker:
         """True if an observation holds a reference to ``_leader_reports``, which must then be copied before
         it is modified.
         """
-        self._dirty: set[_Key] = set()
-        self._unconverged: dict[_Key, Partition] = {}
+        self._dirty_partitions: set[_Key] = set()
+        self._unconverged_partitions: dict[_Key, Partition] = {}
         self._moves: list[Move] = []
         self._plan_inputs: object = None
-        self._planned_ms = 0
+        self._last_planned_ms = 0
         self._had_executable_moves = False
         """True if the current plan, when it was computed, had replica or leader moves that could start at
         once.
@@ -83,7 +83,7 @@ class WorkTracker:
             del self._reports[broker_id]
 
     def _replace(self, key: _Key, before: Partition | None, after: Partition | None) -> None:
-        self._dirty.add(key)
+        self._dirty_partitions.add(key)
         self._partitions.pop(key, None)
         for replica_id, broker_id in () if before is None else before.members:
             self._keys.pop(replica_id, None)
@@ -115,7 +115,7 @@ class WorkTracker:
         self, replica_id: int, *, is_significant: bool
     ) -> dict[int, LedPartitionRow]:
         if is_significant and replica_id in self._keys:
-            self._dirty.add(self._keys[replica_id])
+            self._dirty_partitions.add(self._keys[replica_id])
             self.is_outdated = True
         if self._are_reports_shared:
             self._leader_reports, self._are_reports_shared = dict(self._leader_reports), False
@@ -132,14 +132,14 @@ class WorkTracker:
 
     def unconverged(self) -> list[Partition]:
         """Return the partitions that do not yet have their assigned replicas or their preferred leader."""
-        for key in sorted(self._dirty):
+        for key in sorted(self._dirty_partitions):
             partition = self._partitions.get(key)
             if partition is None or is_converged(partition, self._leader_reports):
-                self._unconverged.pop(key, None)
+                self._unconverged_partitions.pop(key, None)
             else:
-                self._unconverged[key] = partition
-        self._dirty.clear()
-        return list(self._unconverged.values())
+                self._unconverged_partitions[key] = partition
+        self._dirty_partitions.clear()
+        return list(self._unconverged_partitions.values())
 
     def needs_plan(self, image: MetadataState, states: Mapping[int, BrokerState], now_ms: int) -> bool:
         """Return whether a new plan must be passed to :meth:`set_plan` before :meth:`work` is called."""
@@ -147,14 +147,14 @@ class WorkTracker:
             return True
         if self.is_outdated and self._had_executable_moves and not self._executable_moves():
             return True
-        is_due = now_ms - self._planned_ms >= _PLAN_INTERVAL_MS_PER_PARTITION * self.partitions
+        is_due = now_ms - self._last_planned_ms >= _PLAN_INTERVAL_MS_PER_PARTITION * self.partitions
         return is_due and (self.is_outdated or self._sizes_changed)
 
     def set_plan(
         self, moves: Iterable[Move], image: MetadataState, states: Mapping[int, BrokerState], now_ms: int
     ) -> None:
         """Store a new plan, which consists of all moves that the cluster needs in the given state."""
-        self._moves, self._plan_inputs, self._planned_ms = list(moves), (image.brokers, states), now_ms
+        self._moves, self._plan_inputs, self._last_planned_ms = list(moves), (image.brokers, states), now_ms
         self.is_outdated = self._sizes_changed = False
         self._had_executable_moves = bool(self._executable_moves())
 

@@ -210,9 +210,9 @@ class _Finder:
         """Return each partition's first offset at or after the timestamp, or its end offset if there is
         none.
         """
-        return await asyncio.gather(*(self._since(view, timestamp_ms) for view in views))
+        return await asyncio.gather(*(self._first_offset_since(view, timestamp_ms) for view in views))
 
-    async def _since(self, view: ArchivedPartition, timestamp_ms: int) -> int:
+    async def _first_offset_since(self, view: ArchivedPartition, timestamp_ms: int) -> int:
         async with self._limit:
             for volume in view.volumes:
                 if volume.max_timestamp >= timestamp_ms and volume.end_offset > view.start:

@@ -236,15 +236,15 @@ def _prefetch(coroutines: Iterable[Coroutine[Any, Any, T]]) -> Iterator[T]:
         for work in coroutines:
             pending.append(asyncio.run_coroutine_threadsafe(work, loop))
             if len(pending) > PREFETCH_REQUESTS:
-                yield _first(pending)
+                yield _pop_first_result(pending)
         while pending:
-            yield _first(pending)
+            yield _pop_first_result(pending)
     finally:
         for future in pending:
             future.cancel()
 
 
-def _first(pending: deque[Future[T]]) -> T:
+def _pop_first_result(pending: deque[Future[T]]) -> T:
     result = pending[0].result()
     pending.popleft()
     return result

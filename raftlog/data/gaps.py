@@ -50,15 +50,15 @@ async def split_at_gaps(span: Span, read: ReadFrames) -> list[Span]:
             break
         following = await _next_record(read, probe, end)
         gap = following - (following - first) // GAP_OFFSETS * GAP_OFFSETS
-        parts.append(_part(span, position, first, gap))
+        parts.append(_sub_span(span, position, first, gap))
         position = gap
     else:
         first = position
-    parts.append(_part(span, position, first, end))
+    parts.append(_sub_span(span, position, first, end))
     return parts
 
 
-def _part(span: Span, position: int, first: int, end: int) -> Span:
+def _sub_span(span: Span, position: int, first: int, end: int) -> Span:
     return replace(span.between(first, end), position=position if position < first else None)
 
 

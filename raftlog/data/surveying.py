@@ -44,7 +44,7 @@ def survey(log: Log | None, spans: Sequence[Span], isolation: str, before: Seen)
     else:
         import ray
 
-        bootstrap, task = None if log is None else log.bootstrap, ray.remote(_look_in_task)
+        bootstrap, task = None if log is None else log.bootstrap, ray.remote(_scan_in_task)
         running = [task.remote(bootstrap, some, isolation, [*before]) for some in split_spans(spans, tasks)]
         try:
             parts = ray.get(running)
@@ -59,7 +59,7 @@ def survey(log: Log | None, spans: Sequence[Span], isolation: str, before: Seen)
     return seen
 
 
-def _look_in_task(bootstrap: Bootstrap | None, spans: list[Span], isolation: str, names: list[str]) -> Seen:
+def _scan_in_task(bootstrap: Bootstrap | None, spans: list[Span], isolation: str, names: list[str]) -> Seen:
     return _scan(None if bootstrap is None else connect.log_of(bootstrap), spans, isolation, names)
 
 

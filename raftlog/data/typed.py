@@ -130,9 +130,9 @@ class TypedValues:
             }
             present = {each: kind for each, kind in parts.items() if kind is not None}
             widens = never
-        return self._inferred(present, widens)
+        return self._with_inferred_schemas(present, widens)
 
-    def _inferred(self, present: dict[str, pa.DataType], widens: Widens) -> TypedValues:
+    def _with_inferred_schemas(self, present: dict[str, pa.DataType], widens: Widens) -> TypedValues:
         schema, keys, seen = self.schema, self.keys, self.seen
         if "value" in seen:
             types = {

@@ -91,21 +91,21 @@ class Typing:
             raise ConfigError(
                 "key_schema= requires the column 'key' to be read: add it to columns= or record_columns="
             )
-        self._given = {"value": schema} | ({} if key_schema is None else {"key": key_schema})
+        self._schema_arguments = {"value": schema} | ({} if key_schema is None else {"key": key_schema})
         self._topics = list(topics) or [""]
         self._columns = None if columns is None else tuple(columns)
         self._marked = tuple(marked)
         self._on_error = on_error
         self._is_stream = is_stream
-        self._warned: set[str] = set()
-        self._schemas = {name: self._resolve_schema(name) for name in self._given}
+        self._issued_warnings: set[str] = set()
+        self._schemas = {name: self._resolve_schema(name) for name in self._schema_arguments}
         self._seen: Seen = {name: Objects() for name, each in self._schemas.items() if each is None}
-        self._inferred: dict[str, ValueSchema] = {}
+        self._inferred_schemas: dict[str, ValueSchema] = {}
         self._scanned_offsets: dict[tuple[bytes, int], range] = {}
         """The offsets of the records that have already been scanned for JSON fields, by topic id and
         partition.
         """
-        self._typed()
+        self._build_decoder()
 
     def of(self, log: Log | None, spans: Sequence[Span], isolation: str) -> TypedValues:
         """Return the schemas and settings with which to decode the records in these offset ranges (spans).
@@ -114,7 +114,7 @@ class Typing:
         ``schema="json"``, the inferred schema covers the fields of these records and of those from earlier
         calls.
         """
-        for name, given in self._given.items():
+        for name, given in self._schema_arguments.items():
             if isinstance(given, Registry):
                 self._schemas[name] = self._resolve_schema(name)
         if self._seen:
@@ -122,7 +122,7 @@ class Typing:
         if not self._is_stream:
             for name, objects in self._seen.items():
                 check_objects(objects, "schema" if name == "value" else "key_schema")
-        typed = self._typed()
+        typed = self._build_decoder()
         self._warn_of_other_topics(typed.schema)
         return typed
 
@@ -141,13 +141,13 @@ class Typing:
         self._seen, self._scanned_offsets = survey(log, unseen, isolation, self._seen), scanned_offsets
 
     def _resolve_schema(self, name: str) -> ValueSchema | None:
-        return schema_of(self._given[name], self._topics[0], name == "key")
+        return schema_of(self._schema_arguments[name], self._topics[0], name == "key")
 
-    def _typed(self) -> TypedValues:
+    def _build_decoder(self) -> TypedValues:
         for name, objects in self._seen.items():
-            before = self._inferred.get(name)
-            self._inferred[name] = schema_for(objects, before=None if before is None else before.kind)
-        schemas = {name: each or self._inferred[name] for name, each in self._schemas.items()}
+            before = self._inferred_schemas.get(name)
+            self._inferred_schemas[name] = schema_for(objects, before=None if before is None else before.kind)
+        schemas = {name: each or self._inferred_schemas[name] for name, each in self._schemas.items()}
         keys = Keys(schemas["key"]) if "key" in schemas else None
         typed = TypedValues(
             schemas["value"], self._columns, self._on_error, marked=self._marked, keys=keys, seen=self._seen
@@ -165,7 +165,7 @@ class Typing:
         return typed
 
     def _warn_of_other_topics(self, schema: ValueSchema) -> None:
-        given = self._given["value"]
+        given = self._schema_arguments["value"]
         if not isinstance(given, Registry) or given.subject is not None:
             return
         for topic in self._topics[1:]:
@@ -186,6 +186,6 @@ class Typing:
                     )
 
     def _is_first_warning(self, what: str) -> bool:
-        is_first = what not in self._warned
-        self._warned.add(what)
+        is_first = what not in self._issued_warnings
+        self._issued_warnings.add(what)
         return is_first

@@ -87,7 +87,7 @@ def _encode_versions(version: int, *, has_queues: bool) -> bytes:
     """
     key, encoded = API_KEYS["api_versions"], io.BytesIO()
     values = {
-        "api_keys": _advertised(),
+        "api_keys": _advertised_versions(),
         "supported_features": [
             {"name": _TRANSACTION_FEATURE, "min_version": 0, "max_version": _KIP_890_LEVEL},
             {"name": _SHARE_FEATURE, "min_version": 0, "max_version": 1},
@@ -137,11 +137,11 @@ def unsupported_version() -> Any:
     The response uses version 0, which every client can read, and lists the versions that the client may retry
     with.
     """
-    values = {"error_code": ErrorCode.unsupported_version, "api_keys": _advertised()}
+    values = {"error_code": ErrorCode.unsupported_version, "api_keys": _advertised_versions()}
     return make_entity(load_response_schema(API_KEYS["api_versions"], 0), values)
 
 
-def _advertised() -> list[dict[str, int]]:
+def _advertised_versions() -> list[dict[str, int]]:
     return [
         {
             "api_key": key,

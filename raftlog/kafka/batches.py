@@ -50,7 +50,15 @@ class FetchedBatches:
         next_offset: the offset after the last collected record.
     """
 
-    __slots__ = ("_aborted", "_at_least_one", "_markers", "bytes_left", "found", "has_room", "next_offset")
+    __slots__ = (
+        "_aborted_transactions",
+        "_at_least_one",
+        "_markers",
+        "bytes_left",
+        "found",
+        "has_room",
+        "next_offset",
+    )
 
     def __init__(self, offset: int, bytes_max: int, *, at_least_one: bool) -> None:
         self.found: list[Buffer] = []
@@ -58,7 +66,7 @@ class FetchedBatches:
         self.has_room = at_least_one or bytes_max >= BATCH_HEADER_BYTES
         self.next_offset = offset
         self._at_least_one = at_least_one
-        self._aborted: set[tuple[int, int]] = set()
+        self._aborted_transactions: set[tuple[int, int]] = set()
         self._markers: list[memoryview] = []
 
     def add(self, frames: Iterable[Buffer], aborted: Iterable[tuple[int, int, int]] = ()) -> bool:
@@ -86,7 +94,9 @@ class FetchedBatches:
             return False
         self.bytes_left = left
         end = self.next_offset = BatchHeader.parse(found[-1]).next_offset
-        self._aborted.update((producer_id, first) for producer_id, first, _ in aborted if first < end)
+        self._aborted_transactions.update(
+            (producer_id, first) for producer_id, first, _ in aborted if first < end
+        )
         return True
 
     def aborted(self) -> list[tuple[int, int]]:
@@ -101,7 +111,7 @@ class FetchedBatches:
         A transaction can have an abort marker in a partition where it has no records. Some clients fail on
         such a marker if its producer is not in the list, so the producer is added.
         """
-        aborted = self._aborted
+        aborted = self._aborted_transactions
         if not aborted and not self._markers:
             return []
         named = {producer_id for producer_id, _ in aborted}

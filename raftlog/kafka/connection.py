@@ -125,8 +125,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
         """True if the socket is being read directly into the buffer of a partly received request, instead of
         into the shared read buffer.
         """
-        self._waiting: deque[_Call] = deque()
-        self._started: deque[_Call] = deque()
+        self._waiting_calls: deque[_Call] = deque()
+        self._started_calls: deque[_Call] = deque()
         self._held_bytes = 0
         self._pauses: ReadPauses
         self._closed = False
@@ -299,14 +299,14 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._enqueue(_Call(api, version, correlation, frame[position:], len(frame) + REQUEST_BYTES))
 
     def _enqueue(self, call: _Call) -> None:
-        self._waiting.append(call)
+        self._waiting_calls.append(call)
         self._held_bytes += call.size
         self._budget.used += call.size
 
     # -- serving ---------------------------------------------------------------------------------------------
 
     def _start_ready(self) -> None:
-        started, waiting = self._started, self._waiting
+        started, waiting = self._started_calls, self._waiting_calls
         while waiting and not self._pauses.reasons & RESPONSES_UNREAD:
             if started and not (waiting[0].api.is_pipelined and started[-1].api.is_pipelined):
                 self._session.interrupt_wait()
@@ -375,7 +375,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
     def _send_ready(self) -> None:
         """Send the finished responses in request order, and start the requests that were waiting for them."""
-        started, answers = self._started, list[Buffer]()
+        started, answers = self._started_calls, list[Buffer]()
         while started and started[0].is_done:
             answers.extend(started.popleft().answer)
         if self._closed:
@@ -387,7 +387,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
             self._transport.write(b"".join(answers))
         self._check_buffered()
         if self._session.is_over:
-            self._drop_waiting()
+            self._drop_waiting_calls()
             self._loop.call_later(CLOSE_AFTER_FAILED_LOGIN_S, self.close)
         else:
             self._start_ready()
@@ -453,13 +453,13 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._partial = None
         self.count_buffered()
         self._budget.forget(self)
-        self._drop_waiting()
+        self._drop_waiting_calls()
         self._session.end()
 
-    def _drop_waiting(self) -> None:
-        for call in self._waiting:
+    def _drop_waiting_calls(self) -> None:
+        for call in self._waiting_calls:
             self._release(call)
-        self._waiting.clear()
+        self._waiting_calls.clear()
 
 
 @types.coroutine

@@ -96,9 +96,9 @@ def make_entity(cls: Any, values: Mapping[str, Any], *, strict: bool = True) -> 
         value = values.get(field.name, field.default)
         if field.entity is not None and value:
             value = (
-                tuple(_nested(field.entity, each, strict) for each in value)
+                tuple(_make_nested_entity(field.entity, each, strict) for each in value)
                 if field.is_array
-                else _nested(field.entity, value, strict)
+                else _make_nested_entity(field.entity, value, strict)
             )
         elif field.is_array and value is not None:
             value = tuple(value)
@@ -120,7 +120,7 @@ class _Field:
     """Whether the field may be null."""
 
 
-def _nested(cls: Any, value: Any, strict: bool) -> Any:
+def _make_nested_entity(cls: Any, value: Any, strict: bool) -> Any:
     return make_entity(cls, value, strict=strict) if isinstance(value, Mapping) else value
 
 
@@ -156,11 +156,11 @@ def _describe(name: str, kind: Any, default: Any) -> _Field:
         kind = typing.get_args(kind)[0]
     entity = kind if getattr(kind, "__type__", None) is EntityType.nested else None
     if default is MISSING:
-        default = () if is_array else None if is_optional else _zero(kind)
+        default = () if is_array else None if is_optional else _zero_value(kind)
     return _Field(name, default, entity, is_array, is_optional)
 
 
-def _zero(kind: Any) -> Any:
+def _zero_value(kind: Any) -> Any:
     if kind is ErrorCode:
         return ErrorCode.none
     for base, zero in ((bool, False), (int, 0), (str, ""), (bytes, b""), (float, 0.0)):

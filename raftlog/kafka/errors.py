@@ -72,7 +72,7 @@ COORDINATOR_CODES: Final[dict[type[BaseException], ErrorCode]] = {
 }
 """The codes that override ``CODES`` in responses from a group or transaction coordinator."""
 
-_DENIED: Final = {
+_DENIAL_CODES: Final = {
     Resource.TOPIC.name: ErrorCode.topic_authorization_failed,
     Resource.GROUP.name: ErrorCode.group_authorization_failed,
     Resource.TRANSACTIONAL_ID.name: ErrorCode.transactional_id_authorization_failed,
@@ -91,7 +91,7 @@ def error_code(error: BaseException, *, coordinator: bool = False) -> ErrorCode:
             leader.
     """
     if isinstance(error, errors.PermissionDenied):
-        return _DENIED.get(error.resource, ErrorCode.cluster_authorization_failed)
+        return _DENIAL_CODES.get(error.resource, ErrorCode.cluster_authorization_failed)
     for cls in type(error).__mro__:
         if coordinator and cls in COORDINATOR_CODES:
             return COORDINATOR_CODES[cls]

@@ -209,7 +209,7 @@ class _Writer:
         wanted = self.alive | self._leaders
         if self._lists_dead_brokers:
             wanted |= self._session.leaders.kafka_addresses.keys()
-        rows = list(_reachable(self._session, wanted))
+        rows = list(_broker_addresses(self._session, wanted))
         yield length(len(rows), flexible)
         for broker_id, host, port, rack in rows:
             yield I32.pack(broker_id) + text(host, flexible) + I32.pack(port)
@@ -295,13 +295,13 @@ async def describe_cluster(session: Session, request: Any) -> Any:
         controller_id=_controller(session, alive),
         brokers=[
             {"broker_id": broker_id, "host": host, "port": port, "rack": rack}
-            for broker_id, host, port, rack in _reachable(session, alive)
+            for broker_id, host, port, rack in _broker_addresses(session, alive)
         ],
         cluster_authorized_operations=_cluster_operations(session) if wants_operations else _NOT_REQUESTED,
     )
 
 
-def _reachable(session: Session, wanted: set[int]) -> Iterator[tuple[int, str, int, str | None]]:
+def _broker_addresses(session: Session, wanted: set[int]) -> Iterator[tuple[int, str, int, str | None]]:
     """Yield (id, host, port, rack) for each broker in ``wanted`` that has a Kafka address.
 
     Callers keep a dead leader's broker in ``wanted`` until a new leader is elected. A client that cannot find

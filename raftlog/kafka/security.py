@@ -92,15 +92,15 @@ async def describe_acls(session: Session, request: Any) -> list[Buffer]:
     session.check(Operation.DESCRIBE, Resource.CLUSTER)
     chosen = _parse_filter(request)
     found: dict[tuple[int, str, int], list[Acl]] = defaultdict(list)
-    async for acl in _yielding(list(session.image.acls)):
+    async for acl in _iterate_cooperatively(list(session.image.acls)):
         if chosen is not None and chosen.matches(acl):
             found[acl.resource, acl.name, acl.pattern].append(acl)
     writer = _AclWriter(request)
     parts = [I32.pack(0), I16.pack(0), writer.text(None), writer.length(len(found))]
-    async for (resource, name, pattern), acls in _yielding(found.items()):
+    async for (resource, name, pattern), acls in _iterate_cooperatively(found.items()):
         parts += (struct.pack(">b", resource), writer.text(name), struct.pack(">b", pattern))
         parts.append(writer.length(len(acls)))
-        parts += [writer.entry(acl) async for acl in _yielding(acls)]
+        parts += [writer.entry(acl) async for acl in _iterate_cooperatively(acls)]
         parts.append(writer.tags)
     parts.append(writer.tags)
     return [b"".join(parts)]
@@ -113,7 +113,7 @@ async def create_acls(session: Session, request: Any) -> Any:
         return response_to(request, results=[failure(refusal)] * len(request.creations))
     acls: list[Acl] = []
     rows: list[Row] = []
-    async for creation in _yielding(request.creations):
+    async for creation in _iterate_cooperatively(request.creations):
         try:
             acl = _parse_acl(creation)
             check_acl(acl)
@@ -183,7 +183,7 @@ async def _write_removed(writer: _AclWriter, results: Sequence[Row | list[Acl]])
         parts += (I16.pack(row.get("error_code", 0)), writer.text(row.get("error_message")))
         acls = [] if isinstance(result, dict) else result
         parts.append(writer.length(len(acls)))
-        async for acl in _yielding(acls):
+        async for acl in _iterate_cooperatively(acls):
             parts += (I16.pack(0), writer.text(None), struct.pack(">b", acl.resource), writer.text(acl.name))
             parts += (struct.pack(">b", acl.pattern), writer.entry(acl))
         parts.append(writer.tags)
@@ -191,7 +191,7 @@ async def _write_removed(writer: _AclWriter, results: Sequence[Row | list[Acl]])
     return b"".join(parts)
 
 
-async def _yielding(items: Iterable[T]) -> AsyncIterator[T]:
+async def _iterate_cooperatively(items: Iterable[T]) -> AsyncIterator[T]:
     for number, each in enumerate(items, 1):
         yield each
         if number % _ITEMS_PER_YIELD == 0:

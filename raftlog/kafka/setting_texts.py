@@ -50,10 +50,10 @@ def docstrings(model: type) -> Mapping[str, str]:
     except OSError:
         return {}
     classes = {each.name: each for each in module.body if isinstance(each, ast.ClassDef)}
-    return dict(_documented(classes[model.__name__]))
+    return dict(_field_docstrings(classes[model.__name__]))
 
 
-def _documented(defined: ast.ClassDef) -> Iterator[tuple[str, str]]:
+def _field_docstrings(defined: ast.ClassDef) -> Iterator[tuple[str, str]]:
     for field, below in zip(defined.body, defined.body[1:], strict=False):
         match field, below:
             case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):

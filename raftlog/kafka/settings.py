@@ -114,7 +114,7 @@ def _broker_settings(session: Session) -> Iterator[Setting]:
         ("message.max.bytes", topic.max_message_bytes, "int"),
         ("min.insync.replicas", min(3, len(session.leaders.kafka_addresses)) // 2 + 1, "int"),
     ):
-        yield Setting(name, _text(value), _text(value), False, kind)
+        yield Setting(name, _format_value(value), _format_value(value), False, kind)
 
 
 def _own_settings(config: Settings, kinds: Mapping[str, Kind] = MappingProxyType({})) -> Iterator[Setting]:
@@ -124,13 +124,13 @@ def _own_settings(config: Settings, kinds: Mapping[str, Kind] = MappingProxyType
         name, value = kafka_names.get(own, own.replace("_", ".")), getattr(config, own)
         kind = "boolean" if isinstance(value, bool) else "string" if isinstance(value, str) else "long"
         value, default = (
-            UNLIMITED_VALUES[name] if each is None and name in UNLIMITED_VALUES else _text(each)
+            UNLIMITED_VALUES[name] if each is None and name in UNLIMITED_VALUES else _format_value(each)
             for each in (value, field.default)
         )
         yield Setting(name, value, default, own in config.model_fields_set, kinds.get(name, kind))
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     """Format a setting's value in Kafka's notation."""
     if value is None:
         return "-1"

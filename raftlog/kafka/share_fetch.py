@@ -133,14 +133,14 @@ class _Acquisition:
         """True while the response has no records."""
         self._loop = asyncio.get_running_loop()
         self._end = self._loop.time() + min(request.max_wait.total_seconds(), WAIT_MS_MAX / 1000)
-        self._woken: asyncio.Future[None] = self._loop.create_future()
+        self._wake_future: asyncio.Future[None] = self._loop.create_future()
         self._must_scan = True
         self._queues: set[TaskQueue] = set()
 
     def wake(self) -> None:
         """End the wait, because records may be available, the time is up, or another request has arrived."""
-        if not self._woken.done():
-            self._woken.set_result(None)
+        if not self._wake_future.done():
+            self._wake_future.set_result(None)
 
     def moved(self) -> None:
         """Make the waiting request check all its partitions again. Called when one of them has a new leader,
@@ -157,7 +157,7 @@ class _Acquisition:
         interrupted.add_done_callback(self._wake_on_interrupt)
         try:
             while not self._share.is_over:
-                self._woken = self._loop.create_future()
+                self._wake_future = self._loop.create_future()
                 must_respond = interrupted.done() or self._loop.time() >= self._end
                 if must_respond or self._must_scan or any(queue.may_have_tasks for queue in self._queues):
                     self._must_scan = False
@@ -174,7 +174,7 @@ class _Acquisition:
                         await asyncio.wait([interrupted], timeout=_ERROR_BACKOFF_S)
                 timer = self._loop.call_at(self._end, self.wake)
                 try:
-                    await self._woken
+                    await self._wake_future
                 finally:
                     timer.cancel()
             return {}

@@ -71,7 +71,7 @@ class ShareSession:
         self.group_id: Final = group_id
         self.member_id: Final = member_id
         self._queues = queues
-        self._joined: dict[bytes, TaskQueue] = {}
+        self._joined_queues: dict[bytes, TaskQueue] = {}
         """Maps topic ids to the queues that the member has joined."""
 
     def queue(self, topic_id: bytes, client_id: str) -> TaskQueue:
@@ -79,7 +79,7 @@ class ShareSession:
         queue = self._queues.queue(topic_id, self.group_id)
         if not self.is_over:
             queue.members[self.member_id] = client_id
-            self._joined[topic_id] = queue
+            self._joined_queues[topic_id] = queue
         return queue
 
     def take_over(self, before: ShareSession) -> None:
@@ -88,13 +88,13 @@ class ShareSession:
         The previous session is marked as over, so that its pending requests acquire no more records. Such
         records would never reach the member.
         """
-        self._joined = before._joined
+        self._joined_queues = before._joined_queues
         before.is_over = True
 
     def end(self) -> None:
         """End the session, and release the member's records to other workers."""
         self.is_over = True
-        for queue in self._joined.values():
+        for queue in self._joined_queues.values():
             queue.leave(self.member_id)
 
 

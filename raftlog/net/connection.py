@@ -66,7 +66,7 @@ class RpcConnection(FrameStream):
         "_login",
         "_on_close",
         "_pending",
-        "_proving",
+        "_proof_task",
         "_ready",
         "peer",
         "rpc_version",
@@ -85,7 +85,7 @@ class RpcConnection(FrameStream):
         self._credentials = credentials
         self._compute = compute
         self._login: ClientLogin
-        self._proving: asyncio.Task[None]
+        self._proof_task: asyncio.Task[None]
         self._handshake = handshake
         self._address = address
         self._on_close = on_close
@@ -192,7 +192,7 @@ class RpcConnection(FrameStream):
         self._write(head, (), 0)
 
     def _on_challenge(self, frame: Frame) -> None:
-        if not self._is_expected(frame, Kind.CHALLENGE):
+        if not self._check_frame_kind(frame, Kind.CHALLENGE):
             return
         peer = self._handshake.receive_hello(frame[4])
         if self._credentials is not None:
@@ -222,11 +222,11 @@ class RpcConnection(FrameStream):
     def _on_login(self, frame: Frame) -> None:
         if frame[0] == Kind.LOGIN:
             self._on_frame = self._on_welcome
-            self._proving = self._loop.create_task(self._prove(decode_proof(frame[4])))
+            self._proof_task = self._loop.create_task(self._answer_login_challenge(decode_proof(frame[4])))
         else:
             self._on_welcome(frame)
 
-    async def _prove(self, challenge: bytes) -> None:
+    async def _answer_login_challenge(self, challenge: bytes) -> None:
         try:
             proof = await self._compute(partial(self._login.prove, challenge))
         except RaftlogError as error:
@@ -236,7 +236,7 @@ class RpcConnection(FrameStream):
             self._send_login(proof)
 
     def _on_welcome(self, frame: Frame) -> None:
-        if not self._is_expected(frame, Kind.WELCOME):
+        if not self._check_frame_kind(frame, Kind.WELCOME):
             return
         handshake = self._handshake
         try:
@@ -259,7 +259,7 @@ class RpcConnection(FrameStream):
         if not self._ready.done():
             self._ready.set_result(None)
 
-    def _is_expected(self, frame: Frame, kind: Kind) -> bool:
+    def _check_frame_kind(self, frame: Frame, kind: Kind) -> bool:
         if frame[0] == Kind.REFUSED:
             self._fail_open(decode_error(frame[4]))
             return False

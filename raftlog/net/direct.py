@@ -69,7 +69,7 @@ class DirectTransport(asyncio.Transport):
                         "reading from the connection"
                     )
             except OSError as error:
-                self._end(error)
+                self._begin_close(error)
 
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
         self.write(b"".join(list_of_data))
@@ -84,28 +84,28 @@ class DirectTransport(asyncio.Transport):
             except _WOULD_BLOCK_ERRORS:
                 return
             except OSError as error:
-                self._end(error)
+                self._begin_close(error)
                 return
             finally:
                 self._lock.release()
             if count:
                 self._protocol.buffer_updated(count)
             else:
-                self._end(None)
+                self._begin_close(None)
 
-    def _end(self, error: Exception | None) -> None:
+    def _begin_close(self, error: Exception | None) -> None:
         if not self._is_closing:
             self._is_closing = True
             with suppress(RuntimeError):  # RuntimeError means that the event loop is already closed.
-                self._loop.call_soon_threadsafe(self._lost, error)
+                self._loop.call_soon_threadsafe(self._finish_close, error)
 
-    def _lost(self, error: Exception | None) -> None:
+    def _finish_close(self, error: Exception | None) -> None:
         # Two threads ended the connection at the same time, and it is already closed.
         if self._socket.fileno() < 0:
             return
         self._loop.remove_reader(self._socket.fileno())
         if not self._lock.acquire(blocking=False):
-            self._loop.call_later(_CLOSE_RETRY_S, self._lost, error)
+            self._loop.call_later(_CLOSE_RETRY_S, self._finish_close, error)
             return
         try:
             self._socket.close()
@@ -114,7 +114,7 @@ class DirectTransport(asyncio.Transport):
         self._protocol.connection_lost(error)
 
     def close(self) -> None:
-        self._end(None)
+        self._begin_close(None)
 
     abort = close
 
@@ -151,7 +151,7 @@ class DirectNetwork(RealNetwork):
                 try:
                     connected = await asyncio.shield(dial)
                 except asyncio.CancelledError:
-                    dial.add_done_callback(_close_unwanted)
+                    dial.add_done_callback(_close_abandoned_socket)
                     raise
         protocol = protocol_factory()
         assert isinstance(protocol, asyncio.BufferedProtocol)
@@ -166,6 +166,6 @@ def _dial(host: str, port: int, timeout: float, tls: dict[str, Any]) -> socket.s
     return connected
 
 
-def _close_unwanted(dial: asyncio.Future[socket.socket]) -> None:
+def _close_abandoned_socket(dial: asyncio.Future[socket.socket]) -> None:
     if not dial.cancelled() and dial.exception() is None:
         dial.result().close()

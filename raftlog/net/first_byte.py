@@ -33,7 +33,7 @@ connections are closed.
 _ACCEPTS_AT_ONCE: Final = 64
 _PAUSE_S: Final = 0.1
 """How long to stop accepting connections after an error such as "too many open files"."""
-_TLS: Final = b"\x16"
+_TLS_FIRST_BYTE: Final = b"\x16"
 _NO_SUCH_FAMILY: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
 
@@ -53,9 +53,9 @@ class FirstByteListener:
         self._sockets = sockets
         self._factory = factory
         self._tls = tls
-        self._silent: dict[socket.socket, asyncio.TimerHandle] = {}
+        self._sockets_awaiting_first_byte: dict[socket.socket, asyncio.TimerHandle] = {}
         """Accepted sockets that have sent nothing yet, in the order of their arrival."""
-        self._opening: dict[asyncio.Task[None], socket.socket] = {}
+        self._sockets_being_opened: dict[asyncio.Task[None], socket.socket] = {}
         """The connections that are being set up. Nearly all of them are in the TLS handshake, because
         plaintext setup takes only one event loop iteration.
         """
@@ -78,9 +78,9 @@ class FirstByteListener:
             self._loop.remove_reader(each)
             each.close()
         self._sockets = []
-        for silent in tuple(self._silent):
+        for silent in tuple(self._sockets_awaiting_first_byte):
             self._drop(silent)
-        for opening in self._opening.values():
+        for opening in self._sockets_being_opened.values():
             _abort_opening(opening)
 
     def _accept(self, listening: socket.socket) -> None:
@@ -108,30 +108,32 @@ class FirstByteListener:
         try:
             first = accepted.recv(1, socket.MSG_PEEK)
         except (BlockingIOError, InterruptedError):
-            if accepted not in self._silent:
+            if accepted not in self._sockets_awaiting_first_byte:
                 self._wait(accepted)
             return
         except OSError:
             first = b""
-        if accepted in self._silent:
+        if accepted in self._sockets_awaiting_first_byte:
             self._forget(accepted)
         if not first:
             accepted.close()
             return
-        if len(self._opening) >= WAITING_MAX:
-            _abort_opening(self._opening.pop(next(iter(self._opening))))
-        task = self._loop.create_task(self._open(accepted, first == _TLS))
-        self._opening[task] = accepted
-        task.add_done_callback(partial(self._opened, accepted))
+        if len(self._sockets_being_opened) >= WAITING_MAX:
+            _abort_opening(self._sockets_being_opened.pop(next(iter(self._sockets_being_opened))))
+        task = self._loop.create_task(self._open(accepted, first == _TLS_FIRST_BYTE))
+        self._sockets_being_opened[task] = accepted
+        task.add_done_callback(partial(self._on_open_done, accepted))
 
     def _wait(self, accepted: socket.socket) -> None:
-        if len(self._silent) >= WAITING_MAX:
-            self._drop(next(iter(self._silent)))
-        self._silent[accepted] = self._loop.call_later(FIRST_BYTE_S, self._drop, accepted)
+        if len(self._sockets_awaiting_first_byte) >= WAITING_MAX:
+            self._drop(next(iter(self._sockets_awaiting_first_byte)))
+        self._sockets_awaiting_first_byte[accepted] = self._loop.call_later(
+            FIRST_BYTE_S, self._drop, accepted
+        )
         self._loop.add_reader(accepted, self._peek, accepted)
 
     def _forget(self, accepted: socket.socket) -> None:
-        self._silent.pop(accepted).cancel()
+        self._sockets_awaiting_first_byte.pop(accepted).cancel()
         self._loop.remove_reader(accepted)
 
     def _drop(self, accepted: socket.socket) -> None:
@@ -156,8 +158,8 @@ class FirstByteListener:
                 level = logging.INFO if is_gone else logging.WARNING
                 logger.log(level, "closed %s: its TLS handshake failed: %s", remote, reason)
 
-    def _opened(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
-        self._opening.pop(task, None)
+    def _on_open_done(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
+        self._sockets_being_opened.pop(task, None)
         error = None if task.cancelled() else task.exception()
         if task.cancelled() or error is not None:
             # The task may have been cancelled before it started, without closing the socket.

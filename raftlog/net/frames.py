@@ -98,7 +98,7 @@ def encode_head(
     return PREFIX.pack(length, kind, api, version, 0, correlation, size) + encoded
 
 
-class _Thread(threading.local):
+class _ThreadReceiveBuffer(threading.local):
     """Holds the receive buffer that all parsers of one thread share.
 
     Sharing is safe because an event loop fills one buffer at a time, and the parser copies the data
@@ -109,7 +109,7 @@ class _Thread(threading.local):
         self.inbox = memoryview(bytearray(INBOX_BYTES))
 
 
-_thread = _Thread()
+_thread = _ThreadReceiveBuffer()
 
 
 def thread_inbox() -> memoryview:
@@ -135,11 +135,11 @@ class FrameParser:
     """
 
     __slots__ = (
+        "_bytes_needed",
+        "_bytes_received",
         "_chunk",
-        "_have",
         "_inbox",
         "_is_direct",
-        "_needed",
         "_partial",
         "_position",
         "frame_bytes_max",
@@ -152,8 +152,8 @@ class FrameParser:
         self._inbox = thread_inbox()
         self._is_direct = False  # Whether bytes are being received directly into the frame's own buffer.
         self._partial: bytearray | None = None  # The start of an incomplete frame.
-        self._have = 0  # How many bytes of the incomplete frame have arrived.
-        self._needed = 0  # The length of the incomplete frame, or PREFIX_BYTES while that is unknown.
+        self._bytes_received = 0  # How many bytes of the incomplete frame have arrived.
+        self._bytes_needed = 0  # The length of the incomplete frame, or PREFIX_BYTES while that is unknown.
 
     @property
     def is_between_frames(self) -> bool:
@@ -168,12 +168,12 @@ class FrameParser:
         The buffer is valid until anything else is received in this thread, and must be released before the
         next call.
         """
-        partial, have = self._partial, self._have
-        self._is_direct = partial is not None and self._needed - have > INBOX_BYTES
+        partial, have = self._partial, self._bytes_received
+        self._is_direct = partial is not None and self._bytes_needed - have > INBOX_BYTES
         if partial is None or not self._is_direct:
             return self._inbox
         if have == len(partial):
-            self._partial = uninitialized_buffer(min(self._needed, have + max(have, GROWTH_BYTES)))
+            self._partial = uninitialized_buffer(min(self._bytes_needed, have + max(have, GROWTH_BYTES)))
             self._partial[:have] = partial
             partial = self._partial
         return memoryview(partial)[have:]
@@ -183,7 +183,7 @@ class FrameParser:
         this call.
         """
         if self._is_direct:
-            self._have += count
+            self._bytes_received += count
         else:
             self.feed(bytes(self._inbox[:count]))
 
@@ -205,7 +205,7 @@ class FrameParser:
         available = len(chunk) - position
         if available < PREFIX_BYTES:
             if available:
-                self._keep(PREFIX_BYTES)
+                self._start_partial_frame(PREFIX_BYTES)
             return None
         length, kind, api, version, flags, correlation, header_size = PREFIX.unpack_from(chunk, position)
         end = position + LENGTH_BYTES + length
@@ -218,7 +218,7 @@ class FrameParser:
         ):
             raise self._invalid_frame(length, kind, flags, header_size)
         if end > len(chunk):
-            self._keep(LENGTH_BYTES + length)
+            self._start_partial_frame(LENGTH_BYTES + length)
             return None
         self._position = end
         view = memoryview(chunk)
@@ -231,11 +231,11 @@ class FrameParser:
             view[header_end:end],
         )
 
-    def _keep(self, needed: int) -> None:
+    def _start_partial_frame(self, needed: int) -> None:
         """Start buffering an incomplete frame, beginning with the rest of the chunk."""
         self._partial = bytearray(memoryview(self._chunk)[self._position :])
-        self._have = len(self._partial)
-        self._needed = needed
+        self._bytes_received = len(self._partial)
+        self._bytes_needed = needed
         self._release_chunk()
 
     def _release_chunk(self) -> None:
@@ -243,13 +243,13 @@ class FrameParser:
         self._position = 0
 
     def _next_partial(self, partial: bytearray) -> Frame | None:
-        if not self._fill(partial):
+        if not self._fill_partial_frame(partial):
             return None
-        if self._needed == PREFIX_BYTES:
+        if self._bytes_needed == PREFIX_BYTES:
             length, kind, _, _, flags, _, header_size = PREFIX.unpack_from(partial)
             self._check(length, kind, flags, header_size)
-            self._needed = LENGTH_BYTES + length
-            if not self._fill(partial):
+            self._bytes_needed = LENGTH_BYTES + length
+            if not self._fill_partial_frame(partial):
                 return None
         self._partial = None
         _, kind, api, version, _, correlation, header_size = PREFIX.unpack_from(partial)
@@ -257,19 +257,21 @@ class FrameParser:
         header_end = PREFIX_BYTES + header_size
         return kind, api, version, correlation, view[PREFIX_BYTES:header_end], view[header_end:]
 
-    def _fill(self, partial: bytearray) -> bool:
+    def _fill_partial_frame(self, partial: bytearray) -> bool:
         """Copy bytes from the chunk into ``partial``, and return whether it now has all the bytes it needs.
 
         The buffer grows in proportion to its size, so a frame is copied about once, however small the chunks
         are.
         """
-        missing = self._needed - self._have
+        missing = self._bytes_needed - self._bytes_received
         available = len(self._chunk) - self._position
         taken = min(missing, available)
         if taken:
             end = self._position + taken
-            partial[self._have : self._have + taken] = memoryview(self._chunk)[self._position : end]
-            self._have += taken
+            partial[self._bytes_received : self._bytes_received + taken] = memoryview(self._chunk)[
+                self._position : end
+            ]
+            self._bytes_received += taken
             self._position = end
         if taken == available:
             self._release_chunk()

@@ -174,7 +174,7 @@ class Handshake:
         version: The RPC version for this connection, once the handshake is complete.
     """
 
-    __slots__ = ("_local", "_mine", "_secret", "_theirs", "hello", "peer", "version")
+    __slots__ = ("_local_identity", "_own_hello", "_secret", "_theirs", "hello", "peer", "version")
 
     def __init__(
         self,
@@ -184,7 +184,7 @@ class Handshake:
         rng: random.Random,
         user: str | None = None,
     ) -> None:
-        self._local = local
+        self._local_identity = local
         self._secret = secret
         self.hello = Hello(
             local.cluster_id,
@@ -200,7 +200,7 @@ class Handshake:
             hmac.digest(secret, b"raftlog nonce" + rng.randbytes(NONCE_BYTES), hashlib.sha256),
             user=user,
         )
-        self._mine = _encoder.encode(self.hello)
+        self._own_hello = _encoder.encode(self.hello)
         self._theirs = b""
         self.peer: Hello | None = None
         self.version = 0
@@ -208,12 +208,12 @@ class Handshake:
     def note_tls(self) -> None:
         """Record in the hello that the connection uses TLS. Call this before the hello is sent."""
         self.hello = msgspec.structs.replace(self.hello, uses_tls=True)
-        self._mine = _encoder.encode(self.hello)
+        self._own_hello = _encoder.encode(self.hello)
 
     def ask_for_login(self, mechanism: str) -> None:
         """Require the peer to log in with ``mechanism``. Call this before the challenge is sent."""
         self.hello = msgspec.structs.replace(self.hello, mechanism=mechanism)
-        self._mine = _encoder.encode(self.hello)
+        self._own_hello = _encoder.encode(self.hello)
 
     def receive_hello(self, header: Buffer) -> Hello:
         """Decode and store the other side's HELLO or CHALLENGE.
@@ -254,7 +254,7 @@ class Handshake:
         ``dialer`` selects the side that opened the connection, rather than the side that accepted it.
         ``ours`` says whether the selected side is this process.
         """
-        first, second = (self._mine, self._theirs) if dialer == ours else (self._theirs, self._mine)
+        first, second = (self._own_hello, self._theirs) if dialer == ours else (self._theirs, self._own_hello)
         label = b"raftlog dialer" if dialer else b"raftlog acceptor"
         # The length prefix ensures that no other pair of hellos has the same transcript.
         size = len(first).to_bytes(4, "big")

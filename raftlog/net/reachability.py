@@ -15,8 +15,8 @@ from typing import Final
 _PROBE_S: Final = 5
 """The kernel sends a TCP keepalive probe after this number of seconds without traffic."""
 _PROBES_MAX: Final = 6
-_LAST_ACKNOWLEDGED: Final = struct.Struct("=I")
-_LAST_ACKNOWLEDGED_AT: Final = 56
+_LAST_ACK_FIELD: Final = struct.Struct("=I")
+_LAST_ACK_FIELD_OFFSET: Final = 56
 """The byte offset of ``tcpi_last_ack_recv`` in ``struct tcp_info`` (linux/tcp.h). That field holds the
 milliseconds since the last ACK.
 """
@@ -47,8 +47,8 @@ def is_reachable(transport: asyncio.BaseTransport) -> bool:
         here, there = map(transport.get_extra_info, ("sockname", "peername"))
         return bool(here and there and here[0] == there[0])
     try:
-        info = peer.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_ACKNOWLEDGED_AT + 4)
-        (silent_ms,) = _LAST_ACKNOWLEDGED.unpack_from(info, _LAST_ACKNOWLEDGED_AT)
+        info = peer.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_ACK_FIELD_OFFSET + 4)
+        (silent_ms,) = _LAST_ACK_FIELD.unpack_from(info, _LAST_ACK_FIELD_OFFSET)
     except (OSError, struct.error):
         return False
     return bool(silent_ms < 2 * _PROBE_S * 1000)

@@ -18,25 +18,25 @@ READS_MAX: Final = 8
 class ReadPermits:
     """A semaphore whose permits limit the concurrent record reads of one connection."""
 
-    __slots__ = ("_is_blocked", "_taken", "_waiting")
+    __slots__ = ("_is_blocked", "_permits_taken", "_waiting_callbacks")
 
     def __init__(self) -> None:
         self._is_blocked = False
-        self._taken = 0
-        self._waiting: OrderedDict[Callable[[], None], None] = OrderedDict()
+        self._permits_taken = 0
+        self._waiting_callbacks: OrderedDict[Callable[[], None], None] = OrderedDict()
 
     @property
     def is_free(self) -> bool:
         """Whether the connection may start another read of records now."""
-        return not self._is_blocked and self._taken < READS_MAX
+        return not self._is_blocked and self._permits_taken < READS_MAX
 
     def when_free(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` once when a permit becomes available. Use this only while none is available."""
-        self._waiting[callback] = None
+        self._waiting_callbacks[callback] = None
 
     def take(self) -> None:
         """Acquire a permit. The caller must have checked that one is available."""
-        self._taken += 1
+        self._permits_taken += 1
 
     async def acquire(self) -> None:
         """Wait until a permit is available, and acquire it."""
@@ -55,7 +55,7 @@ class ReadPermits:
 
     def release(self) -> None:
         """Release a permit, after the response that needed it has been written."""
-        self._taken -= 1
+        self._permits_taken -= 1
         self._call_waiting()
 
     def block(self, *, is_blocked: bool) -> None:
@@ -66,5 +66,5 @@ class ReadPermits:
         self._call_waiting()
 
     def _call_waiting(self) -> None:
-        while self._waiting and self.is_free:
-            self._waiting.popitem(last=False)[0]()
+        while self._waiting_callbacks and self.is_free:
+            self._waiting_callbacks.popitem(last=False)[0]()

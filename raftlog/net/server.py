@@ -49,7 +49,7 @@ from raftlog.security.login import OAUTHBEARER, Attempt, Authenticator
 from raftlog.security.users import TRUSTED, Client
 from raftlog.util.ensure import ensure
 
-_REPORT_S: Final = 10.0
+_EVICTION_LOG_INTERVAL_S: Final = 10.0
 """The minimum interval between log lines which report that unfinished handshakes were closed because there
 were too many.
 """
@@ -339,7 +339,7 @@ class ServerConnection(FrameStream):
         self.client = client
         self.rpc_version = self._handshake.version
         self._handler.on_open(self)
-        self._server._opened(self)
+        self._server._on_connection_opened(self)
         self._is_open = True
         self._on_frame = self._on_message
         self._handshake_done()
@@ -518,11 +518,11 @@ class ServerConnection(FrameStream):
 
     def _check_budgets(self) -> None:
         if self.in_flight_bytes > self._limits.connection_bytes:
-            self._pause(OVER_CONNECTION_BUDGET)
+            self._pause_reading(OVER_CONNECTION_BUDGET)
         budget = self._server.budget
         if budget.is_exceeded and self.in_flight_bytes:
             budget.wait(self)
-            self._pause(OVER_BROKER_BUDGET)
+            self._pause_reading(OVER_BROKER_BUDGET)
 
     def _release(self, size: int) -> None:
         """Release the bytes of an answered request from the memory budgets.
@@ -539,7 +539,7 @@ class ServerConnection(FrameStream):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._pause(RESPONSES_UNREAD)
+        self._pause_reading(RESPONSES_UNREAD)
         self._read_permits.block(is_blocked=True)
 
     def resume_writing(self) -> None:
@@ -547,7 +547,7 @@ class ServerConnection(FrameStream):
         self._pauses.resume(RESPONSES_UNREAD)
         self._read_permits.block(is_blocked=False)
 
-    def _pause(self, reason: int) -> None:
+    def _pause_reading(self, reason: int) -> None:
         if self._is_open and self.peer.role != "broker":
             self._pauses.pause(reason)
 
@@ -558,7 +558,7 @@ class ServerConnection(FrameStream):
         self.close(error)
 
     def _on_lost(self, error: Exception | None) -> None:
-        self._server._lost(self)
+        self._server._on_connection_lost(self)
         if self._attempt is not None and self._server.logins is not None:
             self._server.logins.forget(self)
         if self._is_open:
@@ -608,14 +608,14 @@ class RpcServer:
         self.logins: Authenticator | None = None
         self._listener: Listener | None = None
         self._serial = 0
-        self._handshaking: dict[ServerConnection, None] = {}
+        self._connections_in_handshake: dict[ServerConnection, None] = {}
         """The connections that are still in the handshake, ordered so that the longest-silent one is
         first.
         """
         self._evicted_handshakes = 0
         self._next_report_s = 0.0
         self._incarnations: dict[int, int] = {}
-        self._all_lost: asyncio.Future[None] | None = None
+        self._all_connections_closed: asyncio.Future[None] | None = None
 
     @property
     def in_flight_bytes(self) -> int:
@@ -678,9 +678,9 @@ class RpcServer:
         If too many handshakes are in progress, the longest-silent connection is closed, so that idle
         connections cannot lock others out.
         """
-        if len(self._handshaking) >= self.limits.handshakes_max:
-            silent = next(iter(self._handshaking))
-            del self._handshaking[silent]
+        if len(self._connections_in_handshake) >= self.limits.handshakes_max:
+            silent = next(iter(self._connections_in_handshake))
+            del self._connections_in_handshake[silent]
             self._evicted_handshakes += 1
             now = self.runtime.clock_s()
             if now >= self._next_report_s:
@@ -689,11 +689,11 @@ class RpcServer:
                     self._evicted_handshakes,
                     silent.remote,
                 )
-                self._evicted_handshakes, self._next_report_s = 0, now + _REPORT_S
+                self._evicted_handshakes, self._next_report_s = 0, now + _EVICTION_LOG_INTERVAL_S
             silent.close(
                 ProtocolError("too many handshakes are in progress, and this one had been silent the longest")
             )
-        self._handshaking[connection] = None
+        self._connections_in_handshake[connection] = None
 
     def _continue_handshake(self, connection: ServerConnection) -> None:
         """Record that a connection has made progress in its handshake.
@@ -701,21 +701,25 @@ class RpcServer:
         When too many handshakes are in progress, the connection that has been silent the longest is closed
         first.
         """
-        if connection in self._handshaking:
-            del self._handshaking[connection]
-            self._handshaking[connection] = None
+        if connection in self._connections_in_handshake:
+            del self._connections_in_handshake[connection]
+            self._connections_in_handshake[connection] = None
 
-    def _opened(self, connection: ServerConnection) -> None:
-        self._handshaking.pop(connection, None)
+    def _on_connection_opened(self, connection: ServerConnection) -> None:
+        self._connections_in_handshake.pop(connection, None)
         self.connections.add(connection)
 
-    def _lost(self, connection: ServerConnection) -> None:
-        self._handshaking.pop(connection, None)
+    def _on_connection_lost(self, connection: ServerConnection) -> None:
+        self._connections_in_handshake.pop(connection, None)
         self.budget.forget(connection)
         self.connections.discard(connection)
-        if self._all_lost is not None and not self.connections and not self._handshaking:
-            self._all_lost.set_result(None)
-            self._all_lost = None
+        if (
+            self._all_connections_closed is not None
+            and not self.connections
+            and not self._connections_in_handshake
+        ):
+            self._all_connections_closed.set_result(None)
+            self._all_connections_closed = None
 
     async def close(self) -> None:
         """Stop listening and close all connections. Returns once ``on_close`` has been called for each of
@@ -724,8 +728,8 @@ class RpcServer:
         if self._listener is not None:
             self._listener.close()
             self._listener = None
-        for connection in (*self.connections, *self._handshaking):
+        for connection in (*self.connections, *self._connections_in_handshake):
             connection.close(ConnectionLost("the server closed"))
-        if self.connections or self._handshaking:
-            self._all_lost = asyncio.get_running_loop().create_future()
-            await self._all_lost
+        if self.connections or self._connections_in_handshake:
+            self._all_connections_closed = asyncio.get_running_loop().create_future()
+            await self._all_connections_closed

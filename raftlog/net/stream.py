@@ -67,7 +67,7 @@ class FrameStream(asyncio.BufferedProtocol):
 
     __slots__ = (
         "_closing",
-        "_collected",
+        "_collected_buffers",
         "_collected_bytes",
         "_corked",
         "_drain_waiters",
@@ -92,7 +92,7 @@ class FrameStream(asyncio.BufferedProtocol):
         self._closing = False
         self._reason: Exception | None = None
         self._corked = False
-        self._collected: list[Buffer] = []
+        self._collected_buffers: list[Buffer] = []
         self._collected_bytes = 0
         self._write_paused = False
         self._drain_waiters: list[asyncio.Future[None]] = []
@@ -176,7 +176,7 @@ class FrameStream(asyncio.BufferedProtocol):
         write batching is set up.
         """
         if self._corked:
-            collected = self._collected
+            collected = self._collected_buffers
             collected.append(head)
             if size:
                 collected.extend(payload)
@@ -201,12 +201,12 @@ class FrameStream(asyncio.BufferedProtocol):
         self._flush()
 
     def _flush(self) -> None:
-        collected = self._collected
+        collected = self._collected_buffers
         if not collected:
             return
         transport = self._transport
         size, self._collected_bytes = self._collected_bytes, 0
-        self._collected = []
+        self._collected_buffers = []
         if transport is None or transport.is_closing():
             return
         if size > JOIN_BYTES_MAX:
@@ -276,7 +276,7 @@ class FrameStream(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._closing = True
         self._cancel_timer()
-        self._collected.clear()
+        self._collected_buffers.clear()
         self._collected_bytes = 0
         self._wake_drainers()
         self._on_lost(self._reason or exc)

@@ -126,16 +126,16 @@ class ServerTls:
         self._names = tuple(names)
         self._settings = settings
         self._files = files
-        self._asks_clients = uses_client_certificates
+        self._uses_client_certificates = uses_client_certificates
         self._context_inputs: tuple[object, ...] = ()
         self._context_built_s = 0.0
         self._last_error = ""
         self._own: ssl.SSLContext
         self._context: ssl.SSLContext | None = None
-        self._checked_s = 0.0
+        self._last_check_s = 0.0
         self._checked_policy = ""
         """The value of the ``client_certificates`` setting at the time of the last check."""
-        self._renewing = asyncio.Lock()
+        self._renew_lock = asyncio.Lock()
         self._expires_ms = 0
 
     @property
@@ -159,11 +159,11 @@ class ServerTls:
         """Return the SSL context for the next connection, reloading the certificates first if necessary."""
         is_due = self._is_due()
         while is_due:
-            async with self._renewing:
+            async with self._renew_lock:
                 if self._is_due():
                     client_policy = self._client_certificate_policy
                     await self._renew_or_keep()
-                    self._checked_s, self._checked_policy = time.monotonic(), client_policy
+                    self._last_check_s, self._checked_policy = time.monotonic(), client_policy
             is_due = (
                 self._checked_policy != self._client_certificate_policy
             )  # Repeat if the setting changed during the reload.
@@ -181,14 +181,14 @@ class ServerTls:
         return self._expires_ms
 
     def _is_due(self) -> bool:
-        if self._context is None or time.monotonic() - self._checked_s > CHECK_S:
+        if self._context is None or time.monotonic() - self._last_check_s > CHECK_S:
             return True
         return self._checked_policy != self._client_certificate_policy
 
     @property
     def _client_certificate_policy(self) -> str:
         """The client certificate policy that currently applies to this port, such as "none" or "required"."""
-        return self._settings().client_certificates if self._asks_clients else "none"
+        return self._settings().client_certificates if self._uses_client_certificates else "none"
 
     async def _renew_or_keep(self) -> None:
         try:

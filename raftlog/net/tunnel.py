@@ -107,20 +107,20 @@ class TunnelEnd(asyncio.Transport):
         self._loop = asyncio.get_running_loop()
         self._tunnel = tunnel
         self._protocol: StreamProtocol
-        self._unsent: deque[memoryview] = deque()
+        self._unsent_chunks: deque[memoryview] = deque()
         self._unsent_bytes = 0
-        self._sent = 0
-        self._read_by_peer = 0
+        self._bytes_sent = 0
+        self._bytes_read_by_peer = 0
         self._next_number = 0
-        self._out_of_order: dict[int, Message] = {}
+        self._out_of_order_messages: dict[int, Message] = {}
         self._expected = 0
-        self._unread: deque[bytes] = deque()
+        self._unread_chunks: deque[bytes] = deque()
         self._unread_bytes = 0
-        self._read = 0
-        self._read_reported = 0
+        self._bytes_read = 0
+        self._reported_read_bytes = 0
         """How many received bytes this end had read when it last told the peer, for flow control."""
         self._is_reading = True
-        self._high, self._low = _HIGH_WATER, _HIGH_WATER // 4
+        self._high_water, self._low_water = _HIGH_WATER, _HIGH_WATER // 4
         self._write_paused = False
         self._send_scheduled = False
         self._closing = False
@@ -132,9 +132,9 @@ class TunnelEnd(asyncio.Transport):
     def write(self, data: Buffer) -> None:
         if self._closing or not data:
             return
-        self._unsent.append(memoryview(data))
+        self._unsent_chunks.append(memoryview(data))
         self._unsent_bytes += len(data)
-        if self._unsent_bytes > self._high and not self._write_paused:
+        if self._unsent_bytes > self._high_water and not self._write_paused:
             self._write_paused = True
             self._protocol.pause_writing()
         self._schedule_send()
@@ -147,8 +147,8 @@ class TunnelEnd(asyncio.Transport):
         return self._unsent_bytes
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._high = high if high is not None else 4 * low if low is not None else _HIGH_WATER
-        self._low = low if low is not None else self._high // 4
+        self._high_water = high if high is not None else 4 * low if low is not None else _HIGH_WATER
+        self._low_water = low if low is not None else self._high_water // 4
 
     def is_closing(self) -> bool:
         return self._closing
@@ -201,37 +201,37 @@ class TunnelEnd(asyncio.Transport):
         That is either data that fits into the flow control window, a report of how much it has read, or the
         news that it has closed.
         """
-        if self._read - self._read_reported > WINDOW_BYTES // 2:
+        if self._bytes_read - self._reported_read_bytes > WINDOW_BYTES // 2:
             return True
         if not self._unsent_bytes:
             return self._closing
-        return self._sent - self._read_by_peer < WINDOW_BYTES
+        return self._bytes_sent - self._bytes_read_by_peer < WINDOW_BYTES
 
     def _message(self, flags: int = 0) -> bytes:
         """Build the next message, with as much unsent data as the size limit and the window allow."""
-        data = self._take()
+        data = self._take_unsent_bytes()
         if self._closing and not self._unsent_bytes:
             flags |= END
             self._finish(None)
         number = self._next_number
         self._next_number += 1
-        self._read_reported = self._read
-        return Message(self._tunnel, number, self._read, flags, data).encode()
+        self._reported_read_bytes = self._bytes_read
+        return Message(self._tunnel, number, self._bytes_read, flags, data).encode()
 
-    def _take(self) -> bytes:
-        room = min(CHUNK_BYTES, WINDOW_BYTES - (self._sent - self._read_by_peer))
+    def _take_unsent_bytes(self) -> bytes:
+        room = min(CHUNK_BYTES, WINDOW_BYTES - (self._bytes_sent - self._bytes_read_by_peer))
         pieces = []
-        while room > 0 and self._unsent:
-            piece = self._unsent.popleft()
+        while room > 0 and self._unsent_chunks:
+            piece = self._unsent_chunks.popleft()
             if len(piece) > room:
-                self._unsent.appendleft(piece[room:])
+                self._unsent_chunks.appendleft(piece[room:])
                 piece = piece[:room]
             pieces.append(piece)
             room -= len(piece)
         data = b"".join(pieces)
-        self._sent += len(data)
+        self._bytes_sent += len(data)
         self._unsent_bytes -= len(data)
-        if self._write_paused and self._unsent_bytes <= self._low:
+        if self._write_paused and self._unsent_bytes <= self._low_water:
             self._write_paused = False
             self._loop.call_soon(self._resume_writing)
         return data
@@ -249,25 +249,31 @@ class TunnelEnd(asyncio.Transport):
             ProtocolError: The peer has violated the protocol.
         """
         number = message.number
-        if not self._expected <= number < self._expected + 2 * CALLS_MAX or number in self._out_of_order:
+        if (
+            not self._expected <= number < self._expected + 2 * CALLS_MAX
+            or number in self._out_of_order_messages
+        ):
             raise ProtocolError(
                 f"received a duplicate or out-of-sequence tunnel message: its number is {number}, but "
                 f"the next expected number is {self._expected}"
             )
-        self._out_of_order[number] = message
-        while not self._ended and (following := self._out_of_order.pop(self._expected, None)) is not None:
+        self._out_of_order_messages[number] = message
+        while (
+            not self._ended
+            and (following := self._out_of_order_messages.pop(self._expected, None)) is not None
+        ):
             self._expected += 1
             self._accept(following)
 
     def _accept(self, message: Message) -> None:
-        if not self._read_by_peer <= message.read <= self._sent:
+        if not self._bytes_read_by_peer <= message.read <= self._bytes_sent:
             raise ProtocolError(
-                f"the peer of a tunnel claims to have read {message.read} bytes, but only {self._sent} "
+                f"the peer of a tunnel claims to have read {message.read} bytes, but only {self._bytes_sent} "
                 "were sent"
             )
-        self._read_by_peer = message.read
+        self._bytes_read_by_peer = message.read
         if message.data:
-            self._unread.append(message.data)
+            self._unread_chunks.append(message.data)
             self._unread_bytes += len(message.data)
             if self._unread_bytes > WINDOW_BYTES:
                 raise ProtocolError(
@@ -284,10 +290,10 @@ class TunnelEnd(asyncio.Transport):
             self._finish(None)
 
     def _deliver(self, *, even_if_paused: bool = False) -> None:
-        while self._unread and (self._is_reading or self._closing or even_if_paused):
-            data = self._unread.popleft()
+        while self._unread_chunks and (self._is_reading or self._closing or even_if_paused):
+            data = self._unread_chunks.popleft()
             self._unread_bytes -= len(data)
-            self._read += len(data)
+            self._bytes_read += len(data)
             if not self._closing:
                 deliver(self._protocol, data)
 
@@ -298,7 +304,7 @@ class TunnelEnd(asyncio.Transport):
     # -- closing ---------------------------------------------------------------------------------------------
 
     def _drop(self) -> None:
-        self._unsent.clear()
+        self._unsent_chunks.clear()
         self._unsent_bytes = 0
 
     def _finish(self, error: Exception | None) -> None:
@@ -307,8 +313,8 @@ class TunnelEnd(asyncio.Transport):
             return
         self._ended = self._closing = True
         self._drop()
-        self._out_of_order.clear()
-        self._unread.clear()
+        self._out_of_order_messages.clear()
+        self._unread_chunks.clear()
         self._loop.call_soon(self._protocol.connection_lost, error)
 
 

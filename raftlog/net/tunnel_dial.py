@@ -27,7 +27,7 @@ Call: TypeAlias = Callable[[bytes], asyncio.Future[bytes]]
 cancelled.
 """
 
-_BUSY_BYTES: Final = CHUNK_BYTES // 2
+_LARGE_RESPONSE_BYTES: Final = CHUNK_BYTES // 2
 """The size of a tunnel response above which the client expects more data to follow.
 
 The client then keeps the maximum number of actor calls pending, so that the server can return that data
@@ -58,7 +58,7 @@ async def dial(
     except TimeoutError:
         raise ConnectionLost(f"{peer} did not respond within {round(timeout, 3):g} s") from None
     except Exception as error:  # Any failure of the call means that there is no connection.
-        raise ConnectionLost(f"cannot call {peer}: {_brief(error)}") from error
+        raise ConnectionLost(f"cannot call {peer}: {_first_line(error)}") from error
     if first.flags & GONE:
         raise ConnectionLost(f"cannot connect through {peer}: the actor has no running broker")
     protocol = as_protocol(protocol_factory())
@@ -66,7 +66,7 @@ async def dial(
     return tunnel, protocol
 
 
-def _brief(error: BaseException) -> str:
+def _first_line(error: BaseException) -> str:
     """Return the first line of an error's message, without the remote traceback that follows it."""
     lines = str(error).splitlines()
     return lines[0] if lines else type(error).__name__
@@ -86,7 +86,7 @@ class DialedTunnel(TunnelEnd):
         self._peer = peer
         self._calls: dict[int, float] = {}
         """Maps the number of each pending call to the time when it was made, oldest first."""
-        self._calls_wanted = 1
+        self._target_pending_calls = 1
         """The number of calls to keep pending, so that the server can return data at any time."""
         self._serial = 0
         self._is_gone = False
@@ -107,7 +107,7 @@ class DialedTunnel(TunnelEnd):
             return
         while not self._ended and len(self._calls) < CALLS_MAX and self._is_message_due():
             self._send()
-        while not self._ended and len(self._calls) < self._calls_wanted:
+        while not self._ended and len(self._calls) < self._target_pending_calls:
             self._send()
         if not self._ended and self._closing and not self._unsent_bytes:
             self._send()
@@ -117,11 +117,11 @@ class DialedTunnel(TunnelEnd):
         self._calls[self._serial] = self._loop.time()
         message = self._message()
         try:
-            self._call(message).add_done_callback(partial(self._answered, self._serial))
+            self._call(message).add_done_callback(partial(self._on_call_done, self._serial))
         except Exception as error:  # noqa: BLE001 - any error of a call ends the connection
             self._fail(error)
 
-    def _answered(self, serial: int, future: asyncio.Future[bytes]) -> None:
+    def _on_call_done(self, serial: int, future: asyncio.Future[bytes]) -> None:
         del self._calls[serial]
         error = ConnectionLost("cancelled") if future.cancelled() else future.exception()
         if self._ended:
@@ -142,7 +142,7 @@ class DialedTunnel(TunnelEnd):
             if not self._calls:  # While calls are pending, the server's last message may still arrive.
                 self._fail(ConnectionLost(f"{self._peer} no longer knows the connection"))
             return
-        self._calls_wanted = CALLS_MAX if len(answer.data) > _BUSY_BYTES else 1
+        self._target_pending_calls = CALLS_MAX if len(answer.data) > _LARGE_RESPONSE_BYTES else 1
         self._receive(answer)
         self._schedule_send()
 
@@ -155,7 +155,9 @@ class DialedTunnel(TunnelEnd):
 
     def _fail(self, error: BaseException) -> None:
         lost = (
-            error if isinstance(error, ConnectionLost) else ConnectionLost(f"{self._peer}: {_brief(error)}")
+            error
+            if isinstance(error, ConnectionLost)
+            else ConnectionLost(f"{self._peer}: {_first_line(error)}")
         )
         self._finish(lost)
 

@@ -62,11 +62,11 @@ class Tunnels:
         elif len(self._open) >= TUNNELS_MAX:
             answer.set_result(_refusal(message.tunnel))
         else:
-            tunnel = self._open[message.tunnel] = ServedTunnel(message.tunnel, self._gone)
+            tunnel = self._open[message.tunnel] = ServedTunnel(message.tunnel, self._on_tunnel_ended)
             return tunnel.open(as_protocol(self._accept()), message)
         return answer
 
-    def _gone(self, tunnel: bytes) -> None:
+    def _on_tunnel_ended(self, tunnel: bytes) -> None:
         self._open.pop(tunnel, None)
 
 
@@ -91,8 +91,8 @@ class ServedTunnel(TunnelEnd):
     def __init__(self, tunnel: bytes, gone: Callable[[bytes], None]) -> None:
         super().__init__(tunnel, "a call of the actor")
         self._on_end = gone
-        self._held: deque[tuple[asyncio.Future[bytes], asyncio.TimerHandle]] = deque()
-        self._called_at = self._loop.time()
+        self._held_calls: deque[tuple[asyncio.Future[bytes], asyncio.TimerHandle]] = deque()
+        self._last_call_time = self._loop.time()
         self._aborted = False
         self._idle_timer = self._loop.call_later(SILENT_S, self._check_idle)
 
@@ -100,16 +100,16 @@ class ServedTunnel(TunnelEnd):
         """Open the tunnel, and respond to its first call immediately."""
         self._begin(protocol)
         answer = self.exchange(message)
-        if self._held:
+        if self._held_calls:
             self._answer()
         return answer
 
     def exchange(self, message: Message) -> asyncio.Future[bytes]:
         """Receive a message, and hold its call open until there is something to return."""
         answer: asyncio.Future[bytes] = self._loop.create_future()
-        self._called_at = self._loop.time()
+        self._last_call_time = self._loop.time()
         timer = self._loop.call_later(HOLD_S, self._on_hold_timeout, answer)
-        self._held.append((answer, timer))
+        self._held_calls.append((answer, timer))
         try:
             self._receive(message)
         except ProtocolError as error:
@@ -123,13 +123,17 @@ class ServedTunnel(TunnelEnd):
         super().abort()
 
     def _send_messages(self) -> None:
-        while self._held and not self._ended and (self._is_message_due() or len(self._held) > HELD_MAX):
+        while (
+            self._held_calls
+            and not self._ended
+            and (self._is_message_due() or len(self._held_calls) > HELD_MAX)
+        ):
             self._answer()
         if self._aborted:
             self._finish(None)
 
     def _answer(self) -> None:
-        answer, timer = self._held.popleft()
+        answer, timer = self._held_calls.popleft()
         timer.cancel()
         encoded = self._message()
         if not answer.done():  # The caller may have been cancelled.
@@ -139,11 +143,11 @@ class ServedTunnel(TunnelEnd):
         """Respond to a call that has been held for HOLD_S. It is the oldest call, because all are held for
         the same time.
         """
-        if self._held and self._held[0][0] is answer:
+        if self._held_calls and self._held_calls[0][0] is answer:
             self._answer()
 
     def _check_idle(self) -> None:
-        if not self._held and self._loop.time() - self._called_at >= SILENT_S:
+        if not self._held_calls and self._loop.time() - self._last_call_time >= SILENT_S:
             self.abort()
         else:
             self._idle_timer = self._loop.call_later(SILENT_S, self._check_idle)
@@ -154,8 +158,8 @@ class ServedTunnel(TunnelEnd):
         super()._finish(error)
         self._idle_timer.cancel()
         self._on_end(self._tunnel)
-        while self._held:
-            answer, timer = self._held.popleft()
+        while self._held_calls:
+            answer, timer = self._held_calls.popleft()
             timer.cancel()
             if not answer.done():
                 answer.set_result(Message(self._tunnel, 0, 0, GONE, b"").encode())

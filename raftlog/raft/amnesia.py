@@ -86,7 +86,7 @@ def on_leader_commit(node: Node, commit: int) -> None:
     If the entry at the target belongs to an earlier term, a later index replaces the target.
     """
     end_if_caught_up(node)
-    if node.catch_up_index == UNKNOWN_INDEX or _is_reached(node):
+    if node.catch_up_index == UNKNOWN_INDEX or _has_reached_catch_up_index(node):
         node.catch_up_index = commit
         end_if_caught_up(node)
 
@@ -99,7 +99,7 @@ def end_if_caught_up(node: Node) -> None:
     """
     if (
         node.catch_up_index == UNKNOWN_INDEX
-        or not _is_reached(node)
+        or not _has_reached_catch_up_index(node)
         or node.log.term(node.catch_up_index) != node.term
     ):
         return
@@ -149,5 +149,5 @@ def election_result(node: Node) -> VoteResult:
     return VoteResult.WON
 
 
-def _is_reached(node: Node) -> bool:
+def _has_reached_catch_up_index(node: Node) -> bool:
     return node.catch_up_index <= min(node.matched_index, node.durability.index)

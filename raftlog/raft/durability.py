@@ -27,7 +27,15 @@ class Durability:
     The log is durable up to ``index``. ``term`` is the newest term whose term number and vote are durable.
     """
 
-    __slots__ = ("_in_flight", "_waiting", "confirmed", "index", "last_sequence", "term", "unassigned")
+    __slots__ = (
+        "_in_flight",
+        "_waiting_messages",
+        "confirmed",
+        "index",
+        "last_sequence",
+        "term",
+        "unassigned",
+    )
 
     def __init__(self, index: int, term: int) -> None:
         self.index = index
@@ -41,7 +49,7 @@ class Durability:
 
         The index and the term become durable when that write is synced.
         """
-        self._waiting: deque[tuple[int, Message]] = deque()
+        self._waiting_messages: deque[tuple[int, Message]] = deque()
         self.unassigned: list[Message] = []
         """Messages that must wait until changes are durable which have not been handed to storage yet.
 
@@ -75,7 +83,7 @@ class Durability:
         messages, self.unassigned = self.unassigned, []
         if self.confirmed == self.last_sequence:
             return messages
-        self._waiting.extend((self.last_sequence, message) for message in messages)
+        self._waiting_messages.extend((self.last_sequence, message) for message in messages)
         return []
 
     def confirm(self, sequence: int) -> list[Message]:
@@ -97,8 +105,8 @@ class Durability:
         if sequence > self.confirmed:
             self.confirmed = sequence
         released = []
-        while self._waiting and self._waiting[0][0] <= sequence:
-            released.append(self._waiting.popleft()[1])
+        while self._waiting_messages and self._waiting_messages[0][0] <= sequence:
+            released.append(self._waiting_messages.popleft()[1])
         return released
 
     def truncate(self, index: int) -> None:

@@ -63,7 +63,7 @@ from raftlog.record.frame import Buffer
 from raftlog.util.ensure import ensure
 
 
-def _never(_replica: int) -> int:
+def _never_heard_ms(_replica: int) -> int:
     return 0
 
 
@@ -77,7 +77,7 @@ class RawNode:
         now_ms: The monotonic time in milliseconds, as in every later call.
     """
 
-    __slots__ = ("_node", "_soft")
+    __slots__ = ("_node", "_soft_state")
 
     def __init__(
         self, config: RaftConfig, recovered: RecoveredLog, random: random.Random, now_ms: int
@@ -85,7 +85,7 @@ class RawNode:
         node = self._node = Node(config, recovered, random, now_ms)
         node.amnesiac = amnesia.is_amnesiac(recovered, node.confs, node.log.commit)
         node.in_doubt = node.amnesiac and recovered.is_doubtful
-        self._soft = (self._node.role, self._node.term, 0)
+        self._soft_state = (self._node.role, self._node.term, 0)
 
     # -- inputs ----------------------------------------------------------------------------------------------
 
@@ -145,8 +145,8 @@ class RawNode:
     def tick(
         self,
         now_ms: int,
-        heard_ms: Callable[[int], int] = _never,
-        answered_ms: Callable[[int], int] = _never,
+        heard_ms: Callable[[int], int] = _never_heard_ms,
+        answered_ms: Callable[[int], int] = _never_heard_ms,
     ) -> None:
         """Advance the time and run the node's timer. Nothing happens before ``deadline_ms``.
 
@@ -267,8 +267,8 @@ class RawNode:
     def campaign(
         self,
         now_ms: int,
-        heard_ms: Callable[[int], int] = _never,
-        answered_ms: Callable[[int], int] = _never,
+        heard_ms: Callable[[int], int] = _never_heard_ms,
+        answered_ms: Callable[[int], int] = _never_heard_ms,
     ) -> None:
         """Start a PreVote immediately, if this replica may campaign and is not the leader.
 
@@ -481,7 +481,7 @@ class RawNode:
             or node.loads
             or node.snapshots
             or node.reads_done
-            or self._soft != (node.role, node.term, node.leader)
+            or self._soft_state != (node.role, node.term, node.leader)
         )
 
     def ready(self) -> Ready:
@@ -507,8 +507,8 @@ class RawNode:
             node.loads, node.snapshots, node.reads_done = [], [], []
         soft = (node.role, node.term, node.leader)
         soft_state = None
-        if soft != self._soft:
-            self._soft = soft
+        if soft != self._soft_state:
+            self._soft_state = soft
             soft_state = SoftState(*soft)
         return Ready(
             append,

@@ -16,7 +16,7 @@ from raftlog.raft.progress import Progress, ProgressState
 from raftlog.raft.quorum import is_voter
 from raftlog.raft.types import TimeoutNow
 
-_TIMEOUTS_MAX: Final = 4
+_TRANSFER_ELECTION_TIMEOUTS_MAX: Final = 4
 """The maximum duration of a leadership transfer, in election timeouts."""
 
 
@@ -58,7 +58,7 @@ def abort_if_late(node: Node, heard_ms: Callable[[int], int], answered_ms: Calla
     may_campaign = is_alive and answered_ms(node.transfer_to) < node.timeout_now_sent_ms
     # There is a hard limit, because messages may fail to reach the target even though its broker is heard
     # from.
-    if not may_campaign or late_ms >= (_TIMEOUTS_MAX - 1) * node.config.election_timeout_ms:
+    if not may_campaign or late_ms >= (_TRANSFER_ELECTION_TIMEOUTS_MAX - 1) * node.config.election_timeout_ms:
         node.transfer_to = 0
 
 

@@ -91,7 +91,7 @@ _DECODE_ERRORS: Final = (CorruptRecordException, ValueError, OverflowError, Memo
 """The exceptions that the codec raises for malformed records. OverflowError and MemoryError come from a
 length so close to 2^63 that the codec's bounds check wraps around.
 """
-_NEAR_2_63: Final = 4 * b"\xff" + b"\x01"
+_HUGE_VARINT_SUFFIX: Final = 4 * b"\xff" + b"\x01"
 """The final bytes of a varint that encodes a length close to 2^63. Finding them in a batch shows that a
 MemoryError from the codec may come from a corrupt length.
 """
@@ -119,7 +119,7 @@ class BatchBuilder:
             first record is accepted regardless of its size.
     """
 
-    __slots__ = ("_append", "_builder", "_bytes_max", "_lacks_timestamps", "_large", "count", "direct")
+    __slots__ = ("_append", "_builder", "_bytes_max", "_lacks_timestamps", "_large_record", "count", "direct")
 
     count: int
     """The number of records so far, which is also the relative offset of the next record."""
@@ -136,7 +136,7 @@ class BatchBuilder:
         )
         self._append = self._builder.append
         self._bytes_max = bytes_max
-        self._large: tuple[int, bytes | None, bytes] | None = None
+        self._large_record: tuple[int, bytes | None, bytes] | None = None
         """The (timestamp, key, value) of the batch's only record, if it is large. Such a record is kept out
         of the codec to avoid copying it.
         """
@@ -179,11 +179,11 @@ class BatchBuilder:
             and (key is None or type(key) is bytes)
             and not headers
         ):
-            self._large = timestamp_ms, key, value
+            self._large_record = timestamp_ms, key, value
             self.count = 1
             return 0
         try:
-            if self._large is not None and not self._copy_large_record(key, value):
+            if self._large_record is not None and not self._copy_large_record(key, value):
                 return None
             pairs = list(headers) if headers else _NO_HEADERS
             if self._append(self.count, timestamp_ms, key, value, pairs) is None:
@@ -231,7 +231,7 @@ class BatchBuilder:
             check_timestamp(timestamp_ms)
             if not self._accepts_timestamp(timestamp_ms):
                 return index
-            alone = self._large is not None and index < end
+            alone = self._large_record is not None and index < end
             if alone and not self._copy_large_record(None if keys is None else keys[index], values[index]):
                 return index
             while index < end:
@@ -252,18 +252,18 @@ class BatchBuilder:
         Return False, and copy nothing, if a second record with this ``key`` and ``value`` would not fit in
         the batch.
         """
-        assert self._large is not None, "there must be a large record"
+        assert self._large_record is not None, "there must be a large record"
         if self.size + len(key or b"") + len(value or b"") > self._bytes_max:
             return False
-        self._append(0, *self._large, _NO_HEADERS)
-        self._large = None
+        self._append(0, *self._large_record, _NO_HEADERS)
+        self._large_record = None
         return True
 
     @property
     def size(self) -> int:
         """The uncompressed size of the batch so far, in bytes, including the header."""
-        if self._large is not None:
-            _, key, value = self._large
+        if self._large_record is not None:
+            _, key, value = self._large_record
             return BATCH_HEADER_BYTES + record_bytes(NULL if key is None else len(key), len(value), 1)[1]
         size: int = self._builder.size()
         return size
@@ -276,8 +276,8 @@ class BatchBuilder:
         """
         if not self.count:
             raise ValueError("a batch needs at least one record")
-        if self._large is not None:
-            timestamp_ms, key, value = self._large
+        if self._large_record is not None:
+            timestamp_ms, key, value = self._large_record
             return compressed(compression, _encode_single_record(key, value), 1, timestamp_ms, timestamp_ms)
         self.direct = None
         plain = memoryview(self._builder.build())
@@ -480,7 +480,7 @@ def _reraise_if_out_of_memory(error: Exception, plain: Buffer) -> None:
     The codec also raises MemoryError for a corrupt length field. Without this check, valid records would be
     skipped as damaged when memory is low.
     """
-    if isinstance(error, MemoryError) and _NEAR_2_63 not in bytes(plain):
+    if isinstance(error, MemoryError) and _HUGE_VARINT_SUFFIX not in bytes(plain):
         raise error
 
 

@@ -103,33 +103,33 @@ def decode_columns(
         timestamps = fields.deltas + header.first_timestamp
     offsets = np.arange(header.base_offset, header.base_offset + count)
     if header.has_gaps:
-        offsets = _varints(np.frombuffer(records, np.uint8), fields.offset_at)[0] + header.base_offset
+        offsets = _decode_varints(np.frombuffer(records, np.uint8), fields.offset_at)[0] + header.base_offset
         if (np.diff(offsets, prepend=header.base_offset - 1, append=header.next_offset) < 1).any():
             raise CorruptBatch(
                 f"the record offsets in the batch at offset {header.base_offset} do not ascend"
             )
     section = pa.py_buffer(records)
-    topics, partitions, no_headers = _constants(topic, partition, 1 << (count - 1).bit_length())
+    topics, partitions, no_headers = _constant_columns(topic, partition, 1 << (count - 1).bit_length())
     return _record_batch(
-        _slices(section, fields.no_key, fields.key_at, fields.key_end),
-        _slices(section, fields.no_value, fields.value_at, fields.value_end),
+        _extract_ranges(section, fields.no_key, fields.key_at, fields.key_end),
+        _extract_ranges(section, fields.no_value, fields.value_at, fields.value_end),
         topics.slice(0, count),
         partitions.slice(0, count),
         pa.array(offsets),
-        _timestamps(timestamps),
+        _timestamp_column(timestamps),
         no_headers.slice(0, count),
     )
 
 
 @lru_cache(maxsize=32)
-def _constants(topic: str, partition: int, count: int) -> tuple[pa.Array, pa.Array, pa.Array]:
+def _constant_columns(topic: str, partition: int, count: int) -> tuple[pa.Array, pa.Array, pa.Array]:
     """Return the topic, partition and empty headers columns, which are constant for a batch without
     headers.
     """
     return (
         pa.repeat(pa.scalar(topic, pa.string()), count),
         pa.repeat(pa.scalar(partition, pa.int32()), count),
-        _lists(np.zeros(count + 1, np.int32), [], []),
+        _headers_column(np.zeros(count + 1, np.int32), [], []),
     )
 
 
@@ -149,8 +149,8 @@ def columns_of(records: Sequence[Record]) -> pa.RecordBatch:
         pa.array([each.topic for each in records], pa.string()),
         pa.array([each.partition for each in records], pa.int32()),
         pa.array([each.offset for each in records], pa.int64()),
-        _timestamps(np.array([each.timestamp_ms for each in records], np.int64)),
-        _lists(np.array(ends, np.int32), names, values),
+        _timestamp_column(np.array([each.timestamp_ms for each in records], np.int64)),
+        _headers_column(np.array(ends, np.int32), names, values),
     )
 
 
@@ -163,14 +163,14 @@ def _record_batch(*columns: Any) -> pa.RecordBatch:
     return pa.RecordBatch.from_arrays(list(columns), schema=SCHEMA)
 
 
-def _timestamps(milliseconds: Integers) -> pa.Array:
+def _timestamp_column(milliseconds: Integers) -> pa.Array:
     mask = milliseconds == NO_TIMESTAMP
     if mask.any():
         return pa.array(milliseconds, pa.int64(), mask=mask).cast(_TIMESTAMP)
     return pa.Array.from_buffers(_TIMESTAMP, len(milliseconds), [None, pa.py_buffer(milliseconds)])
 
 
-def _lists(ends: npt.NDArray[np.int32], names: list[str], values: list[bytes | None]) -> pa.Array:
+def _headers_column(ends: npt.NDArray[np.int32], names: list[str], values: list[bytes | None]) -> pa.Array:
     fields = SCHEMA.field("headers").type.value_type
     pairs = pa.StructArray.from_arrays(
         [pa.array(names, pa.string()), pa.array(values, pa.binary())], fields=list(fields)
@@ -210,9 +210,9 @@ def _decode(records: Buffer, count: int) -> _Fields | None:
     pieces: list[_Fields] = []
     at = 0
     while count:
-        uniform_run = _uniform_records(view, data, at, count) if count >= _UNIFORM_RUN_MIN else None
+        uniform_run = _locate_uniform_records(view, data, at, count) if count >= _UNIFORM_RUN_MIN else None
         if uniform_run is None:
-            rest = _varied_records(view, data, at, count)
+            rest = _locate_varied_records(view, data, at, count)
             if rest is None:
                 return None
             pieces.append(rest)
@@ -225,7 +225,7 @@ def _decode(records: Buffer, count: int) -> _Fields | None:
     return pieces[0] if len(pieces) == 1 else _Fields(*map(np.concatenate, zip(*pieces, strict=True)))
 
 
-def _uniform_records(view: memoryview, data: Bytes, at: int, count: int) -> tuple[_Fields, int] | None:
+def _locate_uniform_records(view: memoryview, data: Bytes, at: int, count: int) -> tuple[_Fields, int] | None:
     """Locate the fields of consecutive records that have the same field lengths as the record at position
     ``at``.
 
@@ -261,7 +261,7 @@ def _uniform_records(view: memoryview, data: Bytes, at: int, count: int) -> tupl
             return None
     starts = np.arange(0, count * size, size)
     fields = _Fields(
-        _varints(data, starts + (body + 1))[0],
+        _decode_varints(data, starts + (body + 1))[0],
         starts + offset_at,
         np.full(count, key_length == _NULL),
         starts + key_at,
@@ -273,25 +273,25 @@ def _uniform_records(view: memoryview, data: Bytes, at: int, count: int) -> tupl
     return fields, at + count * size
 
 
-def _varied_records(view: memoryview, data: Bytes, at: int, count: int) -> _Fields | None:
+def _locate_varied_records(view: memoryview, data: Bytes, at: int, count: int) -> _Fields | None:
     """Locate the fields of a batch's last ``count`` records, which start at position ``at`` and may differ in
     length.
 
     Return None if the records need aiokafka's compiled codec, for example because they have headers.
     """
     starts = np.array(_record_starts(view, at, count), np.int64)
-    lengths, places = _varints(data, starts)
+    lengths, places = _decode_varints(data, starts)
     ends = places + lengths
     if not np.array_equal(ends[:-1], starts[1:]) or ends[-1] != len(data):
         raise CorruptBatch("the lengths of the records do not add up to the size of their batch")
     if data[places].any():
         return None
-    deltas, places = _varints(data, places + 1)  # Adding 1 skips the attributes byte.
+    deltas, places = _decode_varints(data, places + 1)  # Adding 1 skips the attributes byte.
     offset_at = places
-    _, places = _varints(data, places)
-    key = _field(data, places)
-    value = _field(data, key[-1])
-    headers, places = _varints(data, value[-1])
+    _, places = _decode_varints(data, places)
+    key = _decode_key_or_value(data, places)
+    value = _decode_key_or_value(data, key[-1])
+    headers, places = _decode_varints(data, value[-1])
     if headers.any():
         return None
     if not np.array_equal(places, ends):
@@ -315,7 +315,7 @@ def _record_starts(view: memoryview, at: int, count: int) -> list[int]:
     return starts
 
 
-def _varints(data: Bytes, at: Integers) -> tuple[Integers, Integers]:
+def _decode_varints(data: Bytes, at: Integers) -> tuple[Integers, Integers]:
     """Decode the zigzag varints at the given positions. Return their values and the positions after them."""
     byte = data[at]
     raw = (byte & 0x7F).astype(np.uint64)
@@ -333,11 +333,11 @@ def _varints(data: Bytes, at: Integers) -> tuple[Integers, Integers]:
     return (raw >> np.uint64(1)).view(np.int64) ^ -(raw & np.uint64(1)).view(np.int64), at
 
 
-def _field(data: Bytes, at: Integers) -> tuple[Booleans, Integers, Integers]:
+def _decode_key_or_value(data: Bytes, at: Integers) -> tuple[Booleans, Integers, Integers]:
     """Decode a key or value field at each position. Return the null mask, the start positions and the end
     positions.
     """
-    lengths, begins = _varints(data, at)
+    lengths, begins = _decode_varints(data, at)
     if lengths.min() < _NULL or lengths.max() > len(data):
         raise CorruptBatch(
             f"invalid record batch: its key or value lengths range from {lengths.min()} to "
@@ -346,7 +346,7 @@ def _field(data: Bytes, at: Integers) -> tuple[Booleans, Integers, Integers]:
     return lengths == _NULL, begins, begins + np.maximum(lengths, 0)
 
 
-def _slices(section: pa.Buffer, nulls: Booleans, begins: Integers, ends: Integers) -> pa.Array:
+def _extract_ranges(section: pa.Buffer, nulls: Booleans, begins: Integers, ends: Integers) -> pa.Array:
     """Extract the given byte ranges from the records section as an Arrow array.
 
     The section is viewed as an array that alternates between the bytes to skip and the ranges, and every

@@ -54,7 +54,7 @@ _XERIAL_BLOCK_BYTES: Final = 32 * 1024
 _BLOCK_LENGTH: Final = struct.Struct(">i")
 
 
-class _PerThread(threading.local):
+class _ZstdContexts(threading.local):
     """Holds one set of zstandard contexts per thread. They take 7 µs to create, and must not be shared
     between threads.
     """
@@ -64,7 +64,7 @@ class _PerThread(threading.local):
         self.decompressor = zstandard.ZstdDecompressor()
 
 
-_zstd = _PerThread()
+_zstd = _ZstdContexts()
 
 
 def compress(kind: Compression, data: Buffer) -> bytes:
@@ -126,18 +126,18 @@ def decompress(kind: int, data: Buffer, bytes_max: int = UNCOMPRESSED_BYTES_MAX)
     raise CorruptBatch(f"records use unsupported compression {kind}")
 
 
-def _too_large(bytes_max: int) -> CorruptBatch:
+def _too_large_error(bytes_max: int) -> CorruptBatch:
     return CorruptBatch(f"records decompress to more than the limit of {bytes_max} bytes")
 
 
-def _too_many() -> CorruptBatch:
+def _too_many_frames_error() -> CorruptBatch:
     return CorruptBatch(f"records are compressed in more than {_FRAMES_MAX} pieces")
 
 
 def _decompress_lz4(data: Buffer, bytes_max: int) -> bytes:
     claimed: int = lz4.frame.get_frame_info(data)["content_size"]  # 0 if the size is not stored
     if claimed > bytes_max:
-        raise _too_large(bytes_max)
+        raise _too_large_error(bytes_max)
     view = memoryview(data)
     pieces: list[bytes] = []
     position = total = 0
@@ -154,17 +154,17 @@ def _decompress_lz4(data: Buffer, bytes_max: int) -> bytes:
             position += consumed
             total += len(piece)
             if total > bytes_max:
-                raise _too_large(bytes_max)
+                raise _too_large_error(bytes_max)
             pieces.append(piece)
         if position == len(view):
             return pieces[0] if len(pieces) == 1 else b"".join(pieces)
-    raise _too_many()
+    raise _too_many_frames_error()
 
 
 def _decompress_zstd(data: Buffer, bytes_max: int) -> bytes:
     claimed = zstandard.frame_content_size(data)  # -1 if the size is not stored
     if claimed > bytes_max:
-        raise _too_large(bytes_max)
+        raise _too_large_error(bytes_max)
     if claimed > 0:
         # This single call fails if the data has several zstd frames. The streaming code below handles that
         # case.
@@ -174,7 +174,7 @@ def _decompress_zstd(data: Buffer, bytes_max: int) -> bytes:
     # second pass detects that.
     with zstandard.ZstdDecompressor().stream_reader(data, read_across_frames=True) as reader:
         if len(reader.read(bytes_max + 1)) > bytes_max:
-            raise _too_large(bytes_max)
+            raise _too_large_error(bytes_max)
     return _decompress_streams(
         data,
         bytes_max,
@@ -220,13 +220,13 @@ def _decompress_streams(
             pieces.append(decompress(stream, fed, bytes_max + 1 - total))
             total += len(pieces[-1])
             if total > bytes_max:
-                raise _too_large(bytes_max)
+                raise _too_large_error(bytes_max)
             position += len(fed)
             step *= 2
         position -= len(stream.unused_data)
         if position == len(view):
             return b"".join(pieces)
-    raise _too_many()
+    raise _too_many_frames_error()
 
 
 def _decompress_snappy(data: Buffer, bytes_max: int) -> bytes:
@@ -252,5 +252,5 @@ def _decompress_snappy(data: Buffer, bytes_max: int) -> bytes:
 
 def _decompress_block(block: memoryview, bytes_max: int) -> bytes:
     if cramjam.snappy.decompress_raw_len(block) > bytes_max:
-        raise _too_large(bytes_max)
+        raise _too_large_error(bytes_max)
     return bytes(cramjam.snappy.decompress_raw(block))

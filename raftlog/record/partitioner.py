@@ -45,34 +45,34 @@ class DefaultPartitioner:
     Thread-safe, because every step is one atomic operation on a dict or an attribute.
     """
 
-    __slots__ = ("_hashes", "_random", "_sticky")
+    __slots__ = ("_hashes", "_random", "_sticky_partition")
 
     def __init__(self, random: random_module.Random) -> None:
         self._random = random
         self._hashes: dict[bytes, int] = {}
-        self._sticky = -1
+        self._sticky_partition = -1
 
     def partition(self, key: bytes | None, n_partitions: int) -> int:
         """Return the partition for a key, from 0 to ``n_partitions - 1``. The hashes of keys are cached."""
         if key is None:
-            sticky = self._sticky
+            sticky = self._sticky_partition
             if not 0 <= sticky < n_partitions:
-                sticky = self._sticky = self._random.randrange(n_partitions)
+                sticky = self._sticky_partition = self._random.randrange(n_partitions)
             return sticky
         positive = self._hashes.get(key)
         if positive is None:
-            positive = self._remember(bytes(key))
+            positive = self._hash_and_cache(bytes(key))
         return positive % n_partitions
 
     def on_new_batch(self, partition: int, n_partitions: int) -> None:
         """Handle the completion of a batch for ``partition``. If records without a key were sticking to it,
         switch them to another partition.
         """
-        if partition == self._sticky and n_partitions > 1:
+        if partition == self._sticky_partition and n_partitions > 1:
             step = 1 + self._random.randrange(n_partitions - 1)
-            self._sticky = (partition + step) % n_partitions
+            self._sticky_partition = (partition + step) % n_partitions
 
-    def _remember(self, key: bytes) -> int:
+    def _hash_and_cache(self, key: bytes) -> int:
         if len(self._hashes) >= _CACHE_KEYS_MAX:
             # Clearing the cache is cheaper than any eviction policy, and a full cache means that keys rarely
             # repeat.

@@ -72,7 +72,7 @@ def records_without_key(batch: Buffer, header: BatchHeader) -> Iterator[int]:
                 while records[place] > 0x7F:
                     place += 1
                 place += 1
-            size = sizes[records[at]][records[at + 1]] or _size_of(records, at)
+            size = sizes[records[at]][records[at + 1]] or _record_size(records, at)
             place += 1  # Skip the attributes.
             while records[place] > 0x7F:  # Skip the timestamp delta.
                 place += 1
@@ -131,6 +131,6 @@ def _lacks_key(records: bytes, at: int) -> bool:
     return read_varint(records, place)[0] < 0
 
 
-def _size_of(records: bytes, at: int) -> int:
+def _record_size(records: bytes, at: int) -> int:
     length, body = read_varint(records, at)
     return body + length - at

@@ -140,7 +140,7 @@ class ListRows:
             timestamp is invalid.
     """
 
-    __slots__ = ("_keys", "_shape", "_timestamp_ms", "_values", "lacks_keys", "longest")
+    __slots__ = ("_common_lengths", "_keys", "_timestamp_ms", "_values", "lacks_keys", "longest")
 
     def __init__(
         self, values: Iterable[Buffer | None], keys: Iterable[Buffer | None] | None, timestamp_ms: int
@@ -150,20 +150,20 @@ class ListRows:
             raise InvalidRecord(f"expected one key per value, got {len(values)} values and {len(keys)} keys")
         check_timestamp(timestamp_ms)
         self._timestamp_ms = timestamp_ms
-        self._values, value_lengths = _checked(values, "value")
+        self._values, value_lengths = _to_bytes_with_lengths(values, "value")
         self._keys: Sequence[bytes | None] | None = None
         key_lengths = {NULL}
         if keys is not None:
-            self._keys, key_lengths = _checked(keys, "key")
+            self._keys, key_lengths = _to_bytes_with_lengths(keys, "key")
         self.longest = max((0, *value_lengths, *key_lengths))
         self.lacks_keys = bool(self._values) and NULL in key_lengths
-        self._shape: tuple[int, int] | None = None
+        self._common_lengths: tuple[int, int] | None = None
         """The (key length, value length) that all records share, or None if they differ. The key length is
         NULL if there are no keys.
         """
         has_nulls = NULL in value_lengths or (keys is not None and NULL in key_lengths)
         if len(value_lengths) == len(key_lengths) == 1 and not has_nulls:
-            self._shape = key_lengths.pop(), value_lengths.pop()
+            self._common_lengths = key_lengths.pop(), value_lengths.pop()
 
     def __len__(self) -> int:
         return len(self._values)
@@ -186,19 +186,19 @@ class ListRows:
     def pack(self, start: int, bytes_max: int, compression: Compression) -> tuple[UnsealedBatch, int]:
         """Encode one batch of records, starting at index ``start``. See :meth:`Rows.pack`."""
         at = self._timestamp_ms
-        if self._shape is None:
+        if self._common_lengths is None:
             builder = BatchBuilder(bytes_max)
             end = builder.extend(self._values, self._keys, at, start)
             return builder.finish(compression), end
-        count = min(_count_fitting(*self._shape, bytes_max - BATCH_HEADER_BYTES), len(self) - start)
+        count = min(_count_fitting(*self._common_lengths, bytes_max - BATCH_HEADER_BYTES), len(self) - start)
         return compressed(compression, (self._interleave(start, count),), count, at, at), start + count
 
     def _interleave(self, start: int, count: int) -> bytes:
-        assert self._shape is not None, "all records must have the same lengths"
+        assert self._common_lengths is not None, "all records must have the same lengths"
         values, keys = self._values[start : start + count], self._keys
-        columns: list[Sequence[bytes | None]] = [_record_prefixes(*self._shape)[:count]]
+        columns: list[Sequence[bytes | None]] = [_record_prefixes(*self._common_lengths)[:count]]
         if keys is not None:
-            columns += (keys[start : start + count], [varint(self._shape[1])] * count)
+            columns += (keys[start : start + count], [varint(self._common_lengths[1])] * count)
         columns.append(values)
         pieces: list[Any] = [b""] * (len(columns) * count)
         for index, column in enumerate(columns):
@@ -216,7 +216,9 @@ def _as_sequence(given: Iterable[T]) -> Sequence[T]:
     return given if isinstance(given, tuple) else list(given)
 
 
-def _checked(given: Sequence[Buffer | None], what: str) -> tuple[Sequence[bytes | None], set[int]]:
+def _to_bytes_with_lengths(
+    given: Sequence[Buffer | None], what: str
+) -> tuple[Sequence[bytes | None], set[int]]:
     """Convert the items to bytes, and return them with the set of their distinct lengths."""
     types = set(map(type, given))
     if types == {bytes}:

@@ -44,7 +44,7 @@ def encode_pattern(given: str) -> bytes:
         ConfigError: the part after ``hex:`` is not hexadecimal.
     """
     pattern = parse_pattern(given)
-    return pattern if isinstance(pattern, bytes) else _encoded(pattern)
+    return pattern if isinstance(pattern, bytes) else _encode_text(pattern)
 
 
 class Pattern:
@@ -66,11 +66,11 @@ class Pattern:
         if isinstance(pattern, bytes):
             self._needle = pattern
             return
-        self._needle = _encoded(pattern)
+        self._needle = _encode_text(pattern)
         if pattern == pattern.lower() and pattern != pattern.upper():
             self._ignores_case = True
             if not pattern.isascii():
-                self._regex = re.compile(b"".join(map(_either_case, pattern)))
+                self._regex = re.compile(b"".join(map(_either_case_regex, pattern)))
 
     def is_in(self, data: bytes) -> bool:
         """Return whether ``data`` contains the pattern."""
@@ -117,11 +117,11 @@ class Filter:
         return (value is not None and pattern.is_in(value)) or (key is not None and pattern.is_in(key))
 
 
-def _encoded(text: str) -> bytes:
+def _encode_text(text: str) -> bytes:
     # "surrogateescape" restores the original bytes of a command-line argument that is not valid UTF-8.
     return text.encode(errors="surrogateescape")
 
 
-def _either_case(character: str) -> bytes:
+def _either_case_regex(character: str) -> bytes:
     variants = (character,) if character.isascii() else dict.fromkeys((character, character.upper()))
-    return b"(?:" + b"|".join(re.escape(_encoded(variant)) for variant in variants) + b")"
+    return b"(?:" + b"|".join(re.escape(_encode_text(variant)) for variant in variants) + b")"

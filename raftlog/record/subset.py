@@ -25,8 +25,8 @@ from raftlog.record.compression import compress, decompress
 from raftlog.record.frame import Buffer
 from raftlog.record.layout import read_varint, varint
 
-_UNTIL_CRC: Final = struct.Struct(">qiibI")
-_AFTER_CRC: Final = struct.Struct(">hiqqqhii")
+_HEADER_UNTIL_CRC: Final = struct.Struct(">qiibI")
+_HEADER_AFTER_CRC: Final = struct.Struct(">hiqqqhii")
 NO_TIMESTAMP: Final = -1
 """The value of the timestamp fields in a batch without records."""
 
@@ -101,7 +101,7 @@ def batch_without_records(start: int, end: int, leader_epoch: int = 0) -> bytes:
 
 
 def _encode(header: BatchHeader, records: bytes, count: int, max_timestamp: int) -> bytes:
-    after = _AFTER_CRC.pack(
+    after = _HEADER_AFTER_CRC.pack(
         header.attributes,
         header.last_offset_delta,
         header.first_timestamp,
@@ -114,5 +114,5 @@ def _encode(header: BatchHeader, records: bytes, count: int, max_timestamp: int)
     length = BATCH_HEADER_BYTES + len(records) - LENGTH_END
     crc = crc32c(records, crc32c(after))
     return b"".join(
-        (_UNTIL_CRC.pack(header.base_offset, length, header.leader_epoch, MAGIC, crc), after, records)
+        (_HEADER_UNTIL_CRC.pack(header.base_offset, length, header.leader_epoch, MAGIC, crc), after, records)
     )

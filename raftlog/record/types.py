@@ -12,8 +12,8 @@ from raftlog.record.value_types import MaybeNone, RecordT
 Headers: TypeAlias = tuple[tuple[str, bytes | None], ...]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_FIRST: Final = datetime.min.replace(tzinfo=UTC)
-_LAST: Final = datetime.max.replace(tzinfo=UTC)
+_DATETIME_MIN: Final = datetime.min.replace(tzinfo=UTC)
+_DATETIME_MAX: Final = datetime.max.replace(tzinfo=UTC)
 
 
 class TopicPartition(NamedTuple):
@@ -51,7 +51,7 @@ class Record(msgspec.Struct, Generic[RecordT], frozen=True, gc=False):
         try:
             return _EPOCH + timedelta(milliseconds=self.timestamp_ms)
         except OverflowError:
-            return _FIRST if self.timestamp_ms < 0 else _LAST
+            return _DATETIME_MIN if self.timestamp_ms < 0 else _DATETIME_MAX
 
 
 class RecordMetadata(msgspec.Struct, frozen=True, gc=False):

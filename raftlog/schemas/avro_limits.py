@@ -83,12 +83,12 @@ class _ValueScanner:
     def __init__(self, body: bytes, empty: Mapping[int, int]) -> None:
         self._body = body
         self._empty = empty
-        self._at = 0
+        self._position = 0
         self._empty_item_budget = EMPTY_MAX + len(body)
 
     def skip(self, schema: Avro) -> None:
         if isinstance(schema, list):
-            index = self._long()
+            index = self._read_long()
             if not 0 <= index < len(schema):
                 raise ValueError(
                     f"the value is malformed: union index {index} is out of range: the Avro union has "
@@ -104,21 +104,21 @@ class _ValueScanner:
         elif kind in ("array", "map"):
             self._skip_blocks(about)
         elif kind in ("bytes", "string", "fixed"):
-            size = about["size"] if kind == "fixed" else self._long()
+            size = about["size"] if kind == "fixed" else self._read_long()
             if size > DECIMAL_BYTES_MAX and about.get("logicalType") == "decimal":
                 raise ValueError(
                     f"a decimal of {size:,} bytes is too long: the limit is {DECIMAL_BYTES_MAX:,} bytes"
                 )
-            self._advance(size)
+            self._skip_bytes(size)
         elif kind in _WIDTHS:
-            self._advance(_WIDTHS[kind])
+            self._skip_bytes(_WIDTHS[kind])
         else:  # The types int, long and enum are all encoded as one varint.
-            self._long()
+            self._read_long()
 
     def _skip_blocks(self, schema: Mapping[str, Any]) -> None:
-        while count := self._long():
+        while count := self._read_long():
             if count < 0:
-                self._long()  # A negative count is followed by the block's size in bytes.
+                self._read_long()  # A negative count is followed by the block's size in bytes.
             if id(schema) in self._empty:
                 self._empty_item_budget -= abs(count) * self._empty[id(schema)]
                 if self._empty_item_budget < 0:
@@ -129,22 +129,23 @@ class _ValueScanner:
                 continue
             for _ in range(abs(count)):
                 if schema["type"] == "map":
-                    self._advance(self._long())
+                    self._skip_bytes(self._read_long())
                 self.skip(schema["values" if schema["type"] == "map" else "items"])
 
-    def _long(self) -> int:
+    def _read_long(self) -> int:
         try:
-            number, self._at = read_varint(self._body, self._at)
+            number, self._position = read_varint(self._body, self._position)
         except IndexError:
             raise ValueError("the Avro data is truncated: the value ends in the middle of a number") from None
         return number
 
-    def _advance(self, size: int) -> None:
-        if not 0 <= size <= len(self._body) - self._at:
+    def _skip_bytes(self, size: int) -> None:
+        if not 0 <= size <= len(self._body) - self._position:
             raise ValueError(
-                f"the Avro value is truncated or malformed: cannot read {size:,} bytes at position {self._at}"
+                f"the Avro value is truncated or malformed: cannot read {size:,} bytes "
+                f"at position {self._position}"
             )
-        self._at += size
+        self._position += size
 
 
 def _child_types(schema: Any) -> list[Any]:

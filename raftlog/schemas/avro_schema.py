@@ -75,11 +75,11 @@ class AvroSchema(ValueSchema):
         self._registry = registry
         self._subject = subject
         self._header = KEY_HEADER if of_keys else HEADER
-        self.is_bare = of_keys and not _is_record(_expanded(reader))
+        self.is_bare = of_keys and not _is_record(_expand_named_types(reader))
         reader = _wrap_in_record(reader) if self.is_bare else reader
         self._reader = reader
-        self._parsed = _parsed(reader)
-        whole = _expanded(reader)
+        self._parsed_schema = _parsed_schema(reader)
+        whole = _expand_named_types(reader)
         if not _is_record(whole):
             raise ConfigError(
                 f"cannot derive columns from subject {subject!r} of {registry!r}: the latest schema "
@@ -154,7 +154,7 @@ class AvroSchema(ValueSchema):
             data = BytesIO(body)
             try:
                 writer.limits.check(body)
-                value: Any = fastavro.schemaless_reader(data, written, self._parsed)
+                value: Any = fastavro.schemaless_reader(data, written, self._parsed_schema)
                 if data.tell() < len(body):
                     raise ValueError(
                         f"{len(body) - data.tell()} bytes are left over after decoding the Avro value, so "
@@ -174,7 +174,7 @@ class AvroSchema(ValueSchema):
         assert self._reader.id is not None, "the latest schema of a subject has an id"
         before = b"\0" + self._reader.id.to_bytes(4, "big")
         if self._column.has_vectorized_writer and len(columns):
-            bodies = avro_of(columns, _expanded(self._reader))
+            bodies = avro_of(columns, _expand_named_types(self._reader))
             if not bodies.null_count:
                 large = pa.large_binary()
                 return pc.binary_join_element_wise(pa.scalar(before, large), bodies, pa.scalar(b"", large))
@@ -183,7 +183,7 @@ class AvroSchema(ValueSchema):
             data = BytesIO()
             data.write(before)
             try:
-                fastavro.schemaless_writer(data, self._parsed, given if avro is None else avro(given))
+                fastavro.schemaless_writer(data, self._parsed_schema, given if avro is None else avro(given))
             except (ValueError, TypeError, KeyError, AttributeError, OverflowError, EOFError) as error:
                 raise InvalidRecord(f"row {row} does not match the schema: {error}") from error
             made.append(data.getvalue())
@@ -223,15 +223,15 @@ class _PolarsReader:
         refused = np.zeros(len(bodies), bool)
         while not refused.all():
             some = bodies.filter(pa.array(~refused)) if refused.any() else bodies
-            found = self._attempt(some, 0, len(some))
+            found = self._try_decode(some, 0, len(some))
             if isinstance(found, pa.Array):
                 return found, refused
             wrong = np.zeros(len(some), bool)
-            mark_rejected_rows(partial(self._attempt, some), wrong)
+            mark_rejected_rows(partial(self._try_decode, some), wrong)
             refused[np.flatnonzero(~refused)[wrong]] = True
         return pa.nulls(0, self._kind), refused
 
-    def _attempt(self, bodies: pa.BinaryArray, start: int, end: int) -> pa.StructArray | None:
+    def _try_decode(self, bodies: pa.BinaryArray, start: int, end: int) -> pa.StructArray | None:
         count, large = end - start, pa.large_binary()
         numbers = np.arange(count, dtype=np.uint64) + np.uint64(secrets.randbits(64))
         marks = pa.Array.from_buffers(pa.binary(_SENTINEL_BYTES), count, [None, pa.py_buffer(numbers)])
@@ -360,7 +360,7 @@ def _plan_for_writer(writer: Registered, reader: Registered, is_bare: bool) -> _
         return f"schema {writer.id} is {writer.kind}, not Avro"
     try:
         writer = _wrap_in_record(writer) if is_bare else writer
-        written, wanted = _expanded(writer), _expanded(reader)
+        written, wanted = _expand_named_types(writer), _expand_named_types(reader)
         fast = None
         if _is_record(written):
             if not names_match(written, wanted):
@@ -371,7 +371,7 @@ def _plan_for_writer(writer: Registered, reader: Registered, is_bare: bool) -> _
                 fast = _PolarsReader(written, wanted)
         # ``column_of`` is called only because it raises ConfigError for a recursive schema.
         column_of(written)
-        return _WriterPlan(writer.id, _parsed(writer), Limits(written), fast)
+        return _WriterPlan(writer.id, _parsed_schema(writer), Limits(written), fast)
     except Exception as error:  # noqa: BLE001  # of any kind, according to where the schema is wrong
         return f"schema {writer.id} cannot be used: {str(error) or type(error).__name__:.300}"
 
@@ -387,13 +387,13 @@ def _wrap_in_record(schema: Registered) -> Registered:
 
 
 @lru_cache(maxsize=256)
-def _parsed(schema: Registered) -> Any:
+def _parsed_schema(schema: Registered) -> Any:
     """Parse a schema with fastavro, resolving its references to other schemas."""
     return fastavro.parse_schema(json.loads(schema.text), _references(schema, {}))
 
 
 @lru_cache(maxsize=256)
-def _expanded(schema: Registered) -> Avro:
+def _expand_named_types(schema: Registered) -> Avro:
     """Return the schema with every reference to a named type replaced by the type's definition.
 
     Raises:

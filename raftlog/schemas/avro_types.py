@@ -98,12 +98,12 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
             False,
             item.is_fast,
             item.has_vectorized_writer,
-            _each(item.plain),
-            _each(item.avro),
+            _list_converter(item.plain),
+            _list_converter(item.avro),
         )
     if kind == "map":
         item = column_of(schema["values"], depth + 1)
-        plain, avro = item.plain or _same, item.avro or _same
+        plain, avro = item.plain or _identity, item.avro or _identity
         return Column(
             pa.map_(pa.string(), item.type),
             is_fast=False,
@@ -179,7 +179,7 @@ def _fields(changes: Mapping[str, Callable[[Any], Any] | None]) -> Callable[[Any
     return convert
 
 
-def _each(change: Callable[[Any], Any] | None) -> Callable[[Any], Any] | None:
+def _list_converter(change: Callable[[Any], Any] | None) -> Callable[[Any], Any] | None:
     return None if change is None else lambda values: [None if one is None else change(one) for one in values]
 
 
@@ -254,7 +254,7 @@ def _without_null(schema: Avro) -> Avro:
     return others[0] if len(others) == 1 else schema
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 

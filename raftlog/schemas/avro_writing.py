@@ -17,7 +17,7 @@ from raftlog.record.layout import varint
 from raftlog.schemas.avro_types import Avro
 
 BYTES: Final = pa.large_binary()
-_END: Final = b"\0"
+_END_OF_BLOCKS: Final = b"\0"
 """The zero count that follows the last block of a list or map."""
 _DECIMAL_BYTES: Final = 16
 
@@ -30,51 +30,51 @@ def avro_of(array: pa.Array, schema: Avro) -> pa.LargeBinaryArray:
         schema: The Avro type. Its unions may contain only one type other than null.
     """
     if isinstance(schema, list):
-        return _nullable(array, schema)
+        return _encode_nullable(array, schema)
     kind = schema["type"] if isinstance(schema, Mapping) else schema
     if not isinstance(kind, str):
         return avro_of(array, kind)
     if kind == "record":
         fields = [avro_of(array.field(number), each["type"]) for number, each in enumerate(schema["fields"])]
-        return _masked(_joined(*fields), array)
+        return _copy_nulls(_concatenate_rows(*fields), array)
     if kind == "array":
-        return _blocks(array, avro_of(pc.list_flatten(array), schema["items"]))
+        return _encode_blocks(array, avro_of(pc.list_flatten(array), schema["items"]))
     if kind == "map":
-        pairs = _joined(_with_lengths(array.keys), avro_of(array.items, schema["values"]))
-        return _blocks(array, pairs)
+        pairs = _concatenate_rows(_with_lengths(array.keys), avro_of(array.items, schema["values"]))
+        return _encode_blocks(array, pairs)
     if kind == "enum":
-        return _numbers(pc.index_in(array, value_set=pa.array(schema["symbols"], pa.string())))
+        return _encode_integers(pc.index_in(array, value_set=pa.array(schema["symbols"], pa.string())))
     if isinstance(schema, Mapping) and schema.get("logicalType") == "decimal":
-        rows = _decimals(array)
+        rows = _encode_decimals(array)
         return (
-            _fixed(array, rows[:, -schema["size"] :])
+            _fixed_width_binary(array, rows[:, -schema["size"] :])
             if kind == "fixed"
             else _minimal_twos_complement(array, rows)
         )
     if kind == "fixed":
         fits = pc.equal(pc.binary_length(array), schema["size"])
         return pc.if_else(fits, array.cast(BYTES), pa.scalar(None, BYTES))
-    return _PLAIN[kind](array)
+    return _PRIMITIVE_ENCODERS[kind](array)
 
 
-def _nullable(array: pa.Array, schema: list[Avro]) -> pa.LargeBinaryArray:
+def _encode_nullable(array: pa.Array, schema: list[Avro]) -> pa.LargeBinaryArray:
     at = next(number for number, each in enumerate(schema) if each != "null")
-    made = _joined(pa.scalar(varint(at), BYTES), avro_of(array, schema[at]))
+    made = _concatenate_rows(pa.scalar(varint(at), BYTES), avro_of(array, schema[at]))
     if "null" not in schema:
         return made
     return pc.if_else(array.is_valid(), made, pa.scalar(varint(schema.index("null")), BYTES))
 
 
-def _joined(*pieces: Any) -> pa.LargeBinaryArray:
+def _concatenate_rows(*pieces: Any) -> pa.LargeBinaryArray:
     return pc.binary_join_element_wise(*pieces, pa.scalar(b"", BYTES))
 
 
-def _masked(made: pa.LargeBinaryArray, array: pa.Array) -> pa.LargeBinaryArray:
+def _copy_nulls(made: pa.LargeBinaryArray, array: pa.Array) -> pa.LargeBinaryArray:
     """Return ``made`` with null wherever ``array`` is null."""
     return pc.if_else(array.is_valid(), made, pa.scalar(None, BYTES)) if array.null_count else made
 
 
-def _blocks(array: pa.Array, items: pa.LargeBinaryArray) -> pa.LargeBinaryArray:
+def _encode_blocks(array: pa.Array, items: pa.LargeBinaryArray) -> pa.LargeBinaryArray:
     """Encode each list or map, given its encoded ``items``, as a single Avro block followed by the end
     marker.
     """
@@ -85,42 +85,42 @@ def _blocks(array: pa.Array, items: pa.LargeBinaryArray) -> pa.LargeBinaryArray:
     ends = np.zeros(len(array) + 1, np.int64)
     np.cumsum(lengths, out=ends[1:])
     joined = pc.binary_join(pa.LargeListArray.from_arrays(pa.array(ends), items), pa.scalar(b"", BYTES))
-    block = _joined(varints(lengths.astype(np.int64)), joined, pa.scalar(_END, BYTES))
-    made = pc.if_else(pa.array(lengths > 0), block, pa.scalar(_END, BYTES))
-    return _masked(made, array)
+    block = _concatenate_rows(varints(lengths.astype(np.int64)), joined, pa.scalar(_END_OF_BLOCKS, BYTES))
+    made = pc.if_else(pa.array(lengths > 0), block, pa.scalar(_END_OF_BLOCKS, BYTES))
+    return _copy_nulls(made, array)
 
 
-def _numbers(array: pa.Array) -> pa.LargeBinaryArray:
+def _encode_integers(array: pa.Array) -> pa.LargeBinaryArray:
     """Encode integers as varints. Dates and times are encoded as their underlying integers."""
     width = pa.int32() if array.type.bit_width == 32 else pa.int64()
     numbers = array.cast(width).cast(pa.int64())
-    return _masked(varints(pc.fill_null(numbers, 0).to_numpy()), array)
+    return _copy_nulls(varints(pc.fill_null(numbers, 0).to_numpy()), array)
 
 
-def _booleans(array: pa.Array) -> pa.LargeBinaryArray:
+def _encode_booleans(array: pa.Array) -> pa.LargeBinaryArray:
     return pc.if_else(array, pa.scalar(b"\1", BYTES), pa.scalar(b"\0", BYTES))
 
 
-def _floats(array: pa.Array) -> pa.LargeBinaryArray:
+def _encode_floats(array: pa.Array) -> pa.LargeBinaryArray:
     numbers = pc.fill_null(array, 0).to_numpy()
     rows = numbers.astype(numbers.dtype.newbyteorder("<")).view(np.uint8)
-    return _fixed(array, rows.reshape(len(numbers), numbers.dtype.itemsize))
+    return _fixed_width_binary(array, rows.reshape(len(numbers), numbers.dtype.itemsize))
 
 
-def _fixed(array: pa.Array, rows: Any) -> pa.LargeBinaryArray:
+def _fixed_width_binary(array: pa.Array, rows: Any) -> pa.LargeBinaryArray:
     """Convert a 2-D byte array, with one row per item, to a binary column that has the nulls of ``array``."""
     data = np.ascontiguousarray(rows)
     made = pa.Array.from_buffers(pa.binary(data.shape[1]), len(data), [None, pa.py_buffer(data)])
-    return _masked(made.cast(BYTES), array)
+    return _copy_nulls(made.cast(BYTES), array)
 
 
 def _with_lengths(array: pa.Array) -> pa.LargeBinaryArray:
     """Encode strings or bytes, each prefixed with its length."""
     column = array.cast(BYTES)
-    return _joined(varints(np.maximum(lengths_of(column), 0)), column)
+    return _concatenate_rows(varints(np.maximum(lengths_of(column), 0)), column)
 
 
-def _decimals(array: pa.Decimal128Array) -> Any:
+def _encode_decimals(array: pa.Decimal128Array) -> Any:
     """Return the unscaled values of the decimals as rows of 16 big-endian bytes."""
     if not len(array):
         return np.empty((0, _DECIMAL_BYTES), np.uint8)
@@ -144,15 +144,15 @@ def _minimal_twos_complement(array: pa.Array, rows: Any) -> pa.LargeBinaryArray:
     cuts[:-1:2], cuts[1::2], cuts[-1] = begins, begins + first, len(rows) * _DECIMAL_BYTES
     data = pa.py_buffer(np.ascontiguousarray(rows))
     pieces = pa.Array.from_buffers(BYTES, 2 * len(rows), [None, pa.py_buffer(cuts), data])
-    return _masked(_with_lengths(pieces.take(pa.array(np.arange(1, 2 * len(rows), 2)))), array)
+    return _copy_nulls(_with_lengths(pieces.take(pa.array(np.arange(1, 2 * len(rows), 2)))), array)
 
 
-_PLAIN: Final[Mapping[str, Callable[[pa.Array], pa.LargeBinaryArray]]] = {
-    "boolean": _booleans,
-    "int": _numbers,
-    "long": _numbers,
-    "float": _floats,
-    "double": _floats,
+_PRIMITIVE_ENCODERS: Final[Mapping[str, Callable[[pa.Array], pa.LargeBinaryArray]]] = {
+    "boolean": _encode_booleans,
+    "int": _encode_integers,
+    "long": _encode_integers,
+    "float": _encode_floats,
+    "double": _encode_floats,
     "bytes": _with_lengths,
     "string": _with_lengths,
 }

@@ -155,19 +155,19 @@ def suspect_rows(array: pa.Array, field: Field) -> Booleans | None:
         fits = check(array)
         if pc.any(pc.invert(fits)).as_py():
             wrong = ~fits.fill_null(True).to_numpy(zero_copy_only=False)
-            found = _either(found, wrong & ~_nulls(array) if array.null_count else wrong)
+            found = _union_of_masks(found, wrong & ~_nulls(array) if array.null_count else wrong)
     if pa.types.is_struct(array.type):
         present = None if not array.null_count else ~_nulls(array)
         for number, child in enumerate(field.children):
             inner = suspect_rows(array.field(number), child)
             if inner is not None:
-                found = _either(found, inner if present is None else inner & present)
+                found = _union_of_masks(found, inner if present is None else inner & present)
     elif is_list(array.type):
         inner = suspect_rows(pc.list_flatten(array), field.children[0])
         if inner is not None:
             outer = np.zeros(len(array), bool)
             outer[pc.list_parent_indices(array).to_numpy()[inner]] = True
-            found = _either(found, outer)
+            found = _union_of_masks(found, outer)
     return found if found is not None and found.any() else None
 
 
@@ -182,5 +182,5 @@ def _nulls(array: pa.Array) -> Booleans:
     return nulls
 
 
-def _either(one: Booleans | None, other: Booleans) -> Booleans:
+def _union_of_masks(one: Booleans | None, other: Booleans) -> Booleans:
     return other if one is None else one | other

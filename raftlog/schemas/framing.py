@@ -25,7 +25,7 @@ class Framed(NamedTuple):
 
 def by_schema(values: pa.BinaryArray, headers: pa.ListArray | None, header: str = HEADER) -> Framed:
     """Group values by schema id. This stays efficient even if every value has a different id."""
-    names, bodies = _split(values)
+    names, bodies = _split_schema_id_prefix(values)
     if headers is not None and (in_header := _in_headers(headers, header)) is not None:
         whole = in_header.is_valid()
         names = pc.if_else(whole, in_header, names)
@@ -60,10 +60,10 @@ def without_ids(values: pa.BinaryArray) -> pa.BinaryArray:
     found = begin_with_zero(values)
     if found is None:
         return values
-    return pc.if_else(pa.array(found), _split(values)[1], values)
+    return pc.if_else(pa.array(found), _split_schema_id_prefix(values)[1], values)
 
 
-def _split(values: pa.BinaryArray) -> tuple[pa.BinaryArray, pa.BinaryArray]:
+def _split_schema_id_prefix(values: pa.BinaryArray) -> tuple[pa.BinaryArray, pa.BinaryArray]:
     """Split each value into its first five bytes, which may be a schema id, and the rest."""
     count = len(values)
     _, ends, data = values.buffers()

@@ -74,10 +74,10 @@ def schema_for(
     fields = {
         name: _field(each, present[name], widens)
         if name in present
-        else _field(each, earlier.get(name), _always)
+        else _field(each, earlier.get(name), _always_widens)
         for name, each in seen.fields.items()
     }
-    return JsonSchema(_closed(fields), more_fields=False)
+    return JsonSchema(_closed_struct_field(fields), more_fields=False)
 
 
 def disambiguating_type(shape: Shape, present: pa.DataType) -> pa.DataType | None:
@@ -106,7 +106,7 @@ def disambiguating_type(shape: Shape, present: pa.DataType) -> pa.DataType | Non
         list: (is_list,),
     }
     has_some = any(check(present) for kind in shape.kinds for check in checks.get(kind, ()))
-    return present if has_some and _narrowest(shape).takes_any else None
+    return present if has_some and _narrowest_field(shape).takes_any else None
 
 
 def widen_new_integers(
@@ -152,26 +152,30 @@ def widen_new_integers(
     return given
 
 
-def _always(present: pa.DataType, wider: pa.DataType) -> bool:
+def _always_widens(present: pa.DataType, wider: pa.DataType) -> bool:
     return True
 
 
-def _closed(fields: Mapping[str, Field]) -> Field:
+def _closed_struct_field(fields: Mapping[str, Field]) -> Field:
     return replace(
         struct_of([replace(each, name=name, key=name) for name, each in fields.items()]), is_closed=True
     )
 
 
 def _struct(shapes: Mapping[str, Shape], present: Mapping[str, pa.DataType], widens: Widens) -> Field:
-    return _closed({name: _field(each, present.get(name), widens) for name, each in shapes.items()})
+    return _closed_struct_field(
+        {name: _field(each, present.get(name), widens) for name, each in shapes.items()}
+    )
 
 
 def _field(shape: Shape, present: pa.DataType | None, widens: Widens) -> Field:
     kinds = pa.types
     if present is None or kinds.is_null(present):
-        return _narrowest(shape)
+        return _narrowest_field(shape)
     if kinds.is_struct(present):
-        if shape.any_name is not None and widens(present, (wider := _map(_narrowest(shape.any_name))).type):
+        if shape.any_name is not None and widens(
+            present, (wider := _map(_narrowest_field(shape.any_name))).type
+        ):
             return wider
         parts = {each.name: each.type for each in present}
         return _struct(dict.fromkeys(parts, shape.any_name or Shape()) | shape.names, parts, widens)
@@ -180,13 +184,13 @@ def _field(shape: Shape, present: pa.DataType | None, widens: Widens) -> Field:
     if kinds.is_map(present) and _is_text(present.key_type):
         return _map(_field(shape.of_all_names(), present.item_type, widens))
     if _is_text(present):
-        return _plain(pa.string()) if shape.kinds <= {str} else _any()
+        return _field_for_type(pa.string()) if shape.kinds <= {str} else _any_value_field()
     if kinds.is_integer(present) or kinds.is_floating(present):
-        return _plain(_number(shape, present, widens))
+        return _field_for_type(_number(shape, present, widens))
     # If JSON cannot represent the table's type, the table writer reports the mismatch later.
     with suppress(ConfigError):
-        return _plain(present)
-    return _narrowest(shape)
+        return _field_for_type(present)
+    return _narrowest_field(shape)
 
 
 def _number(shape: Shape, present: pa.DataType, widens: Widens) -> pa.DataType:
@@ -202,36 +206,42 @@ def _number(shape: Shape, present: pa.DataType, widens: Widens) -> pa.DataType:
     return next((each for each in wider if each == present or widens(present, each)), present)
 
 
-def _narrowest(shape: Shape) -> Field:
+def _narrowest_field(shape: Shape) -> Field:
     kinds = shape.kinds
     if not kinds:
         return Field(type=pa.null(), parsed=pa.string())
     if kinds == {dict}:
         if shape.any_name is None:
             return _struct(shape.names, {}, never)
-        item = _narrowest(shape.any_name)
-        return _any() if item.takes_any else _map(item)
+        item = _narrowest_field(shape.any_name)
+        return _any_value_field() if item.takes_any else _map(item)
     if kinds == {list}:
-        item = _narrowest(shape.items or Shape())
-        return _any() if item.takes_any else _list(item)
+        item = _narrowest_field(shape.items or Shape())
+        return _any_value_field() if item.takes_any else _list(item)
     for kind, column in ((bool, pa.bool_()), (int, pa.int64()), (str, pa.string())):
         if kinds == {kind}:
-            return _plain(column)
-    return _plain(pa.float64()) if kinds <= {int, float} and shape.largest <= EXACT_MAX else _any()
+            return _field_for_type(column)
+    return (
+        _field_for_type(pa.float64())
+        if kinds <= {int, float} and shape.largest <= EXACT_MAX
+        else _any_value_field()
+    )
 
 
-def _plain(kind: pa.DataType) -> Field:
+def _field_for_type(kind: pa.DataType) -> Field:
     field = field_of(pa.field("", kind))
     if kind == pa.float32():
         return replace(field, is_exact=True)
-    return replace(field, is_exact=True, checks=(_is_small,)) if kind == pa.float64() else field
+    return (
+        replace(field, is_exact=True, checks=(_is_in_exact_double_range,)) if kind == pa.float64() else field
+    )
 
 
-def _is_small(numbers: pa.Array) -> pa.BooleanArray:
+def _is_in_exact_double_range(numbers: pa.Array) -> pa.BooleanArray:
     return pc.less(pc.abs(numbers), float(EXACT_MAX))
 
 
-def _any() -> Field:
+def _any_value_field() -> Field:
     return Field(type=pa.string(), parsed=None, takes_any=True)
 
 
@@ -240,7 +250,7 @@ def _list(item: Field) -> Field:
 
 
 def _map(item: Field) -> Field:
-    return map_of(_plain(pa.string()), replace(item, name="value", key="value"))
+    return map_of(_field_for_type(pa.string()), replace(item, name="value", key="value"))
 
 
 def _is_text(kind: pa.DataType) -> bool:

@@ -73,12 +73,12 @@ class JsonParser:
         refused = _invalid_utf8_mask(values) | (pc.binary_length(values).to_numpy() == 0)
         while True:
             lines = _lines(values, refused)
-            found = self._attempt(lines, 0, len(values))
+            found = self._try_parse_rows(lines, 0, len(values))
             if isinstance(found, pa.Array):
                 return found
-            mark_rejected_rows(partial(self._attempt, lines), refused)
+            mark_rejected_rows(partial(self._try_parse_rows, lines), refused)
 
-    def _attempt(self, lines: _Lines, start: int, end: int) -> pa.StructArray | int | None:
+    def _try_parse_rows(self, lines: _Lines, start: int, end: int) -> pa.StructArray | int | None:
         """Parse rows ``start`` to ``end - 1``, and return the array.
 
         On failure, return the index of the first invalid row relative to ``start``, or None if that is

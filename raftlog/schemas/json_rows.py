@@ -67,15 +67,17 @@ def _parse_float_with_digits(text: str) -> float:
     """Parse a JSON number. If a plain float would lose digits, return a ``_FloatWithDigits`` that
     keeps them.
     """
-    number = _finite(text)
-    if (len(text) <= _DIGITS_KEPT and abs(number) >= float_info.min) or _are_same(repr(number), text):
+    number = _parse_finite_float(text)
+    if (len(text) <= _DIGITS_KEPT and abs(number) >= float_info.min) or _are_equal_numbers(
+        repr(number), text
+    ):
         return number
     written = _FloatWithDigits(number)
     written.digits = text
     return written
 
 
-def _are_same(one: str, other: str) -> bool:
+def _are_equal_numbers(one: str, other: str) -> bool:
     try:
         return one == other or Decimal(one) == Decimal(other)
     except InvalidOperation:  # Decimal rejects an exponent with dozens of digits.
@@ -101,7 +103,7 @@ def load(value: bytes, keeps_digits: bool = False) -> Any:
     try:
         return json.loads(
             value.removeprefix(BOM).decode(),
-            parse_float=_parse_float_with_digits if keeps_digits else _finite,
+            parse_float=_parse_float_with_digits if keeps_digits else _parse_finite_float,
         )
     except Unfit:
         raise
@@ -115,7 +117,7 @@ def load(value: bytes, keeps_digits: bool = False) -> Any:
         raise Unfit(f"not JSON: {error}") from error
 
 
-def _finite(text: str) -> float:
+def _parse_finite_float(text: str) -> float:
     number = float(text)
     if isinf(number):
         raise Unfit(f"{text[:20]} does not fit into a double")
@@ -150,7 +152,7 @@ def _not_null(field: Field) -> _Convert:
     if field.takes_any:
         return lambda value, where: _text(value if isinstance(value, str) else _json(value), where, kind)
     if field.is_exact:
-        return lambda value, where: _exact(value, where, kind)
+        return lambda value, where: _exact_float(value, where, kind)
     if kinds.is_struct(kind):
         return _struct(field, not field.is_closed)
     if is_list(kind):
@@ -243,7 +245,7 @@ def _float(value: Any, where: str, kind: pa.DataType) -> float:
     return number
 
 
-def _exact(value: Any, where: str, kind: pa.DataType) -> float:
+def _exact_float(value: Any, where: str, kind: pa.DataType) -> float:
     number = _float(value, where, kind)
     kept = number
     if kind == pa.float32() and isfinite(number):

@@ -43,7 +43,9 @@ class JsonSchema(ValueSchema):
         self._decode_one = decode_one or decode_with(root, more_fields)
         self._parser = None
         if self._root.parsed is not None:
-            self._parser = JsonParser(self._root.parsed, more_fields, lambda some: _converted(some, root))
+            self._parser = JsonParser(
+                self._root.parsed, more_fields, lambda some: _convert_to_column_type(some, root)
+            )
         self._made_from = made_from or (JsonSchema, (root, None, more_fields))
         self.kind = root.type
         fields = root.children
@@ -107,7 +109,7 @@ class JsonSchema(ValueSchema):
         return texts
 
 
-def _converted(array: pa.Array, field: Field) -> pa.Array:
+def _convert_to_column_type(array: pa.Array, field: Field) -> pa.Array:
     """Convert an array that pyarrow parsed to the field's column type.
 
     Raises:
@@ -115,16 +117,18 @@ def _converted(array: pa.Array, field: Field) -> pa.Array:
     """
     kind, kinds = field.type, pa.types
     if kinds.is_struct(kind):
-        parts = [_converted(array.field(number), child) for number, child in enumerate(field.children)]
+        parts = [
+            _convert_to_column_type(array.field(number), child) for number, child in enumerate(field.children)
+        ]
         names = [kind.field(number) for number in range(kind.num_fields)]
-        return pa.StructArray.from_arrays(parts, fields=names, mask=_mask(array))
+        return pa.StructArray.from_arrays(parts, fields=names, mask=_null_mask(array))
     if kinds.is_null(kind):
         if array.null_count < len(array):
             raise pa.ArrowInvalid("a value is not null, but the schema allows only null there")
         return pa.nulls(len(array))
     if is_list(kind):
-        item = _converted(array.values, field.children[0])
-        array = pa.ListArray.from_arrays(array.offsets, item, mask=_mask(array))
+        item = _convert_to_column_type(array.values, field.children[0])
+        array = pa.ListArray.from_arrays(array.offsets, item, mask=_null_mask(array))
     elif kinds.is_time(kind):
         moments = pc.binary_join_element_wise("1970-01-01T", array, "").cast(pa.timestamp(kind.unit))
         return moments.cast(kind)
@@ -154,7 +158,7 @@ def _floats_are_exact(doubles: pa.Array, floats: pa.Array) -> bool:
     return not pc.any(pc.invert(pc.and_(is_same, pc.less(pc.abs(doubles), FLOAT_EXACT_MAX)))).as_py()
 
 
-def _mask(array: pa.Array) -> pa.BooleanArray | None:
+def _null_mask(array: pa.Array) -> pa.BooleanArray | None:
     return array.is_null() if array.null_count else None
 
 
@@ -182,4 +186,4 @@ def _with_defaults(columns: pa.StructArray, values: pa.BinaryArray, root: Field)
     if parts is None:
         return columns
     names = [columns.type.field(number) for number in range(columns.type.num_fields)]
-    return pa.StructArray.from_arrays(parts, fields=names, mask=_mask(columns))
+    return pa.StructArray.from_arrays(parts, fields=names, mask=_null_mask(columns))

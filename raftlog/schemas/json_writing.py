@@ -24,10 +24,10 @@ def texts_of(array: pa.Array, field: Field) -> pa.LargeStringArray:
     Raises:
         InvalidRecord: JSON cannot represent one of the items.
     """
-    return pc.fill_null(_texts(array, field), "null")
+    return pc.fill_null(_encode_column(array, field), "null")
 
 
-def _texts(array: pa.Array, field: Field) -> pa.LargeStringArray:
+def _encode_column(array: pa.Array, field: Field) -> pa.LargeStringArray:
     """Encode each item of a column as JSON. A null item may stay an Arrow null, instead of becoming the text
     ``null``.
     """
@@ -38,14 +38,14 @@ def _texts(array: pa.Array, field: Field) -> pa.LargeStringArray:
     if kinds.is_null(kind):
         return pa.nulls(len(array), TEXT)
     if field.is_json:
-        return _checked(array, field)
+        return _validate_json_strings(array, field)
     if kinds.is_struct(kind):
         return _struct(array, field)
     if is_list(kind):
         return _list(array, texts_of(pc.list_flatten(array), field.children[0]), "[]")
     if kinds.is_map(kind):
-        names = _quoted(_as_text(array.keys, field))
-        pairs = _joined(names, ":", texts_of(array.items, field.children[1]))
+        names = _quote_strings(_as_text(array.keys, field))
+        pairs = _concatenate_rows(names, ":", texts_of(array.items, field.children[1]))
         return _list(
             array.cast(pa.list_(pa.struct([("key", array.keys.type), ("value", array.items.type)]))),
             pairs,
@@ -61,11 +61,11 @@ def _texts(array: pa.Array, field: Field) -> pa.LargeStringArray:
     if kinds.is_boolean(kind) or kinds.is_integer(kind):
         return array.cast(TEXT)
     if is_bytes_or_text(kind):
-        return _quoted(_as_text(array, field))
-    return _joined('"', _plain(array), '"')
+        return _quote_strings(_as_text(array, field))
+    return _concatenate_rows('"', _format_without_escaping(array), '"')
 
 
-def _plain(array: pa.Array) -> pa.LargeStringArray:
+def _format_without_escaping(array: pa.Array) -> pa.LargeStringArray:
     """Format decimals, dates, times and durations as strings, which never need escaping."""
     kind, kinds = array.type, pa.types
     if kinds.is_timestamp(kind):
@@ -77,7 +77,7 @@ def _plain(array: pa.Array) -> pa.LargeStringArray:
         whole = pc.divide(size, _US_PER_S)
         rest = pc.subtract(size, pc.multiply(whole, _US_PER_S))
         sign = pc.if_else(pc.less(length, 0), "-PT", "PT").cast(TEXT)
-        return _joined(sign, whole.cast(TEXT), ".", pc.utf8_lpad(rest.cast(TEXT), 6, "0"), "S")
+        return _concatenate_rows(sign, whole.cast(TEXT), ".", pc.utf8_lpad(rest.cast(TEXT), 6, "0"), "S")
     return array.cast(TEXT)
 
 
@@ -87,14 +87,14 @@ def _struct(array: pa.StructArray, field: Field) -> pa.LargeStringArray:
         name, column = json.dumps(child.key, ensure_ascii=False), array.field(number)
         pair = [f",{name}:", texts_of(column, child)]
         if child.omits_null and column.null_count:
-            pair = [pc.if_else(column.is_valid(), _joined(*pair), pa.scalar("", TEXT))]
+            pair = [pc.if_else(column.is_valid(), _concatenate_rows(*pair), pa.scalar("", TEXT))]
         pieces += pair
     if not pieces:
         made = pa.array(["{}"] * len(array), TEXT)
     elif isinstance(pieces[0], str):
-        made = _joined("{" + pieces[0][1:], *pieces[1:], "}")
+        made = _concatenate_rows("{" + pieces[0][1:], *pieces[1:], "}")
     else:  # The first field may be omitted in some rows, so strip the leading comma from each row.
-        made = _joined("{", pc.utf8_ltrim(_joined(*pieces), ","), "}")
+        made = _concatenate_rows("{", pc.utf8_ltrim(_concatenate_rows(*pieces), ","), "}")
     return pc.if_else(array.is_valid(), made, None) if array.null_count else made
 
 
@@ -105,11 +105,11 @@ def _list(array: pa.Array, items: pa.LargeStringArray, brackets: str) -> pa.Larg
     lengths = pc.fill_null(pc.list_value_length(array), 0).cast(pa.int64())
     ends = pa.concat_arrays([pa.array([0], pa.int64()), pc.cumulative_sum(lengths)])
     lists = pa.LargeListArray.from_arrays(ends, items)
-    made = _joined(brackets[0], pc.binary_join(lists, pa.scalar(",", TEXT)), brackets[1])
+    made = _concatenate_rows(brackets[0], pc.binary_join(lists, pa.scalar(",", TEXT)), brackets[1])
     return pc.if_else(array.is_valid(), made, None) if array.null_count else made
 
 
-def _joined(*pieces: Any) -> pa.LargeStringArray:
+def _concatenate_rows(*pieces: Any) -> pa.LargeStringArray:
     typed = [pa.scalar(each, TEXT) if isinstance(each, str) else each for each in pieces]
     return pc.binary_join_element_wise(*typed, pa.scalar("", TEXT))
 
@@ -123,7 +123,7 @@ def _as_text(array: pa.Array, field: Field) -> pa.LargeStringArray:
         ) from error
 
 
-def _quoted(texts: pa.LargeStringArray) -> pa.LargeStringArray:
+def _quote_strings(texts: pa.LargeStringArray) -> pa.LargeStringArray:
     """Escape and quote strings for JSON."""
     found = pc.match_substring_regex(texts, _TO_ESCAPE)
     if pc.any(found).as_py():
@@ -133,10 +133,10 @@ def _quoted(texts: pa.LargeStringArray) -> pa.LargeStringArray:
         if pc.any(rest).as_py():
             for code in range(0x20):
                 texts = pc.replace_substring(texts, chr(code), f"\\u{code:04x}")
-    return _joined('"', texts, '"')
+    return _concatenate_rows('"', texts, '"')
 
 
-def _checked(texts: pa.Array, field: Field) -> pa.LargeStringArray:
+def _validate_json_strings(texts: pa.Array, field: Field) -> pa.LargeStringArray:
     """Check that each string is valid JSON, and return the strings unchanged."""
     for text in texts.to_pylist():
         try:

@@ -42,7 +42,11 @@ class PlainSchema(ValueSchema):
 
     def decode(self, values: pa.BinaryArray, headers: pa.ListArray | None = None) -> Decoded:
         """See :meth:`ValueSchema.decode`."""
-        column, reasons = _numbers(values, self._type) if self._type in _NUMBERS else _texts(values)
+        column, reasons = (
+            _decode_numeric_keys(values, self._type)
+            if self._type in _NUMBERS
+            else _decode_string_keys(values)
+        )
         return Decoded(pa.StructArray.from_arrays([column], ["key"]), reasons)
 
     def encode(self, columns: pa.StructArray) -> pa.LargeBinaryArray:
@@ -55,7 +59,7 @@ class PlainSchema(ValueSchema):
         return pa.Array.from_buffers(pa.binary(size), len(column), [None, data]).cast(pa.large_binary())
 
 
-def _numbers(keys: pa.BinaryArray, kind: pa.DataType) -> tuple[pa.Array, dict[int, str]]:
+def _decode_numeric_keys(keys: pa.BinaryArray, kind: pa.DataType) -> tuple[pa.Array, dict[int, str]]:
     size = struct.calcsize(_NUMBERS[kind])
     given = keys.to_pylist()
     reasons = {
@@ -71,7 +75,7 @@ def _numbers(keys: pa.BinaryArray, kind: pa.DataType) -> tuple[pa.Array, dict[in
     return pa.array(numbers.astype(numbers.dtype.newbyteorder("=")), mask=wrong).cast(kind), reasons
 
 
-def _texts(keys: pa.BinaryArray) -> tuple[pa.Array, dict[int, str]]:
+def _decode_string_keys(keys: pa.BinaryArray) -> tuple[pa.Array, dict[int, str]]:
     try:
         return keys.cast(pa.string()), {}
     except pa.ArrowInvalid:

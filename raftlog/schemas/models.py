@@ -119,8 +119,8 @@ class _Reader:
     def __init__(self) -> None:
         self.forbids_extra_fields = False
         """True if any model in the schema forbids unknown fields."""
-        self._named: dict[str, Node] = {}
-        self._within: list[str] = []
+        self._definitions_by_ref: dict[str, Node] = {}
+        self._enclosing_refs: list[str] = []
 
     def field(self, node: Node, where: str) -> Field:
         """Return an unnamed field for a core schema node.
@@ -137,16 +137,16 @@ class _Reader:
     # -- values ----------------------------------------------------------------------------------------------
 
     def _int(self, node: Node, where: str) -> Field:
-        return _leaf(node, pa.int64(), _bounds(node, pa.int64()), {"multiple_of"})
+        return _scalar_field(node, pa.int64(), _bounds(node, pa.int64()), {"multiple_of"})
 
     def _float(self, node: Node, where: str) -> Field:
         checks = _bounds(node, pa.float64())
         if node.get("allow_inf_nan") is False:
             checks.append(pc.is_finite)
-        return _leaf(node, pa.float64(), checks, {"multiple_of"})
+        return _scalar_field(node, pa.float64(), checks, {"multiple_of"})
 
     def _bool(self, node: Node, where: str) -> Field:
-        return _leaf(node, pa.bool_(), [], set())
+        return _scalar_field(node, pa.bool_(), [], set())
 
     def _str(self, node: Node, where: str) -> Field:
         checks = _lengths(node, pc.utf8_length)
@@ -158,10 +158,10 @@ class _Reader:
                 return Field(type=pa.string(), parsed=None)
             checks.append(lambda array: pc.match_substring_regex(array, pattern))
         changes = {"strip_whitespace", "to_lower", "to_upper"}
-        return _leaf(node, pa.string(), checks, changes, {"coerce_numbers_to_str", "regex_engine"})
+        return _scalar_field(node, pa.string(), checks, changes, {"coerce_numbers_to_str", "regex_engine"})
 
     def _bytes(self, node: Node, where: str) -> Field:
-        return _as_parsed_text(_leaf(node, pa.binary(), _lengths(node, pc.binary_length), set()))
+        return _as_parsed_text(_scalar_field(node, pa.binary(), _lengths(node, pc.binary_length), set()))
 
     def _decimal(self, node: Node, where: str) -> Field:
         digits, places = node.get("max_digits"), node.get("decimal_places")
@@ -171,26 +171,30 @@ class _Reader:
         elif digits is not None:
             kind = pa.decimal128(38, min(digits, 37))
         bounds = [
-            _bound(compare, pa.scalar(node[name], kind)) for name, compare in _BOUNDS.items() if name in node
+            _bound_check(compare, pa.scalar(node[name], kind))
+            for name, compare in _BOUNDS.items()
+            if name in node
         ]
-        return _leaf(node, kind, bounds, {"multiple_of"}, {"max_digits", "decimal_places", "allow_inf_nan"})
+        return _scalar_field(
+            node, kind, bounds, {"multiple_of"}, {"max_digits", "decimal_places", "allow_inf_nan"}
+        )
 
     def _datetime(self, node: Node, where: str) -> Field:
         kind = pa.timestamp("us", None if node.get("tz_constraint") == "naive" else "UTC")
-        return _leaf(node, kind, [], {*_BOUNDS, "now_op", "tz_constraint"}, {"now_utc_offset"})
+        return _scalar_field(node, kind, [], {*_BOUNDS, "now_op", "tz_constraint"}, {"now_utc_offset"})
 
     def _date(self, node: Node, where: str) -> Field:
-        return _as_parsed_text(_leaf(node, pa.date32(), [], {*_BOUNDS, "now_op"}, {"now_utc_offset"}))
+        return _as_parsed_text(_scalar_field(node, pa.date32(), [], {*_BOUNDS, "now_op"}, {"now_utc_offset"}))
 
     def _time(self, node: Node, where: str) -> Field:
-        return _as_parsed_text(_leaf(node, pa.time64("us"), [], {*_BOUNDS, "tz_constraint"}))
+        return _as_parsed_text(_scalar_field(node, pa.time64("us"), [], {*_BOUNDS, "tz_constraint"}))
 
     def _timedelta(self, node: Node, where: str) -> Field:
         return Field(type=pa.duration("us"), parsed=None)
 
     def _uuid(self, node: Node, where: str) -> Field:
         is_canonical: Check = lambda array: pc.match_substring_regex(array, _UUID)  # noqa: E731
-        return replace(_leaf(node, pa.string(), [is_canonical], {"version"}), plain=str)
+        return replace(_scalar_field(node, pa.string(), [is_canonical], {"version"}), plain=str)
 
     def _url(self, node: Node, where: str) -> Field:
         return Field(type=pa.string(), parsed=None, plain=str)
@@ -198,10 +202,10 @@ class _Reader:
     _multi_host_url = _url
 
     def _enum(self, node: Node, where: str) -> Field:
-        return replace(_one_of([each.value for each in node["members"]]), plain=_value_of)
+        return replace(_choice_field([each.value for each in node["members"]]), plain=_value_of)
 
     def _literal(self, node: Node, where: str) -> Field:
-        return replace(_one_of([_value_of(each) for each in node["expected"]]), plain=_value_of)
+        return replace(_choice_field([_value_of(each) for each in node["expected"]]), plain=_value_of)
 
     # -- containers ------------------------------------------------------------------------------------------
 
@@ -233,7 +237,7 @@ class _Reader:
             else _any()
         )
         made = list_of(item)
-        plain = None if item.plain is None else _each(item.plain)
+        plain = None if item.plain is None else _list_converter(item.plain)
         checks = _lengths(node, pc.list_value_length)
         return _check_settings(
             replace(made, plain=plain, checks=tuple(checks)),
@@ -243,7 +247,7 @@ class _Reader:
 
     def _set(self, node: Node, where: str) -> Field:
         item = self.field(node["items_schema"], where) if "items_schema" in node else _any()
-        return replace(list_of(item), parsed=None, plain=_each(item.plain or _same))
+        return replace(list_of(item), parsed=None, plain=_list_converter(item.plain or _identity))
 
     _frozenset = _set
 
@@ -252,14 +256,14 @@ class _Reader:
         if node.get("variadic_item_index") != 0 or len(items) != 1:
             return _any()
         item = self.field(items[0], where)
-        return replace(list_of(item), parsed=None, plain=_each(item.plain or _same))
+        return replace(list_of(item), parsed=None, plain=_list_converter(item.plain or _identity))
 
     def _dict(self, node: Node, where: str) -> Field:
         key = self.field(node["keys_schema"], where) if "keys_schema" in node else _any()
         item = self.field(node["values_schema"], where) if "values_schema" in node else _any()
         if key.type != pa.string() or item.is_json:
             return _any()
-        name, value = key.plain or _same, item.plain or _same
+        name, value = key.plain or _identity, item.plain or _identity
         return replace(
             map_of(key, item), plain=lambda given: [(name(each), value(one)) for each, one in given.items()]
         )
@@ -270,7 +274,7 @@ class _Reader:
         name = node["cls"].__name__
         found = self._field_without_recursion(node.get("ref") or name, node["schema"], name)
         if node.get("root_model"):
-            plain = found.plain or _same
+            plain = found.plain or _identity
             return replace(found, plain=lambda given: plain(given.root))
         config = {name: value for name, value in (node.get("config") or {}).items() if value is not None}
         self.forbids_extra_fields |= config.get("extra_fields_behavior") == "forbid"
@@ -282,16 +286,16 @@ class _Reader:
         return found
 
     def _field_without_recursion(self, ref: str, node: Node, where: str) -> Field:
-        if ref in self._within:
+        if ref in self._enclosing_refs:
             raise ConfigError(
                 f"{where} contains itself, and recursive types cannot be represented as columns: read the "
                 "topic without a schema"
             )
-        self._within.append(ref)
+        self._enclosing_refs.append(ref)
         try:
             return self.field(node, where)
         finally:
-            self._within.pop()
+            self._enclosing_refs.pop()
 
     def _model_fields(self, node: Node, where: str) -> Field:
         self.forbids_extra_fields |= node.get("extra_behavior") == "forbid"
@@ -311,19 +315,19 @@ class _Reader:
     # -- wrappers --------------------------------------------------------------------------------------------
 
     def _definitions(self, node: Node, where: str) -> Field:
-        self._named |= {each["ref"]: each for each in node["definitions"]}
+        self._definitions_by_ref |= {each["ref"]: each for each in node["definitions"]}
         return self.field(node["schema"], where)
 
     def _definition_ref(self, node: Node, where: str) -> Field:
-        return self.field(self._named[node["schema_ref"]], where)
+        return self.field(self._definitions_by_ref[node["schema_ref"]], where)
 
-    def _checked(self, node: Node, where: str) -> Field:
+    def _custom_validator_field(self, node: Node, where: str) -> Field:
         """Return the field for a node with a user-defined validator, which forces values to be decoded one by
         one.
         """
         return replace(self.field(node["schema"], where), parsed=None)
 
-    _function_before = _function_after = _function_wrap = _checked
+    _function_before = _function_after = _function_wrap = _custom_validator_field
 
     def _chain(self, node: Node, where: str) -> Field:
         return replace(self.field(node["steps"][-1], where), parsed=None)
@@ -335,7 +339,7 @@ class _Reader:
         return self.field(node["lax_schema"], where)
 
 
-def _leaf(
+def _scalar_field(
     node: Node,
     kind: pa.DataType,
     checks: list[Check],
@@ -379,17 +383,17 @@ def _any() -> Field:
 
 
 def _json(value: Any) -> str:
-    return _anything().dump_json(value).decode()
+    return _any_type_adapter().dump_json(value).decode()
 
 
 @cache
-def _anything() -> TypeAdapter[Any]:
+def _any_type_adapter() -> TypeAdapter[Any]:
     from pydantic import TypeAdapter
 
     return TypeAdapter(Any)
 
 
-def _one_of(values: list[Any]) -> Field:
+def _choice_field(values: list[Any]) -> Field:
     kinds = {type(each) for each in values}
     if kinds != {str} and kinds != {int}:
         return _any()
@@ -402,12 +406,16 @@ def _one_of(values: list[Any]) -> Field:
     )
 
 
-def _bound(compare: Callable[..., Any], limit: pa.Scalar) -> Check:
+def _bound_check(compare: Callable[..., Any], limit: pa.Scalar) -> Check:
     return lambda array: compare(array, limit)
 
 
 def _bounds(node: Node, kind: pa.DataType) -> list[Check]:
-    return [_bound(compare, pa.scalar(node[name], kind)) for name, compare in _BOUNDS.items() if name in node]
+    return [
+        _bound_check(compare, pa.scalar(node[name], kind))
+        for name, compare in _BOUNDS.items()
+        if name in node
+    ]
 
 
 def _lengths(node: Node, measure: Callable[[Any], Any]) -> list[Check]:
@@ -419,7 +427,7 @@ def _lengths(node: Node, measure: Callable[[Any], Any]) -> list[Check]:
     return checks
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
@@ -427,7 +435,7 @@ def _value_of(member: Any) -> Any:
     return member.value if isinstance(member, Enum) else member
 
 
-def _each(plain: Callable[[Any], Any]) -> Callable[[Any], Any]:
+def _list_converter(plain: Callable[[Any], Any]) -> Callable[[Any], Any]:
     return lambda values: [None if each is None else plain(each) for each in values]
 
 

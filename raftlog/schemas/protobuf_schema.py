@@ -51,7 +51,7 @@ class ProtobufSchema(ValueSchema):
         self._handler = ptars.HandlerPool([descriptor.file], _CONFIG).get_for_message(descriptor)
         self._place = _index_path_of(descriptor)
         schema = self._handler.schema()
-        self.kind = _nullable(pa.struct(list(schema)))
+        self.kind = _with_nullable_fields(pa.struct(list(schema)))
         self.required = frozenset(each.name for each in schema if not each.nullable)
         empty = self._handler.list_to_record_batch([b""])
         self.defaults = {name: empty.column(name)[0] for name in self.required}
@@ -70,7 +70,7 @@ class ProtobufSchema(ValueSchema):
             some = take_rows(bodies, rows) if refused.any() else bodies
 
             def attempt(start: int, end: int, some: pa.BinaryArray = some) -> pa.StructArray | None:
-                return self._attempt(some.slice(start, end - start))
+                return self._try_decode(some.slice(start, end - start))
 
             found = attempt(0, len(some))
             if found is not None:
@@ -79,7 +79,7 @@ class ProtobufSchema(ValueSchema):
             mark_rejected_rows(attempt, wrong)
             before = len(reasons)
             for row in rows[wrong].tolist():
-                if self._attempt(bodies.slice(row, 1)) is None:
+                if self._try_decode(bodies.slice(row, 1)) is None:
                     refused[row], reasons[row] = True, self._reason(bodies[row].as_py())
             ensure(len(reasons) > before, "a batch was rejected although each of its values decodes alone")
         if not refused.any():
@@ -88,7 +88,7 @@ class ProtobufSchema(ValueSchema):
         places[~refused] = np.arange(len(some))
         return Decoded(found.take(pa.array(places, mask=refused)), reasons)
 
-    def _attempt(self, bodies: pa.BinaryArray) -> pa.StructArray | None:
+    def _try_decode(self, bodies: pa.BinaryArray) -> pa.StructArray | None:
         try:
             batch = self._handler.array_to_record_batch(bodies)
         except (ValueError, RuntimeError, TypeError, pa.ArrowException):
@@ -209,13 +209,13 @@ def _from_files(files: list[bytes], name: str, schema_id: int | None) -> Protobu
     return ProtobufSchema(pool.FindMessageTypeByName(name), schema_id)
 
 
-def _nullable(kind: pa.DataType) -> pa.DataType:
+def _with_nullable_fields(kind: pa.DataType) -> pa.DataType:
     """Return the type with all nested fields made nullable."""
     if pa.types.is_struct(kind):
         fields = (kind.field(number) for number in range(kind.num_fields))
-        return pa.struct([pa.field(each.name, _nullable(each.type)) for each in fields])
+        return pa.struct([pa.field(each.name, _with_nullable_fields(each.type)) for each in fields])
     if pa.types.is_list(kind):
-        return pa.list_(_nullable(kind.value_type))
+        return pa.list_(_with_nullable_fields(kind.value_type))
     if pa.types.is_map(kind):
-        return pa.map_(kind.key_type, _nullable(kind.item_type))
+        return pa.map_(kind.key_type, _with_nullable_fields(kind.item_type))
     return kind

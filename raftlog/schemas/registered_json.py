@@ -98,7 +98,7 @@ class _Columns:
     """Translates one JSON Schema to fields, and limits their total number."""
 
     def __init__(self) -> None:
-        self._places = 0
+        self._expanded_type_count = 0
 
     def field(self, schema: Any, resolver: Any, within: tuple[int, ...]) -> Field:
         """Return the field for a subschema.
@@ -107,8 +107,8 @@ class _Columns:
             resolver: Resolves the subschema's references.
             within: The ``id()`` of each enclosing subschema, for detecting recursion.
         """
-        self._places += 1
-        if self._places > EXPANDED_TYPES_MAX:
+        self._expanded_type_count += 1
+        if self._expanded_type_count > EXPANDED_TYPES_MAX:
             raise ValueError(
                 f"the schema has more than {EXPANDED_TYPES_MAX} fields and types once its references are "
                 "expanded, which exceeds the limit"
@@ -126,7 +126,7 @@ class _Columns:
         if len(others) == 1:
             one = self.field(others[0], resolver, within)
             parts.append(replace(one, nullable=one.nullable or len(choices) > 1))
-        made = _all_of([*parts, self._own(schema, resolver, within)])
+        made = _all_of([*parts, self._field_from_own_keywords(schema, resolver, within)])
         if not pa.types.is_struct(made.type):
             return made
         required = schema.get("required", ())
@@ -138,7 +138,9 @@ class _Columns:
         ]
         return replace(made, children=tuple(children))
 
-    def _own(self, schema: dict[str, Any], resolver: Any, within: tuple[int, ...]) -> Field:
+    def _field_from_own_keywords(
+        self, schema: dict[str, Any], resolver: Any, within: tuple[int, ...]
+    ) -> Field:
         types = _types(schema)
         kinds = types - {"null"} - ({"integer"} if "number" in types else set())
         kind = next(iter(kinds)) if len(kinds) == 1 else None

@@ -144,7 +144,7 @@ class Connection:
     def latest(self, subject: str) -> Registered:
         """Fetch the newest schema of a subject. The result is never cached."""
         found = self._call(f"subject {subject!r}", lambda: self._client.get_latest_version(subject))
-        return self._registered(found.schema, found.schema_id)
+        return self._to_registered_schema(found.schema, found.schema_id)
 
     def named(self, keys: Iterable[Key], subject: str) -> dict[Key, Registered | str]:
         """Return the schema for each id in ``keys``. For an unavailable schema, return a string with the
@@ -187,8 +187,12 @@ class Connection:
         client, what = self._client, f"schema {key}"
         try:
             if isinstance(key, int):
-                return self._registered(self._call(what, lambda: client.get_schema(key), key > _ID_MAX), key)
-            return self._registered(self._call(what, lambda: client.get_schema_by_guid(str(key)), True), None)
+                return self._to_registered_schema(
+                    self._call(what, lambda: client.get_schema(key), key > _ID_MAX), key
+                )
+            return self._to_registered_schema(
+                self._call(what, lambda: client.get_schema_by_guid(str(key)), True), None
+            )
         except PermissionDenied as error:
             if error.status != _FORBIDDEN:
                 raise
@@ -206,18 +210,18 @@ class Connection:
         for version in self._call(what, lambda: client.get_versions(subject, deleted=True)):
             with suppress(UnknownSchema):  # The version may have been deleted since it was listed.
                 one = self._call(what, partial(client.get_version, subject, version, deleted=True))
-                schema = self._registered(one.schema, one.schema_id)
+                schema = self._to_registered_schema(one.schema, one.schema_id)
                 if one.schema_id is not None:
                     self._known[one.schema_id] = schema
                 if one.guid:
                     self._known[UUID(one.guid)] = schema
 
-    def _registered(self, schema: Any, number: int | None, name: str = "") -> Registered:
+    def _to_registered_schema(self, schema: Any, number: int | None, name: str = "") -> Registered:
         references = []
         for each in schema.references or ():
             what = f"version {each.version} of subject {each.subject!r}"
             found = self._call(what, lambda each=each: self._client.get_version(each.subject, each.version))  # type: ignore[misc]
-            references.append(self._registered(found.schema, found.schema_id, each.name))
+            references.append(self._to_registered_schema(found.schema, found.schema_id, each.name))
         return Registered(number, schema.schema_type or "AVRO", schema.schema_str, tuple(references), name)
 
     def _call(self, what: str, ask: Callable[[], T], may_lack_path: bool = False) -> T:

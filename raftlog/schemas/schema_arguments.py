@@ -51,7 +51,7 @@ def schema_of(given: Any, topic: str, of_keys: bool = False) -> ValueSchema | No
     from pydantic import BaseModel
 
     if isinstance(given, Registry):
-        return _registered(given, topic, of_keys)
+        return _latest_registered_schema(given, topic, of_keys)
     if of_keys and isinstance(given, pa.DataType):
         return PlainSchema(given)
     if isinstance(given, pa.Schema):
@@ -72,7 +72,7 @@ def schema_of(given: Any, topic: str, of_keys: bool = False) -> ValueSchema | No
     )
 
 
-def _registered(registry: Registry, topic: str, of_keys: bool) -> ValueSchema:
+def _latest_registered_schema(registry: Registry, topic: str, of_keys: bool) -> ValueSchema:
     """Return the registry's latest schema for the values or the keys of a topic."""
     subject = registry.subject or f"{topic}-{'key' if of_keys else 'value'}"
     latest = registry.connection().latest(subject)

@@ -29,7 +29,7 @@ DEPTH_MAX: Final = 50
 INT32_MAX: Final = 2**31 - 1
 INT64_MAX: Final = 2**63 - 1
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
-_ESCAPED: Final = re.compile(r'["\\\x00-\x1f]')
+_FORBIDDEN_NAME_CHARACTERS: Final = re.compile(r'["\\\x00-\x1f]')
 """Matches the characters that msgspec does not allow in field names."""
 
 
@@ -189,6 +189,10 @@ def _covering_type(shape: Shape) -> Any:
 
 
 def _struct(fields: dict[str, Shape]) -> Any:
-    names = {f"f{number}": name for number, name in enumerate(fields) if not _ESCAPED.search(name)}
+    names = {
+        f"f{number}": name
+        for number, name in enumerate(fields)
+        if not _FORBIDDEN_NAME_CHARACTERS.search(name)
+    }
     described = [(short, _covering_type(fields[name]), None) for short, name in names.items()]
     return msgspec.defstruct("Known", described, rename=names, forbid_unknown_fields=True, gc=False)

@@ -31,18 +31,20 @@ EVERYBODY: Final = "everybody"
 """The keyword for the principal User:*, which a shell would expand as a file name pattern."""
 _USER: Final = "User:"
 _NAME_MAX: Final = 1000
-_KINDS: Final = {
+_RESOURCE_BY_KEYWORD: Final = {
     "topic": Resource.TOPIC,
     "group": Resource.GROUP,
     "transactional-id": Resource.TRANSACTIONAL_ID,
     "cluster": Resource.CLUSTER,
 }
-_PLURAL_KEYWORDS: Final = {f"{word}s": kind for word, kind in _KINDS.items() if kind is not Resource.CLUSTER}
+_PLURAL_KEYWORDS: Final = {
+    f"{word}s": kind for word, kind in _RESOURCE_BY_KEYWORD.items() if kind is not Resource.CLUSTER
+}
 """Maps the plural keywords, such as "topics", to their resource types. A plural means all resources of that
 type.
 """
-_KEYWORD_BY_RESOURCE: Final = {kind: word for word, kind in _KINDS.items()}
-_APPLICABLE: Final = {
+_KEYWORD_BY_RESOURCE: Final = {kind: word for word, kind in _RESOURCE_BY_KEYWORD.items()}
+_OPERATIONS_BY_RESOURCE: Final = {
     Resource.TOPIC: "read write create delete alter describe describe-configs alter-configs",
     Resource.GROUP: "read delete describe describe-configs alter-configs",
     Resource.TRANSACTIONAL_ID: "write describe",
@@ -125,7 +127,7 @@ def parse_resource(kind: str, name: str | None = None, *, prefix: bool = False) 
                 f"'{kind[:-1]} {name or 'NAME'}'"
             )
         return _PLURAL_KEYWORDS[kind], ANY_NAME
-    found = _KINDS.get(kind)
+    found = _RESOURCE_BY_KEYWORD.get(kind)
     if found is None:
         raise ConfigError(f"unknown resource {kind!r}{_suggestion(kind.replace('_', '-'), RESOURCES)}")
     if found is Resource.CLUSTER:
@@ -157,7 +159,7 @@ def parse_operations(text: str, resource: Resource) -> list[Operation]:
         ConfigError: an operation is unknown, or does not apply to this type of resource.
     """
     found = _split_operations(text)
-    applicable = ["all", *_APPLICABLE[resource].split()]
+    applicable = ["all", *_OPERATIONS_BY_RESOURCE[resource].split()]
     for operation in found:
         word = describe_operation(operation)
         if word not in applicable:
@@ -249,7 +251,7 @@ def parse_selection(
     elif prefix:
         raise ConfigError("--prefix needs a resource name to use as the prefix")
     elif len(given) == 3:
-        kind = _KINDS[given[2]]
+        kind = _RESOURCE_BY_KEYWORD[given[2]]
     address = None if host is None else parse_host(host)
     chosen = AclFilter(kind, name, pattern, parse_principal(given[0]), address, permission=permission)
     operations = _split_operations(given[1]) if len(given) > 1 else list(Operation)
@@ -301,7 +303,7 @@ def describe_resource(resource: Resource, name: str) -> list[str]:
 
 
 OPERATIONS: Final = {describe_operation(operation): operation for operation in Operation}
-RESOURCES: Final = (*_KINDS, *_PLURAL_KEYWORDS)
+RESOURCES: Final = (*_RESOURCE_BY_KEYWORD, *_PLURAL_KEYWORDS)
 
 
 def _suggestion(word: str, known: Collection[str]) -> str:

@@ -146,10 +146,10 @@ class Authorizer:
 
     def __init__(self, acls: Iterable[Acl] = (), super_users: Iterable[str] = ()) -> None:
         self._super_users = frozenset(super_users)
-        self._literal: dict[tuple[Resource, str], list[Acl]] = {}
-        self._prefixed: dict[tuple[Resource, str], list[Acl]] = {}
+        self._literal_acls: dict[tuple[Resource, str], list[Acl]] = {}
+        self._prefixed_acls: dict[tuple[Resource, str], list[Acl]] = {}
         self._prefix_sizes: dict[Resource, list[int]] = {}
-        """The distinct lengths of the prefixes in ``_prefixed`` for each resource type, in ascending
+        """The distinct lengths of the prefixes in ``_prefixed_acls`` for each resource type, in ascending
         order.
         """
         self.is_open: Final = not self._index(acls)
@@ -160,12 +160,12 @@ class Authorizer:
     def _index(self, acls: Iterable[Acl]) -> bool:
         """Index the ACLs by resource, and return whether there are any."""
         for acl in acls:
-            named = self._prefixed if acl.pattern is Pattern.PREFIXED else self._literal
+            named = self._prefixed_acls if acl.pattern is Pattern.PREFIXED else self._literal_acls
             named.setdefault((acl.resource, acl.name), []).append(acl)
-        for resource in {resource for resource, _ in self._prefixed}:
-            sizes = {len(name) for kind, name in self._prefixed if kind is resource}
+        for resource in {resource for resource, _ in self._prefixed_acls}:
+            sizes = {len(name) for kind, name in self._prefixed_acls if kind is resource}
             self._prefix_sizes[resource] = sorted(sizes)
-        return bool(self._literal or self._prefixed)
+        return bool(self._literal_acls or self._prefixed_acls)
 
     def allows(self, client: Client, operation: Operation, resource: Resource, name: str) -> bool:
         """Return whether the client may perform the operation on the named resource."""
@@ -205,7 +205,7 @@ class Authorizer:
         ALLOW rule grants.
         """
         sufficient = {Operation.ALL, operation, *_IMPLIED_BY.get(operation, ())}
-        for (kind, name), acls in chain(self._literal.items(), self._prefixed.items()):
+        for (kind, name), acls in chain(self._literal_acls.items(), self._prefixed_acls.items()):
             if kind is not resource:
                 continue
             for acl in acls:
@@ -233,7 +233,7 @@ class Authorizer:
         """
         sufficient = {Operation.ALL, operation, *_IMPLIED_BY.get(operation, ())}
         found: Acl | None = None
-        for acl in self._matching(resource, name):
+        for acl in self._acls_for_resource(resource, name):
             if not acl.is_for(client):
                 continue
             if acl.permission is Permission.ALLOW:
@@ -243,11 +243,11 @@ class Authorizer:
                 return acl
         return found
 
-    def _matching(self, resource: Resource, name: str) -> Iterator[Acl]:
-        yield from self._literal.get((resource, name), ())
+    def _acls_for_resource(self, resource: Resource, name: str) -> Iterator[Acl]:
+        yield from self._literal_acls.get((resource, name), ())
         if name != ANY_NAME:
-            yield from self._literal.get((resource, ANY_NAME), ())
+            yield from self._literal_acls.get((resource, ANY_NAME), ())
         for size in self._prefix_sizes.get(resource, ()):
             if size > len(name):
                 break
-            yield from self._prefixed.get((resource, name[:size]), ())
+            yield from self._prefixed_acls.get((resource, name[:size]), ())

@@ -86,7 +86,7 @@ class Audit:
         key = client.principal, client.host, operation, resource, name
         if self._should_suppress(key):
             return
-        what = _printable(" ".join(describe_resource(resource, name)))
+        what = _escape_unprintable(" ".join(describe_resource(resource, name)))
         fields = {
             "principal": client.principal,
             "host": client.host,
@@ -94,7 +94,7 @@ class Audit:
             "resource": resource.name.lower(),
             "name": name,
         }
-        arguments = _printable(client.principal), client.host, done, what
+        arguments = _escape_unprintable(client.principal), client.host, done, what
         self._write_first(
             key, _Line(logging.INFO, "access_refused", "%s from %s may not %s %s", arguments, fields)
         )
@@ -108,7 +108,7 @@ class Audit:
         who = f" as {user!r}" if user else ""
         how = f" by {mechanism}" if mechanism else ""
         fields = {"host": host, "user": user, "mechanism": mechanism, "reason": why}
-        arguments = who, how, host, _printable(why)
+        arguments = who, how, host, _escape_unprintable(why)
         self._write_first(
             key, _Line(logging.WARNING, "login_failed", "login%s%s from %s failed: %s", arguments, fields)
         )
@@ -120,7 +120,7 @@ class Audit:
             logging.INFO,
             "security_changed",
             "%s from %s has changed %s",
-            _printable(client.principal),
+            _escape_unprintable(client.principal),
             client.host,
             what,
             principal=client.principal,
@@ -171,6 +171,6 @@ class Audit:
             self._timer.cancel()
 
 
-def _printable(text: str) -> str:
+def _escape_unprintable(text: str) -> str:
     """Escape a string that contains unprintable characters, so that it cannot forge a log line."""
     return text if text.isprintable() else repr(text)

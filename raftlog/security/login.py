@@ -107,7 +107,7 @@ class Authenticator:
         self.compute: Final = compute
         self.tokens: Final = TokenVerifier(wall_ms, compute)
         self._secret: Final = secret
-        self._watched: dict[Connection, tuple[Login, float]] = {}
+        self._logins_by_connection: dict[Connection, tuple[Login, float]] = {}
         """Maps each logged-in connection to (its login, a deadline on the event loop's clock). The deadline
         makes a token expire on time even if the wall clock is set back.
         """
@@ -236,13 +236,13 @@ class Authenticator:
         extend it.
         """
         left_s = self.lifetime_ms(login) / 1000 or math.inf
-        self._watched[connection] = login, asyncio.get_running_loop().time() + left_s
+        self._logins_by_connection[connection] = login, asyncio.get_running_loop().time() + left_s
         if self._timer is None:
             self._start_timer()
 
     def forget(self, connection: Connection) -> None:
         """Stop watching a connection that has closed."""
-        self._watched.pop(connection, None)
+        self._logins_by_connection.pop(connection, None)
 
     def refusal(self, login: Login, ends: float = math.inf) -> AuthenticationFailed | None:
         """Return an error that says why a login is no longer valid, or None if it is still valid.
@@ -278,19 +278,19 @@ class Authenticator:
         This must be called synchronously when newer metadata is applied, because a new user with the same
         name may have different permissions.
         """
-        if self._watched and self.users.revision != self._checked_revision:
+        if self._logins_by_connection and self.users.revision != self._checked_revision:
             self._close_invalid_logins()
 
     def _check(self) -> None:
         self._timer = None
         self._close_invalid_logins()
-        if self._watched:
+        if self._logins_by_connection:
             self._start_timer()
 
     def _close_invalid_logins(self) -> None:
         revision = self.users.revision
         is_changed, self._checked_revision = revision != self._checked_revision, revision
-        for connection, (login, ends) in list(self._watched.items()):
+        for connection, (login, ends) in list(self._logins_by_connection.items()):
             if is_changed or login.expires_ms is not None:
                 error = self.refusal(login, ends)
                 if error is not None:
@@ -300,7 +300,7 @@ class Authenticator:
         """Stop watching all connections."""
         if self._timer is not None:
             self._timer.cancel()
-        self._watched.clear()
+        self._logins_by_connection.clear()
 
 
 class Attempt:

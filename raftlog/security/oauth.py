@@ -95,8 +95,8 @@ class TokenVerifier:
         self._compute = compute
         self._source = ""
         self._keys: list[Key] = []
-        self._read_ms = 0
-        self._reading = asyncio.Lock()
+        self._keys_loaded_ms = 0
+        self._reload_lock = asyncio.Lock()
 
     async def check(self, token: str, settings: SecurityConfig) -> tuple[str, int]:
         """Verify a token, and return its user name and its expiry time in ms since the epoch.
@@ -110,8 +110,8 @@ class TokenVerifier:
         return found
 
     async def _find(self, key_id: str | None, source: str) -> list[Key]:
-        async with self._reading:
-            age_ms = abs(self._wall_ms() - self._read_ms)
+        async with self._reload_lock:
+            age_ms = abs(self._wall_ms() - self._keys_loaded_ms)
             is_due = age_ms > KEYS_RELOAD_MS or (
                 not find_keys(self._keys, key_id) and age_ms > UNKNOWN_KEY_RELOAD_MS
             )
@@ -125,7 +125,7 @@ class TokenVerifier:
     async def _read(self, source: str) -> None:
         if source != self._source:
             self._source, self._keys = source, []
-        self._read_ms = self._wall_ms()
+        self._keys_loaded_ms = self._wall_ms()
         try:
             self._keys = await self._compute(partial(read_keys, source))
         except (OSError, ValueError) as error:

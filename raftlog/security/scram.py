@@ -61,7 +61,7 @@ def make_verifier(
         iterations: the number of PBKDF2 iterations.
     """
     salt = secrets.token_bytes(SALT_BYTES) if salt is None else salt
-    return verifier_of(_salted(password, mechanism, salt, iterations), mechanism, salt, iterations)
+    return verifier_of(_salted_password(password, mechanism, salt, iterations), mechanism, salt, iterations)
 
 
 def make_verifiers(password: str) -> dict[str, Verifier]:
@@ -133,7 +133,7 @@ class ScramServer:
 
     def __init__(self, mechanism: str, find: Callable[[str], Verifier]) -> None:
         self._digest = HASHES[mechanism]
-        self._find = find
+        self._find_verifier = find
         self._binding = self._nonce = self._transcript = ""
         self.name = ""
         self.verifier: Verifier
@@ -144,16 +144,16 @@ class ScramServer:
         Raises:
             AuthenticationFailed: the message is invalid.
         """
-        binding, _, rest = _text(message).partition(",")
+        binding, _, rest = _decode_utf8(message).partition(",")
         other, _, bare = rest.partition(",")
         if binding not in _NO_CHANNEL_BINDING:
             raise AuthenticationFailed("SCRAM: channel binding is not supported")
         self._binding = f"{binding},{other},"
-        name, nonce = _values(bare, "n", "r")
+        name, nonce = _attribute_values(bare, "n", "r")
         self.name = _unescape(name)
         if other not in ("", f"a={name}"):
             raise AuthenticationFailed("SCRAM: the authorization id must be empty or match the user name")
-        self.verifier = self._find(self.name)
+        self.verifier = self._find_verifier(self.name)
         self._nonce = nonce + new_nonce()
         salt = base64.b64encode(self.verifier.salt).decode()
         answer = f"r={self._nonce},s={salt},i={self.verifier.iterations}"
@@ -166,10 +166,10 @@ class ScramServer:
         Raises:
             AuthenticationFailed: the client does not know the password.
         """
-        begin, _, encoded = _text(message).rpartition(",p=")
-        binding, nonce = _values(begin, "c", "r")
-        proof = _bytes(encoded)
-        if _bytes(binding) != self._binding.encode() or not hmac.compare_digest(
+        begin, _, encoded = _decode_utf8(message).rpartition(",p=")
+        binding, nonce = _attribute_values(begin, "c", "r")
+        proof = _decode_base64(encoded)
+        if _decode_base64(binding) != self._binding.encode() or not hmac.compare_digest(
             nonce.encode(), self._nonce.encode()
         ):
             raise AuthenticationFailed(
@@ -198,12 +198,12 @@ class ScramClient:
         self._mechanism = mechanism
         self._password = password
         self._nonce = new_nonce()
-        self._bare = f"n={_escape(name)},r={self._nonce}"
+        self._client_first_bare = f"n={_escape(name)},r={self._nonce}"
         self._signature = b""
 
     def first(self) -> bytes:
         """Return the client's first message."""
-        return f"n,,{self._bare}".encode()
+        return f"n,,{self._client_first_bare}".encode()
 
     def prove(self, challenge: bytes) -> bytes:
         """Return the proof that answers the server's challenge. This takes tens of milliseconds.
@@ -211,8 +211,8 @@ class ScramClient:
         Raises:
             AuthenticationFailed: the challenge is invalid.
         """
-        text, digest = _text(challenge), HASHES[self._mechanism]
-        nonce, salt, count = _values(text, "r", "s", "i")
+        text, digest = _decode_utf8(challenge), HASHES[self._mechanism]
+        nonce, salt, count = _attribute_values(text, "r", "s", "i")
         iterations = int(count) if count.isascii() and count.isdigit() and len(count) < 10 else 0
         if not nonce.startswith(self._nonce) or nonce == self._nonce:
             raise AuthenticationFailed(
@@ -224,10 +224,10 @@ class ScramClient:
                 f"SCRAM: the broker asks for {count} iterations, expected {ITERATIONS_MIN} to "
                 f"{ITERATIONS_MAX}"
             )
-        salted = _salted(self._password, self._mechanism, _bytes(salt), iterations)
+        salted = _salted_password(self._password, self._mechanism, _decode_base64(salt), iterations)
         client_key = hmac.digest(salted, b"Client Key", digest)
         final = f"c=biws,r={nonce}"
-        transcript = f"{self._bare},{text},{final}".encode()
+        transcript = f"{self._client_first_bare},{text},{final}".encode()
         proof = _xor(client_key, hmac.digest(hashlib.new(digest, client_key).digest(), transcript, digest))
         self._signature = hmac.digest(hmac.digest(salted, b"Server Key", digest), transcript, digest)
         return f"{final},p={base64.b64encode(proof).decode()}".encode()
@@ -239,8 +239,8 @@ class ScramClient:
             AuthenticationFailed: the server does not know the user's verifier, so it does not belong to this
                 cluster.
         """
-        (signature,) = _values(_text(answer), "v")
-        if not self._signature or not hmac.compare_digest(_bytes(signature), self._signature):
+        (signature,) = _attribute_values(_decode_utf8(answer), "v")
+        if not self._signature or not hmac.compare_digest(_decode_base64(signature), self._signature):
             raise AuthenticationFailed(
                 "the broker's SCRAM signature is wrong: the broker does not know this user's credentials, "
                 "so it does not belong to the cluster"
@@ -257,18 +257,18 @@ def new_nonce() -> str:
     return secrets.token_urlsafe(_NONCE_BYTES)
 
 
-def _salted(password: str, mechanism: str, salt: bytes, iterations: int) -> bytes:
+def _salted_password(password: str, mechanism: str, salt: bytes, iterations: int) -> bytes:
     return hashlib.pbkdf2_hmac(HASHES[mechanism], password.encode(), salt, iterations)
 
 
-def _text(message: bytes) -> str:
+def _decode_utf8(message: bytes) -> str:
     try:
         return message.decode()
     except UnicodeDecodeError:
         raise AuthenticationFailed("SCRAM: a message is not valid UTF-8") from None
 
 
-def _values(text: str, *names: str) -> list[str]:
+def _attribute_values(text: str, *names: str) -> list[str]:
     """Parse a SCRAM message that must begin with the attributes in ``names``, and return their values.
     Further attributes are ignored.
     """
@@ -283,7 +283,7 @@ def _values(text: str, *names: str) -> list[str]:
     return [each[2:] for each in given[: len(names)]]
 
 
-def _bytes(encoded: str) -> bytes:
+def _decode_base64(encoded: str) -> bytes:
     try:
         return base64.b64decode(encoded, validate=True)
     except (binascii.Error, ValueError):

@@ -22,7 +22,7 @@ def _principal(text: str) -> str:
     return text
 
 
-def _split(value: Any) -> Any:
+def _split_principals(value: Any) -> Any:
     """Split a string of principals at semicolons, which is how Kafka separates them."""
     return tuple(filter(None, value.split(";"))) if isinstance(value, str) else value
 
@@ -91,7 +91,7 @@ class SecurityConfig(Settings):
     """The claim in a token that names the user."""
     oauth_clock_skew_s: Annotated[float, Field(ge=0, le=600)] = 30.0
     """How much the clocks of the brokers and the token issuer may differ."""
-    super_users: Annotated[tuple[_Principal, ...], BeforeValidator(_split)] = ()
+    super_users: Annotated[tuple[_Principal, ...], BeforeValidator(_split_principals)] = ()
     """Principals that may do everything, such as "User:admin"."""
 
     @property

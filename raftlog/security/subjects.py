@@ -28,9 +28,9 @@ _ATTRIBUTE_NAMES: Final = {
     "0.9.2342.19200300.100.1.25": "DC",
 }
 """Maps the OID of each certificate attribute to its short name in RFC 2253, such as "CN"."""
-_SPECIAL: Final = re.compile(r'[,=+<>#;"\\]')
-_ESCAPED: Final = r"\\\g<0>"
-_SPACE: Final = "\\ "
+_SPECIAL_CHARACTERS: Final = re.compile(r'[,=+<>#;"\\]')
+_ESCAPE_TEMPLATE: Final = r"\\\g<0>"
+_ESCAPED_SPACE: Final = "\\ "
 _RULE: Final = re.compile(r"\s*(?:(DEFAULT)|RULE:((?:\\.|[^\\/])*)/((?:\\.|[^\\/])*)/([LU]?))\s*(?:,|$)")
 _REPLACEMENT_TOKEN: Final = re.compile(r"\$(\d)|\\(.)")
 
@@ -115,7 +115,8 @@ def _format_attribute(attribute: x509.NameAttribute[str | bytes]) -> str:
     inner = value.strip(" ")
     begin = len(value) - len(value.lstrip(" "))
     end = len(value) - len(inner) - begin
-    return f"{word}={begin * _SPACE}{_SPECIAL.sub(_ESCAPED, inner)}{end * _SPACE}"
+    escaped = _SPECIAL_CHARACTERS.sub(_ESCAPE_TEMPLATE, inner)
+    return f"{word}={begin * _ESCAPED_SPACE}{escaped}{end * _ESCAPED_SPACE}"
 
 
 def _encoded_value(attribute: x509.NameAttribute[str | bytes]) -> bytes:

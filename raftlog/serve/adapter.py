@@ -40,7 +40,7 @@ RESULT_TIMEOUT_S: Final = 2.0
 """How long a status query waits for a task's result. Results can be delayed if a replica was killed during a
 transaction.
 """
-_NOT_ENDED: Final = ("waiting", "delayed", "running")
+_UNFINISHED_STATES: Final = ("waiting", "delayed", "running")
 _CONCURRENCY: Final = 5
 """Default number of concurrent tasks per replica, matching Serve's default ``max_ongoing_requests``."""
 _THREADS: Final = 16
@@ -208,8 +208,8 @@ class TaskQueue(TaskProcessorAdapter):
         """
         try:
             found = self._queue.inspect(task_id, RESULT_TIMEOUT_S)
-            if found.state not in _NOT_ENDED:
-                return self._ended(task_id, found)
+            if found.state not in _UNFINISHED_STATES:
+                return self._result_of_ended_task(task_id, found)
             state, failed = found.state, found.failed
         # Either the result cannot be read yet, or the brokers are unreachable, in which case describe()
         # raises.
@@ -220,7 +220,7 @@ class TaskQueue(TaskProcessorAdapter):
             status = "STARTED"
         return TaskResult(id=task_id, status=status, result=None)
 
-    def _ended(self, task_id: str, found: TaskStatus) -> TaskResult:
+    def _result_of_ended_task(self, task_id: str, found: TaskStatus) -> TaskResult:
         if self._settings.results == "none":
             return TaskResult(id=task_id, status="FINISHED", result=None)
         if found.state == "failed":

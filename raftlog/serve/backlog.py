@@ -60,7 +60,7 @@ class Backlog:
         """The cached number of waiting and running tasks, or None until the first query succeeds."""
         self._asked_at = float("-inf")
         self._thread: threading.Thread | None = None
-        self._is_silent = False
+        self._brokers_unresponsive = False
 
     def __call__(self, ctx: AutoscalingContext) -> tuple[float, dict[str, Any]]:
         """Return the desired number of replicas. Serve then applies its own limits and delays."""
@@ -69,7 +69,9 @@ class Backlog:
             self._thread is None or not self._thread.is_alive()
         ):
             self._asked_at = now
-            self._thread = threading.Thread(target=self._ask, name="raftlog-backlog", daemon=True)
+            self._thread = threading.Thread(
+                target=self._refresh_task_count, name="raftlog-backlog", daemon=True
+            )
             self._thread.start()
         if self._tasks is None:
             return ctx.target_num_replicas, {}
@@ -77,7 +79,7 @@ class Backlog:
         work = self._tasks + ctx.total_num_requests
         return work / ctx.config.get_target_ongoing_requests(), {}
 
-    def _ask(self) -> None:
+    def _refresh_task_count(self) -> None:
         """Refresh the cached task count. Keep the previous count if the brokers do not respond."""
         try:
             import raftlog
@@ -91,12 +93,12 @@ class Backlog:
                 self._tasks = found.waiting + found.running
             except (UnknownQueue, UnknownTopic):  # the queue has not been used yet
                 self._tasks = 0
-            self._is_silent = False
+            self._brokers_unresponsive = False
         except (RaftlogError, TypeError) as error:
-            if not self._is_silent:
+            if not self._brokers_unresponsive:
                 logging.getLogger("raftlog.serve").warning(
                     "keeping the current number of replicas, because the tasks in %r cannot be counted: %s",
                     self._queue,
                     error,
                 )
-            self._is_silent = True
+            self._brokers_unresponsive = True

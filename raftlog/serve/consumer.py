@@ -56,7 +56,9 @@ class Consumer:
         self._handlers = handlers
         self._retries = retries
         self._unprocessable = unprocessable
-        self._threads = WorkThreads(queue, self._call, concurrency, self._failed, retries_on_error=True)
+        self._threads = WorkThreads(
+            queue, self._call, concurrency, self._on_task_failed, retries_on_error=True
+        )
 
     def start(self) -> None:
         """Start processing tasks in the background."""
@@ -85,7 +87,7 @@ class Consumer:
             return None
         returned = handler(*call.args, **call.kwargs)
         if inspect.iscoroutine(returned):
-            return _awaited(call.name, returned)
+            return _await_and_encode(call.name, returned)
         return _result(call.name, returned)
 
     def _reject(self, task: Task, error: RaftlogError) -> None:
@@ -95,7 +97,7 @@ class Consumer:
         else:
             task.retry(min(UNKNOWN_HANDLER_BACKOFF_S * 2**task.failed, DELAY_MAX_S))
 
-    def _failed(self, task: Task, error: BaseException) -> None:
+    def _on_task_failed(self, task: Task, error: BaseException) -> None:
         log.warning("%r failed: %r", task, error, exc_info=error)
         if task.failed >= self._retries:
             task.fail(error)
@@ -111,5 +113,5 @@ def _result(name: str, returned: Any) -> bytes | None:
     return None if returned is None else encode(returned, f"the return value of task {name!r}")
 
 
-async def _awaited(name: str, work: Awaitable[Any]) -> bytes | None:
+async def _await_and_encode(name: str, work: Awaitable[Any]) -> bytes | None:
     return _result(name, await work)

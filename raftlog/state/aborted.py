@@ -66,14 +66,14 @@ class AbortedRanges:
         ensure(aborted.first_offset < aborted.marker_offset, aborted)
         self._packed += _RANGE.pack(*aborted)
 
-    def _first_ending_at(self, offset: int) -> int:
+    def _first_range_ending_at_or_after(self, offset: int) -> int:
         """Return the position of the first range whose abort marker is at or above ``offset``."""
         return bisect_left(range(len(self)), offset, key=lambda position: self[position].marker_offset)
 
     def overlapping(self, start: int, end: int) -> list[AbortedRange]:
         """Return the ranges that overlap ``[start, end)``, in the order of their markers."""
         found = []
-        for position in range(self._first_ending_at(start), len(self)):
+        for position in range(self._first_range_ending_at_or_after(start), len(self)):
             each = self[position]
             if each.first_offset < end:
                 found.append(each)
@@ -83,7 +83,7 @@ class AbortedRanges:
 
     def drop_below(self, offset: int) -> None:
         """Drop ranges whose marker is below ``offset``."""
-        del self._packed[: self._first_ending_at(offset) * _RANGE.size]
+        del self._packed[: self._first_range_ending_at_or_after(offset) * _RANGE.size]
 
     def copy(self) -> AbortedRanges:
         """Return an independent copy. This is cheap, because it copies a single block of memory."""

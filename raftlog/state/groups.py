@@ -663,7 +663,7 @@ class GroupsState:
         if refusal is not None:
             return refusal
         if isinstance(command, PutOffsets):
-            self._put(command, entry)
+            self._put_offsets(command, entry)
         elif isinstance(command, ChangeGroup):
             self._change(command, entry.leader_time_ms)
         elif isinstance(command, ChangeStaticMember):
@@ -675,7 +675,7 @@ class GroupsState:
         elif isinstance(command, StageOffsets):
             self._stage(command, entry)
         elif isinstance(command, EndOffsets):
-            return self._end(command, entry.leader_time_ms)
+            return self._end_staged_offsets(command, entry.leader_time_ms)
         elif isinstance(command, RemoveOffsets):
             return self._remove(command)
         elif isinstance(command, DeleteGroup):
@@ -754,7 +754,7 @@ class GroupsState:
         self.static.pop(group_id, None)
         self.classic_members.pop(group_id, None)
 
-    def _put(self, command: PutOffsets, entry: Entry) -> None:
+    def _put_offsets(self, command: PutOffsets, entry: Entry) -> None:
         self._ensure_group(command.group_id, entry.leader_time_ms)
         offsets = self.offsets.setdefault(command.group_id, {})
         for new in command.offsets:
@@ -775,7 +775,7 @@ class GroupsState:
         number = command.number if isinstance(command, StageNumberedOffsets) else 0
         self.pending[command.producer_id] = Pending(command.epoch, offsets, number)
 
-    def _end(self, command: EndOffsets, time_ms: int) -> bool:
+    def _end_staged_offsets(self, command: EndOffsets, time_ms: int) -> bool:
         producer_id = command.producer_id
         is_new = not self.is_ended(command)
         # Look up the pending offsets by producer id alone. A marker that fences the producer has a higher

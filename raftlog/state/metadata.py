@@ -85,16 +85,16 @@ PRODUCER_ID_BLOCK_MAX: Final = 1_000_000
 GROUPS_WITH_SETTINGS_MAX: Final = 10_000
 DELETIONS_KEPT: Final = 1000
 _SNAPSHOT_VERSION: Final = 2
-_SECURED_SNAPSHOT_VERSION: Final = 3
+_SECURITY_SNAPSHOT_VERSION: Final = 3
 """The snapshot version that adds security settings, users, ACLs and quotas.
 
 These need feature level 3, so snapshots below that level have version 2.
 """
-_ARCHIVED_SNAPSHOT_VERSION: Final = 4
+_ARCHIVE_URL_SNAPSHOT_VERSION: Final = 4
 """The snapshot version that adds the archive URL, which needs feature level 5."""
-_GROUPED_SNAPSHOT_VERSION: Final = 5
+_GROUP_SETTINGS_SNAPSHOT_VERSION: Final = 5
 """The snapshot version that adds group settings, which need feature level 6."""
-_GAPS_SNAPSHOT_VERSION: Final = 6
+_OFFSET_GAPS_SNAPSHOT_VERSION: Final = 6
 """The snapshot version that adds ``MetadataState.gaps``, which keeps new partitions of a restored cluster
 from reusing offsets.
 """
@@ -328,7 +328,7 @@ class MetadataState:
         )
 
     def _bootstrap_cluster(self, command: BootstrapCluster) -> str:
-        self._check_supported(command.level)
+        self._check_level_supported(command.level)
         self.cluster_id = command.cluster_id
         self.feature_level = max(self.feature_level, command.level)
         self.initial_members = command.members
@@ -574,7 +574,7 @@ class MetadataState:
             )
         return None
 
-    def _complete(self, command: CompletePartition) -> Partition:
+    def _complete_partition(self, command: CompletePartition) -> Partition:
         partition = self.partition(command.topic_id, command.partition)
         return self._set_partition(command.topic_id, command.partition, partition.completed())
 
@@ -637,7 +637,7 @@ class MetadataState:
         return None
 
     def _set_level(self, command: SetFeatureLevel) -> int:
-        self._check_supported(command.level)
+        self._check_level_supported(command.level)
         self.feature_level = command.level
         return self.feature_level
 
@@ -700,7 +700,7 @@ class MetadataState:
     def _access_changed(self) -> None:
         self.access_revision = self.applied_index + 1  # the entry that is being applied
 
-    def _check_supported(self, level: int) -> None:
+    def _check_level_supported(self, level: int) -> None:
         if level > self.level_max:
             raise UnknownCommand(
                 f"feature level {level} needs a newer release: this one supports up to {self.level_max}"
@@ -717,7 +717,7 @@ class MetadataState:
         SetFeatureLevel: (_check_level, _set_level),
         AlterPartition: (_check_alter, _alter),
         ReplaceReplica: (_check_replace, _replace),
-        CompletePartition: (_check_complete, _complete),
+        CompletePartition: (_check_complete, _complete_partition),
         AddBroker: (_check_add, _add),
         AddPartitions: (_check_add_partitions, _add_partitions),
         SetReplication: (_check_replication, _set_replication),
@@ -764,21 +764,21 @@ class MetadataState:
         }:
             return msgspec.msgpack.encode(
                 _GapsSnapshot(
-                    _GAPS_SNAPSHOT_VERSION, *state, *secured, self.archive, self.group_settings, gaps
+                    _OFFSET_GAPS_SNAPSHOT_VERSION, *state, *secured, self.archive, self.group_settings, gaps
                 )
             )
         if self.group_settings:
             return msgspec.msgpack.encode(
                 _GroupedSnapshot(
-                    _GROUPED_SNAPSHOT_VERSION, *state, *secured, self.archive, self.group_settings
+                    _GROUP_SETTINGS_SNAPSHOT_VERSION, *state, *secured, self.archive, self.group_settings
                 )
             )
         if self.archive:
             return msgspec.msgpack.encode(
-                _ArchivedSnapshot(_ARCHIVED_SNAPSHOT_VERSION, *state, *secured, self.archive)
+                _ArchivedSnapshot(_ARCHIVE_URL_SNAPSHOT_VERSION, *state, *secured, self.archive)
             )
         if self.security or self.users or self.acls or self.quotas:
-            return msgspec.msgpack.encode(_SecuredSnapshot(_SECURED_SNAPSHOT_VERSION, *state, *secured))
+            return msgspec.msgpack.encode(_SecuredSnapshot(_SECURITY_SNAPSHOT_VERSION, *state, *secured))
         return msgspec.msgpack.encode(_Snapshot(_SNAPSHOT_VERSION, *state))
 
     @classmethod
@@ -789,10 +789,10 @@ class MetadataState:
             UnknownSnapshot: The data has an unknown version, or is not a snapshot of this state machine.
         """
         newer: dict[int, type[_Snapshot]] = {
-            _SECURED_SNAPSHOT_VERSION: _SecuredSnapshot,
-            _ARCHIVED_SNAPSHOT_VERSION: _ArchivedSnapshot,
-            _GROUPED_SNAPSHOT_VERSION: _GroupedSnapshot,
-            _GAPS_SNAPSHOT_VERSION: _GapsSnapshot,
+            _SECURITY_SNAPSHOT_VERSION: _SecuredSnapshot,
+            _ARCHIVE_URL_SNAPSHOT_VERSION: _ArchivedSnapshot,
+            _GROUP_SETTINGS_SNAPSHOT_VERSION: _GroupedSnapshot,
+            _OFFSET_GAPS_SNAPSHOT_VERSION: _GapsSnapshot,
         }
         state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, newer)
         restored = cls()

@@ -415,10 +415,10 @@ class PartitionState:
         known = self.producers.get(producer_id)
         opened = self.transaction(producer_id)
         if opened is not None:
-            return self._check_while_open(opened, known, header)
+            return self._check_batch_in_open_transaction(opened, known, header)
         return check_sequence(known, header)
 
-    def _check_while_open(
+    def _check_batch_in_open_transaction(
         self, opened: OpenTransaction, known: ProducerState | None, header: BatchHeader
     ) -> Duplicate | None:
         """Decide whether to append a batch from a producer that has an open transaction in this partition.

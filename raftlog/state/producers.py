@@ -140,7 +140,7 @@ def check_sequence(known: ProducerState | None, header: BatchHeader) -> Duplicat
         _check_epoch(known, header)
         return None
     if known.outcome:
-        return _check_ended(known, header)
+        return _check_batch_of_ended_transaction(known, header)
     window = known.window
     if first == (_BATCH.unpack_from(window, len(window) - _BATCH_BYTES)[1] + 1) % SEQUENCE_MODULUS:
         return None  # the batch has the expected sequence number
@@ -172,7 +172,7 @@ def find_duplicate(known: ProducerState, header: BatchHeader) -> Duplicate | Non
     return None
 
 
-def _check_ended(known: ProducerState, header: BatchHeader) -> Duplicate:
+def _check_batch_of_ended_transaction(known: ProducerState, header: BatchHeader) -> Duplicate:
     duplicate = find_duplicate(known, header)
     if duplicate is not None:
         return duplicate

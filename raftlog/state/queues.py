@@ -155,7 +155,7 @@ class QueueState:
             else:
                 for offset in [each for each in returned if start <= each < end]:
                     del returned[offset]
-        self._advance()
+        self._advance_start_offset()
 
     def record_failure(self, offset: int, attempts: int, due_ms: int) -> None:
         """Record that a task has failed, and may be redelivered from log time ``due_ms``."""
@@ -169,9 +169,9 @@ class QueueState:
             self.done.remove(0, log_start)
             for offset in [each for each in self.returned if each < log_start]:
                 del self.returned[offset]
-            self._advance()
+            self._advance_start_offset()
 
-    def _advance(self) -> None:
+    def _advance_start_offset(self) -> None:
         end = self.done.end_of(self.start)
         if end > self.start:
             self.done.remove(self.start, end)
@@ -266,13 +266,15 @@ class PartitionQueues:
             )
         if isinstance(command, StageTasks):
             return (
-                self._check_staged(command, queue, done)
+                self._check_tasks_can_be_reserved(command, queue, done)
                 if done
                 else ConfigError("the transaction lists no tasks")
             )
         return None
 
-    def _check_staged(self, command: StageTasks, queue: QueueState, done: Runs) -> RaftlogError | None:
+    def _check_tasks_can_be_reserved(
+        self, command: StageTasks, queue: QueueState, done: Runs
+    ) -> RaftlogError | None:
         """Return an error if a task is already finished or is reserved by another transaction.
 
         A transaction may reserve its own tasks again.

@@ -120,14 +120,14 @@ class DiskSpace:
                 await self._release_reserve(free)
         elif left < self._reserve_bytes + 2 * self._margin_bytes or not await self._allocate_reserve():
             self.is_nearly_full = free < self._reserve_bytes // 2
-            self._on_fault(self._full(free))
+            self._on_fault(self._disk_full_error(free))
         else:
             self._has_reserve, self.is_nearly_full = True, False
             self._on_fault(None)
 
     async def _release_reserve(self, free: int) -> None:
         self._has_reserve = False
-        self._on_fault(self._full(free))
+        self._on_fault(self._disk_full_error(free))
         await self._disk.remove(RESERVE_PATH)
 
     async def _allocate_reserve(self) -> bool:
@@ -137,7 +137,7 @@ class DiskSpace:
             return False
         return True
 
-    def _full(self, free: int) -> StorageFull:
+    def _disk_full_error(self, free: int) -> StorageFull:
         return StorageFull(
             f"the device has only {free >> 20} MiB free: records are rejected until "
             f"{(self._reserve_bytes + 2 * self._margin_bytes) >> 20} MiB are free",

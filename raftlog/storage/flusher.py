@@ -33,7 +33,7 @@ journal (WAL). It limits background writes to about 100 MB/s.
 _NO_PAUSE_BACKLOG_FACTOR: Final = 2
 """The flush stops pausing between writes once the unflushed data exceeds this multiple of ``flush_bytes``."""
 _CACHE_ITEM_BYTES: Final = 112
-"""The memory that one item of the ``Flusher._cached`` queue uses."""
+"""The memory that one item of the ``Flusher._eviction_queue`` queue uses."""
 
 
 class Flusher:
@@ -57,8 +57,8 @@ class Flusher:
         self._journal = journal
         self._memory = memory
         self._on_fault = on_fault
-        self._dirty: dict[int, ReplicaLog] = {}
-        self._cached: deque[tuple[ReferenceType[ReplicaLog], int]] = deque()
+        self._dirty_logs: dict[int, ReplicaLog] = {}
+        self._eviction_queue: deque[tuple[ReferenceType[ReplicaLog], int]] = deque()
         """The order in which cached entries are evicted from memory, oldest first. An item (log, index)
         stands for that log's flushed entries up to the index.
         """
@@ -78,8 +78,8 @@ class Flusher:
         self._wake: asyncio.Future[None] | None = None
         self._closing = False
         self._task: asyncio.Task[None] | None = None
-        self._full = False
-        self._busy = asyncio.Lock()
+        self._is_disk_full = False
+        self._flush_lock = asyncio.Lock()
 
     def start(self) -> None:
         """Start the background task on the running event loop."""
@@ -89,7 +89,7 @@ class Flusher:
         """Record that ``count`` entries with a total of ``size`` bytes were appended to the log in memory.
         The numbers are negative if a truncation removed more than was added.
         """
-        self._dirty[log.spec.replica_id] = log
+        self._dirty_logs[log.spec.replica_id] = log
         self.unflushed_bytes += size
         self._unflushed_entries += count
 
@@ -133,7 +133,7 @@ class Flusher:
     def request_flush(self, log: ReplicaLog | None = None) -> None:
         """Schedule a flush pass, and include ``log`` in it if given."""
         if log is not None:
-            self._dirty[log.spec.replica_id] = log
+            self._dirty_logs[log.spec.replica_id] = log
         self._flush_requested = True
         if self._wake is not None and not self._wake.done():
             self._wake.set_result(None)
@@ -142,7 +142,7 @@ class Flusher:
         """Stop flushing the log, because its replica was removed or the log is being replaced by a
         snapshot.
         """
-        self._dirty.pop(log.spec.replica_id, None)
+        self._dirty_logs.pop(log.spec.replica_id, None)
         memory = log.tail
         unflushed = memory.entries[max(0, log.flushed_index + 1 - memory.first_index) :]
         self.unflushed_bytes -= sum(len(entry.frame) for entry in unflushed)
@@ -180,8 +180,8 @@ class Flusher:
                 await self.flush_all()
                 await self._journal.files.release_unneeded()
             except StorageFull as error:
-                if not self._full:
-                    self._full = True
+                if not self._is_disk_full:
+                    self._is_disk_full = True
                     self._on_fault(error)
                 await asyncio.sleep(delay)
                 delay = min(2 * delay, self._config.retry_seconds_max)
@@ -191,19 +191,19 @@ class Flusher:
                 return
             else:
                 delay = self._config.retry_seconds
-                if self._full:
-                    self._full = False
+                if self._is_disk_full:
+                    self._is_disk_full = False
                     self._on_fault(None)
                 self._journal.copy_from_oldest_file()
 
     async def flush_all(self) -> None:
         """Flush every log that has unflushed entries or pending snapshots."""
-        for log in list(self._dirty.values()):
+        for log in list(self._dirty_logs.values()):
             await self.flush(log)
             if log.flushed_index == log.last_index and not log.pending_snapshots:
-                self._dirty.pop(log.spec.replica_id, None)
+                self._dirty_logs.pop(log.spec.replica_id, None)
         self._unflushable_backlog, self._unflushable_memory = self._backlog, self._measure_unflushable()
-        self._has_waiting_snapshots = any(log.pending_snapshots for log in self._dirty.values())
+        self._has_waiting_snapshots = any(log.pending_snapshots for log in self._dirty_logs.values())
         if self.is_behind:
             self._flush_requested = (
                 # Flush again immediately. The broker is rejecting records, so there may be no further append
@@ -216,7 +216,7 @@ class Flusher:
         truncate them.
         """
         size = 0
-        for log in self._dirty.values():
+        for log in self._dirty_logs.values():
             above = log.tail.entries[max(0, log.flushable_index + 1 - log.tail.first_index) :]
             size += ENTRY_BYTES * len(above) + sum(len(entry.frame) for entry in above)
         return size
@@ -228,7 +228,7 @@ class Flusher:
         Args:
             save_index: Also write the index file of the last segment, so that recovery need not scan it.
         """
-        async with self._busy:
+        async with self._flush_lock:
             if not log.removed and log.flushed_index >= log.first_index:
                 # An earlier attempt to seal the segment may have failed on a full device.
                 await self._seal_if_due(log, log.segment_of(log.flushed_index))
@@ -276,7 +276,7 @@ class Flusher:
         segment = log.segment_of(first)
         entries = self._next_batch(log, segment, first, target)
         await segment.open(self._disk)
-        await self._write(_writes(log, segment, entries))
+        await self._write(_segment_writes(log, segment, entries))
         segment.header_written = True
         size = 0
         for entry in entries:
@@ -347,16 +347,16 @@ class Flusher:
 
     async def wait_until_idle(self) -> None:
         """Wait until no flush is running."""
-        async with self._busy:
+        async with self._flush_lock:
             pass
 
     # -- what stays in memory --------------------------------------------------------------------------------
 
     def _cache(self, log: ReplicaLog, index: int) -> None:
         """Add flushed entries to the broker's cache, and evict the oldest entries if the cache is full."""
-        self._cached.append((ref(log), index))
-        while self._cached and self.cached_bytes > self._config.cache_bytes:
-            oldest, upto = self._cached.popleft()
+        self._eviction_queue.append((ref(log), index))
+        while self._eviction_queue and self.cached_bytes > self._config.cache_bytes:
+            oldest, upto = self._eviction_queue.popleft()
             holder = oldest()
             if holder is not None and not holder.removed:
                 holder.evict(upto)
@@ -364,10 +364,10 @@ class Flusher:
     @property
     def cached_bytes(self) -> int:
         """The memory used by entries that have been flushed but are still cached."""
-        return self._memory.bytes - self._unflushed_memory + _CACHE_ITEM_BYTES * len(self._cached)
+        return self._memory.bytes - self._unflushed_memory + _CACHE_ITEM_BYTES * len(self._eviction_queue)
 
 
-def _writes(log: ReplicaLog, segment: Segment, entries: list[Entry]) -> list[Write]:
+def _segment_writes(log: ReplicaLog, segment: Segment, entries: list[Entry]) -> list[Write]:
     """Return the writes that store these entries in the segment file, each limited in size.
 
     Large entries are left out, because they were already written to the segment when they were appended. A

@@ -91,13 +91,13 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
         ):
             if expected is not None and expected != found:
                 raise ForeignDataDir(
-                    f"the data directory belongs to {name} {_text(found)}, not {_text(expected)}: "
+                    f"the data directory belongs to {name} {_format_id(found)}, not {_format_id(expected)}: "
                     "give this broker a directory of its own",
                     path=IDENTITY_PATH,
                 )
 
 
-def _text(value: object) -> str:
+def _format_id(value: object) -> str:
     return value.hex() if isinstance(value, bytes) else str(value)
 
 

@@ -80,7 +80,7 @@ class RealFile:
     had already consumed the error about the same data.
     """
 
-    __slots__ = ("_closed", "_full_path", "_path", "_pool", "_users", "_writers", "fd")
+    __slots__ = ("_closed", "_full_path", "_path", "_pool", "_use_count", "_writers", "fd")
 
     def __init__(self, root: Path, path: str, fd: int, pool: ThreadPoolExecutor) -> None:
         self._full_path = root / path
@@ -94,7 +94,7 @@ class RealFile:
         separately.
         """
         self._pool = pool
-        self._users = 0
+        self._use_count = 0
         self._closed = False
 
     @property
@@ -123,18 +123,18 @@ class RealFile:
     def acquire(self) -> None:
         """Keep the file open for an operation until :meth:`release`. Call this on the event loop's thread."""
         self._check_open()
-        self._users += 1
+        self._use_count += 1
 
     def release(self) -> None:
         """End an operation on the file, and complete a pending close if it was the last one."""
-        self._users -= 1
-        if self._closed and self._users == 0:
+        self._use_count -= 1
+        if self._closed and self._use_count == 0:
             self._close_all()
 
     def close(self) -> None:
         if not self._closed:
             self._closed = True
-            if self._users == 0:
+            if self._use_count == 0:
                 self._close_all()
 
     def _close_all(self) -> None:
@@ -184,7 +184,7 @@ class RealDisk:
         self._writer: threading.Thread | None = None
         self._commits_in_thread = 0
         """The number of journal (WAL) writes that the writer thread has not finished yet."""
-        self._average_s = [0.0, 0.0]
+        self._average_write_s = [0.0, 0.0]
         """The moving average duration of short journal (WAL) writes: first unsynced ones, then synced
         ones.
         """
@@ -194,11 +194,11 @@ class RealDisk:
         """
         self.busy_since: float | None = None
         self._pool = ThreadPoolExecutor(_POOL_THREADS, thread_name_prefix="raftlog-disk")
-        self._helpers = ThreadPoolExecutor(_SYNC_THREADS, thread_name_prefix="raftlog-sync")
+        self._sync_pool = ThreadPoolExecutor(_SYNC_THREADS, thread_name_prefix="raftlog-sync")
         self._lock_fd = -1
         self._closed = False
         self.boot_id: Final = _boot_id()
-        self._note: VolatileNote | None = None
+        self._volatile_note: VolatileNote | None = None
         self.syncs: Final = Latency()
         """The latencies of synced journal (WAL) writes."""
 
@@ -234,7 +234,7 @@ class RealDisk:
         if (
             commit.is_short
             and not self._commits_in_thread
-            and self._average_s[sync] < _INLINE_LATENCY_MAX_S[sync]
+            and self._average_write_s[sync] < _INLINE_LATENCY_MAX_S[sync]
         ):
             commit.execute()
             self._finish(commit)
@@ -242,7 +242,7 @@ class RealDisk:
         if self._writer is None:
             self._writer = threading.Thread(
                 target=_serve_commits,
-                args=(self, self._queue, loop, self._on_thread_done, self._helpers),
+                args=(self, self._queue, loop, self._on_thread_done, self._sync_pool),
                 name="raftlog-journal",
                 daemon=True,
             )
@@ -263,8 +263,8 @@ class RealDisk:
                 if syncs.count >= syncs.next:
                     syncs.add(commit.took_s)
             if commit.is_short:
-                average_s = self._average_s[commit.sync]
-                self._average_s[commit.sync] += (commit.took_s - average_s) * _EWMA_WEIGHT
+                average_s = self._average_write_s[commit.sync]
+                self._average_write_s[commit.sync] += (commit.took_s - average_s) * _EWMA_WEIGHT
         if commit.error is None and not commit.sync and commit.size > _SHORT_SYNCED_BYTES_MAX:
             self._awaiting_write_back.append(commit)
         else:
@@ -296,12 +296,12 @@ class RealDisk:
         begun.add_done_callback(lambda _: _release(files))
 
     async def write(self, writes: Sequence[Write], *, sync: bool = True) -> None:
-        files = [_real(write.file) for write in writes]
+        files = [_as_real_file(write.file) for write in writes]
         fds = [file.writer(_WritePath.BACKGROUND) for file in files]
         await _in_thread(self._pool, files, system_calls.write_in_background, writes, fds, sync)
 
     async def truncate(self, file: DiskFile, size: int) -> None:
-        real = _real(file)
+        real = _as_real_file(file)
         await _in_thread(
             self._pool, [real], system_calls.truncate, real.writer(_WritePath.BACKGROUND), real.path, size
         )
@@ -344,16 +344,16 @@ class RealDisk:
         return await run_in_process(RealDisk, self.root, work, request)
 
     async def recall(self, key: bytes) -> bytes:
-        self._note = VolatileNote(self.root, self.boot_id, key)
-        return await self._run(self._note.read)
+        self._volatile_note = VolatileNote(self.root, self.boot_id, key)
+        return await self._run(self._volatile_note.read)
 
     def remember(self, note: bytes) -> None:
-        assert self._note is not None, "recall() must be called first"
-        self._note.write(note)
+        assert self._volatile_note is not None, "recall() must be called first"
+        self._volatile_note.write(note)
 
     def forget(self) -> None:
-        if self._note is not None:
-            self._note.remove()
+        if self._volatile_note is not None:
+            self._volatile_note.remove()
 
     async def lock(self) -> None:
         if self._lock_fd < 0:
@@ -365,12 +365,12 @@ class RealDisk:
         self._closed = True
         if self._awaiting_write_back:
             self._write_back(is_synced=True)
-        if self._note is not None:
-            self._note.close()
+        if self._volatile_note is not None:
+            self._volatile_note.close()
         if self._writer is not None:
             self._queue.put(None)
             await self._run(self._writer.join)
-        for pool in (self._helpers, self._pool):
+        for pool in (self._sync_pool, self._pool):
             await asyncio.get_running_loop().run_in_executor(None, pool.shutdown)
         if self._lock_fd >= 0:
             os.close(self._lock_fd)  # closing the descriptor releases the lock
@@ -456,7 +456,7 @@ def _acquire(writes: Sequence[Write]) -> tuple[list[RealFile], list[int]]:
     """Keep the files of these journal writes open until they are released. Return (the files, the descriptors
     to write to).
     """
-    files = [_real(write.file) for write in writes]
+    files = [_as_real_file(write.file) for write in writes]
     fds = [file.writer(_WritePath.JOURNAL) for file in files]
     for file in files:
         file.acquire()
@@ -468,7 +468,7 @@ def _release(files: list[RealFile]) -> None:
         file.release()
 
 
-def _real(file: DiskFile) -> RealFile:
+def _as_real_file(file: DiskFile) -> RealFile:
     assert isinstance(file, RealFile), "the file belongs to another kind of disk"
     return file
 

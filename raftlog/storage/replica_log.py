@@ -81,13 +81,13 @@ class ReplicaLog:
 
     __slots__ = (
         "__weakref__",
-        "_direct",
         "_direct_barrier",
+        "_direct_write_locations",
         "_memory",
         "_owner",
-        "_pending",
+        "_pending_appends",
         "_reader",
-        "_truncated",
+        "_truncated_segments",
         "amnesiac",
         "bytes_since_snapshot",
         "committed",
@@ -164,11 +164,11 @@ class ReplicaLog:
         self._reader = reader
         self._memory = memory
         self._owner = owner
-        self._pending: deque[tuple[int, int]] = deque()
+        self._pending_appends: deque[tuple[int, int]] = deque()
         """(first index, last index) of each append that is not durable yet, or (0, 0) for an append without
         entries.
         """
-        self._direct: dict[int, FrameLocation] = {}
+        self._direct_write_locations: dict[int, FrameLocation] = {}
         self._direct_barrier = 0
         """After Raft truncates the log, the number of pending appends that must complete before the
         truncation is durable.
@@ -176,7 +176,7 @@ class ReplicaLog:
         Until then, large entries are written to the journal (WAL). Writing them directly to their segments
         could overwrite entries that a crash would bring back.
         """
-        self._truncated: list[Segment] = []
+        self._truncated_segments: list[Segment] = []
         """Segments that Raft has truncated away. Their files stay open until that truncation is durable,
         because earlier appends may still be writing to them.
         """
@@ -277,7 +277,7 @@ class ReplicaLog:
             entries.
         """
         if not entries:
-            self._pending.append((0, 0))
+            self._pending_appends.append((0, 0))
             return 0, None
         first, end = entries[0].index, self.tail.last_index + 1
         dropped = 0
@@ -286,7 +286,7 @@ class ReplicaLog:
             # This append truncates the log. Until it is durable, write large entries to the journal too. A
             # crash would undo the truncation, so the truncated entries must not be overwritten in their
             # segment yet.
-            self._direct_barrier = len(self._pending) + 1
+            self._direct_barrier = len(self._pending_appends) + 1
             end = self.tail.last_index + 1
         ensure(first == end, "an append leaves a gap", first, self.last_index)
         direct: dict[int, Segment] | None = None
@@ -296,19 +296,21 @@ class ReplicaLog:
             if len(entry.frame) >= direct_bytes:
                 direct = {} if direct is None else direct
                 direct[entry.index] = segment
-                self._direct[entry.index] = FrameLocation(segment.base_index, segment.base_offset, position)
-        self._pending.append((first, entries[-1].index))
+                self._direct_write_locations[entry.index] = FrameLocation(
+                    segment.base_index, segment.base_offset, position
+                )
+        self._pending_appends.append((first, entries[-1].index))
         return dropped, direct
 
     def direct_location(self, index: int) -> FrameLocation | None:
         """Return the segment and file position of a large entry, which is written directly to its segment
         when it is appended. Return None for any other entry.
         """
-        return self._direct.get(index)
+        return self._direct_write_locations.get(index)
 
     def set_direct_location(self, index: int, place: FrameLocation) -> None:
         """Record that recovery found this large entry already written to its segment."""
-        self._direct[index] = place
+        self._direct_write_locations[index] = place
 
     def _append_entry(self, entry: Entry) -> tuple[Segment, int]:
         segment = self.segments[-1]
@@ -337,11 +339,11 @@ class ReplicaLog:
         while self.segments[-1].base_index > index:
             # The segment's file, if any, stays until the next recovery, or until a file of the same name
             # overwrites it.
-            self._truncated.append(self.segments.pop())
+            self._truncated_segments.append(self.segments.pop())
         self.segments[-1].append_position = self.tail.position_of(index)
         self.segments[-1].limit = self.spec.segment_bytes
-        for large in [i for i in self._direct if i >= index]:
-            del self._direct[large]
+        for large in [i for i in self._direct_write_locations if i >= index]:
+            del self._direct_write_locations[large]
         while self.confs[-1][0] >= index:
             self.confs.pop()
         self.durable_index = min(self.durable_index, index - 1)
@@ -350,7 +352,7 @@ class ReplicaLog:
     def on_durable(self, count: int) -> None:
         """Record that the oldest ``count`` pending appends have become durable."""
         reached = 0
-        pending = self._pending
+        pending = self._pending_appends
         for _ in range(count):
             reached = pending.popleft()[1] or reached
         if pending:
@@ -361,12 +363,12 @@ class ReplicaLog:
             self.durable_index = reached
         if self._direct_barrier:
             self._direct_barrier = max(0, self._direct_barrier - count)
-            while self._truncated and not self._direct_barrier:
-                self._reader.close_segment(self._truncated.pop())
+            while self._truncated_segments and not self._direct_barrier:
+                self._reader.close_segment(self._truncated_segments.pop())
 
     def close(self) -> None:
         """Close the log's files. Nothing may be written to them afterwards."""
-        for segment in (*self._truncated, *self.segments):
+        for segment in (*self._truncated_segments, *self.segments):
             self._reader.close_segment(segment)
         self.volumes.close()
 
@@ -419,8 +421,8 @@ class ReplicaLog:
             segment.last_leader_time_ms,
             self.first_index,
         )
-        for large in [i for i in self._direct if i <= segment.last_index]:
-            del self._direct[large]
+        for large in [i for i in self._direct_write_locations if i <= segment.last_index]:
+            del self._direct_write_locations[large]
 
     def on_segment_sealed(self, segment: Segment) -> None:
         """Mark the segment as sealed. From now on, its in-memory index and its open file are subject to the
@@ -702,7 +704,7 @@ class ReplicaLog:
         """
         index = snapshot.index
         ensure(index > self.committed, "the snapshot must be above the commit index", index, self.committed)
-        ensure(not self._pending, "an append is in flight")
+        ensure(not self._pending_appends, "an append is in flight")
         before = self.segments
         segment = Segment(
             self.spec,
@@ -727,7 +729,7 @@ class ReplicaLog:
         self.confs = [(index, snapshot.conf)]
         self.committed = self.durable_index = index
         self.pending_snapshots.clear()
-        self._direct.clear()
+        self._direct_write_locations.clear()
         self._direct_barrier = 0
         return before
 

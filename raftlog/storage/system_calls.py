@@ -128,11 +128,11 @@ def _pwritev(fd: int, buffers: Sequence[Buffer], position: int) -> None:
         wanted = sum(map(len, group))
         written = os.pwritev(fd, group, position)
         while written < wanted:  # Continue a short write, caused by a signal, a quota or the 2 GiB limit.
-            written += os.pwritev(fd, _skip(group, written)[:_IOV_MAX], position + written)
+            written += os.pwritev(fd, _drop_leading_bytes(group, written)[:_IOV_MAX], position + written)
         position += wanted
 
 
-def _skip(buffers: Sequence[Buffer], count: int) -> list[Buffer]:
+def _drop_leading_bytes(buffers: Sequence[Buffer], count: int) -> list[Buffer]:
     rest: list[Buffer] = []
     for buffer in buffers:
         if count >= len(buffer):

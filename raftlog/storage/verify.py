@@ -136,11 +136,11 @@ class _Digest:
     """
 
     def __init__(self, through: int | None) -> None:
-        self._through = through
+        self._digest_up_to = through
         self._sha256 = sha256()
 
     def add(self, index: int, frame: Buffer) -> None:
-        if self._through is None or index <= self._through:
+        if self._digest_up_to is None or index <= self._digest_up_to:
             self._sha256.update(frame)
 
     def hex(self) -> str:
@@ -150,7 +150,7 @@ class _Digest:
 class _Verifier:
     def __init__(self, disk: Disk, through: Mapping[tuple[str, int], int]) -> None:
         self._disk = disk
-        self._through = through
+        self._digest_up_to = through
         self._rows: list[ReplicaRow] = []
         self._problems: list[Problem] = []
         self._notes: list[str] = []
@@ -232,7 +232,7 @@ class _Verifier:
             await self._check_snapshots(spec)
             await self._check_volumes(spec)
             return
-        digest = _Digest(self._through.get((spec.topic, spec.partition)))
+        digest = _Digest(self._digest_up_to.get((spec.topic, spec.partition)))
         size = 0
         for segment in replica.segments:
             if segment.header_written:
@@ -256,7 +256,7 @@ class _Verifier:
                 data = await file.read(position, min(_READ_BYTES, segment.end_position - position))
                 if len(data) >= FRAME_HEADER_BYTES and frame_length(data) > len(data):
                     data = await file.read(position, min(frame_length(data), segment.end_position - position))
-                taken = self._take(fresh, data, position, segment.end_position, digest)
+                taken = self._check_frames_in_chunk(fresh, data, position, segment.end_position, digest)
                 if taken == 0:
                     return position - SEGMENT_HEADER_BYTES
                 position += taken
@@ -265,7 +265,9 @@ class _Verifier:
         await self._check_index(segment, fresh)
         return position - SEGMENT_HEADER_BYTES
 
-    def _take(self, fresh: Segment, data: bytes, position: int, end: int, digest: _Digest) -> int:
+    def _check_frames_in_chunk(
+        self, fresh: Segment, data: bytes, position: int, end: int, digest: _Digest
+    ) -> int:
         at = 0
         view = memoryview(data)
         while at < len(data):
@@ -330,10 +332,10 @@ class _Verifier:
             if segment.is_full and size != segment.end_position:
                 what = f"{segment.path}: there are unexpected bytes after the last frame"
                 self._add(segment.path, segment.end_position, what, Outcome.REPAIR)
-        known = _slots(fresh.index)
+        known = _index_items_by_position(fresh.index)
         # The stored index may have been written with another ``index_interval_bytes``, so compare only the
         # file positions that occur in both indexes.
-        if any(known.get(position, row) != row for position, row in _slots(index).items()):
+        if any(known.get(position, row) != row for position, row in _index_items_by_position(index).items()):
             what = f"{path}: the index contradicts the segment's frames"
             self._add(path, 0, what, Outcome.IGNORE)
 
@@ -375,7 +377,7 @@ class _Verifier:
         self._add(str(details.get("path", "")), int(details.get("position", 0)), error.message, outcome)
 
 
-def _slots(index: SparseIndex) -> dict[int, tuple[int, int]]:
+def _index_items_by_position(index: SparseIndex) -> dict[int, tuple[int, int]]:
     """Map the file position of each index item to its (log index, record offset)."""
     rows = zip(index.indexes, index.offsets, strict=True)
     return dict(zip(index.positions, rows, strict=True))

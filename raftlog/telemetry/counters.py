@@ -31,29 +31,29 @@ class Latency:
         next: The next event is measured once ``count`` reaches this value.
     """
 
-    __slots__ = ("_counted", "_stride", "_taken", "count", "next")
+    __slots__ = ("_previous_count", "_samples", "_stride", "count", "next")
 
     def __init__(self) -> None:
         self.count = 0
         self.next = 0
         self._stride = 1
-        self._counted = 0
-        self._taken: list[float] = []
+        self._previous_count = 0
+        self._samples: list[float] = []
 
     def add(self, seconds: float) -> None:
         """Add a measured latency."""
         self.next = self.count + self._stride
-        if len(self._taken) < 2 * SAMPLES_PER_INTERVAL:
-            self._taken.append(seconds)
+        if len(self._samples) < 2 * SAMPLES_PER_INTERVAL:
+            self._samples.append(seconds)
 
     def take(self) -> list[float]:
         """Return the latencies measured since the last call, in seconds.
 
         The number of events since that call determines the sampling rate from now on.
         """
-        taken, self._taken = self._taken, []
-        self._stride = 1 + (self.count - self._counted) // SAMPLES_PER_INTERVAL
-        self._counted = self.count
+        taken, self._samples = self._samples, []
+        self._stride = 1 + (self.count - self._previous_count) // SAMPLES_PER_INTERVAL
+        self._previous_count = self.count
         self.next = min(self.next, self.count + self._stride)
         return taken
 

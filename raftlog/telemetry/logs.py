@@ -30,7 +30,7 @@ FORMATS: Final = (TEXT, LOGFMT, JSON)
 FILE_BYTES_MAX: Final = 64 * 1024 * 1024
 FILES_KEPT: Final = 3
 
-_PLAIN: Final = re.compile(r"[^\s=\"\\]+")
+_UNQUOTED_VALUE: Final = re.compile(r"[^\s=\"\\]+")
 """Matches logfmt values that need no quotes."""
 _HANDLER_NAME: Final = "raftlog-handler"
 
@@ -79,12 +79,12 @@ class LogfmtFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as a logfmt line."""
-        return " ".join(f"{key}={_quoted(value)}" for key, value in _items(record))
+        return " ".join(f"{key}={_quote_if_needed(value)}" for key, value in _items(record))
 
 
-def _quoted(value: object) -> str:
+def _quote_if_needed(value: object) -> str:
     text = str(value)
-    return text if _PLAIN.fullmatch(text) and visible(text) == text else _json(text)
+    return text if _UNQUOTED_VALUE.fullmatch(text) and visible(text) == text else _json(text)
 
 
 def _json(value: object) -> str:

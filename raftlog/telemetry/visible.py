@@ -36,7 +36,7 @@ def visible(text: str, *, lines: bool = False) -> str:
         text: Any string.
         lines: If True, line breaks and tabs are kept.
     """
-    return (_UNSAFE_IN_MULTILINE if lines else _UNSAFE_CHARACTERS).sub(_escaped, text)
+    return (_UNSAFE_IN_MULTILINE if lines else _UNSAFE_CHARACTERS).sub(_escape_character, text)
 
 
 def shell_word(text: str) -> str:
@@ -117,5 +117,5 @@ def _split_secrets(address: str) -> tuple[str, list[str]]:
     return scheme + shown, [each for each in secrets if each]
 
 
-def _escaped(match: re.Match[str]) -> str:
+def _escape_character(match: re.Match[str]) -> str:
     return f"\\u{ord(match[0]):04x}"

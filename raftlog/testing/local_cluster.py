@@ -178,9 +178,9 @@ class LocalCluster:
         for broker in self._brokers.values():
             await broker.ready()
         for number in range(self._count - len(members)):
-            await self._join_one(number)
+            await self._add_empty_broker(number)
         self._share_addresses()
-        await self._secure()
+        await self._apply_security_settings()
         client = ClusterClient(real_runtime(), self.bootstrap, "controller", role="controller")
         controller = Controller(
             client, _LocalProcesses(self.data_dir, self._brokers), Policy(brokers=self._count)
@@ -188,7 +188,7 @@ class LocalCluster:
         self._controller_task = asyncio.get_running_loop().create_task(controller.run())
         self._controller_client = client
 
-    async def _secure(self) -> None:
+    async def _apply_security_settings(self) -> None:
         """Write the users and security settings to the cluster metadata."""
         metadata = next(iter(self._brokers.values())).metadata
         for user in self._users:
@@ -210,7 +210,7 @@ class LocalCluster:
         finally:
             await disk.close()
 
-    async def _join_one(self, number: int) -> None:
+    async def _add_empty_broker(self, number: int) -> None:
         """Add a broker with an empty directory, to replace one that lost its data or to grow the cluster."""
         assert self._plan is not None
         folder = self.data_dir / f"joining-{number}"

@@ -41,15 +41,15 @@ _TIME_WORDS: Final = _TIME_UNITS | {
     }.items()
     for plural in ("", "s")
 } | {"w": 7 * _TIME_UNITS["d"]}  # fmt: skip
-_DECIMAL: Final = {f"{prefix}B": 1000**power for power, prefix in enumerate(["", *"kMGTPE"])}
-_BINARY: Final = {f"{prefix}iB": 1024**power for power, prefix in enumerate("KMGTPE", 1)}
+_DECIMAL_SIZE_UNITS: Final = {f"{prefix}B": 1000**power for power, prefix in enumerate(["", *"kMGTPE"])}
+_BINARY_SIZE_UNITS: Final = {f"{prefix}iB": 1024**power for power, prefix in enumerate("KMGTPE", 1)}
 _SIZE_WORDS: Final = (
-    {unit.lower(): size for unit, size in (_DECIMAL | _BINARY).items()}
+    {unit.lower(): size for unit, size in (_DECIMAL_SIZE_UNITS | _BINARY_SIZE_UNITS).items()}
     # Also accept the Kubernetes spellings Ki, Mi and Gi.
-    | {unit[:2].lower(): size for unit, size in _BINARY.items()}
+    | {unit[:2].lower(): size for unit, size in _BINARY_SIZE_UNITS.items()}
     | {"byte": 1, "bytes": 1}
 )
-_PART: Final = r"([0-9]{1,19})(?:\.([0-9]{1,19}))? ?([a-zA-Z]+) ?"
+_NUMBER_WITH_UNIT: Final = r"([0-9]{1,19})(?:\.([0-9]{1,19}))? ?([a-zA-Z]+) ?"
 _PARTS_MAX: Final = 6
 _DIGITS_MAX: Final = 100
 """The maximum length of a number without a unit. An int with more than 308 digits would overflow a float."""
@@ -155,10 +155,10 @@ def _parse_parts(text: str, words: dict[str, int], parts_max: int) -> int | None
     may be a month or a million, and "1G" means 2^30 in Java but 10^9 in Kubernetes.
     """
     text = text.strip()
-    if not re.fullmatch(f"(?:{_PART}){{1,{parts_max}}}", text):
+    if not re.fullmatch(f"(?:{_NUMBER_WITH_UNIT}){{1,{parts_max}}}", text):
         return None
     scaled, before = 0, None
-    for whole, decimals, word in re.findall(_PART, text):
+    for whole, decimals, word in re.findall(_NUMBER_WITH_UNIT, text):
         size = None if word == "M" else words.get(word.lower())
         if size is None or (before is not None and size >= before):
             return None
@@ -208,7 +208,11 @@ def format_size(size: int) -> str:
     """Format a size without rounding, in the largest unit that divides it, such as "128MiB", "1GB" or
     "1234B".
     """
-    units = [(size // each, unit) for unit, each in (_DECIMAL | _BINARY).items() if size % each == 0]
+    units = [
+        (size // each, unit)
+        for unit, each in (_DECIMAL_SIZE_UNITS | _BINARY_SIZE_UNITS).items()
+        if size % each == 0
+    ]
     return "{}{}".format(*min(units)) if size > 0 else f"{size}B"
 
 
@@ -219,7 +223,7 @@ def format_rounded_duration(seconds: float) -> str:
 
 def format_rounded_size(size: float) -> str:
     """Format a measured size, rounded in its largest decimal unit, such as "512B", "1.2GB" or "340MB"."""
-    return _format_rounded(size, _DECIMAL)
+    return _format_rounded(size, _DECIMAL_SIZE_UNITS)
 
 
 def _format_rounded(number: float, units: dict[str, int]) -> str:

@@ -161,7 +161,7 @@ LIFE: Final = (
     _bug(
         "cuts go on naming tails that the archive has lost",
         "broker.archiving.cuts.cut_maker",
-        "self._lost & set(pieces.tails), set()",
+        "self._lost_tails & set(pieces.tails), set()",
         "set(), set()",
         _OBJECTS,
     ),
@@ -196,8 +196,8 @@ LIFE: Final = (
     _bug(
         "an archive is taken before its content was read",
         "broker.archiving.restore.takeover",
-        "self._verified = await check_cut(self._bucket, newest, repair=repair)",
-        "self._verified = newest",
+        "self._verified_cut = await check_cut(self._bucket, newest, repair=repair)",
+        "self._verified_cut = newest",
         _life("try a restore that fails", brokers=1, count=1, has_archive=True),
     ),
     _bug(

@@ -113,7 +113,7 @@ def test_a_new_broker_is_not_deleted_in_favour_of_another_clusters_folder(tmp_pa
     async def join():
         await give_identity(tmp_path / "broker-1", FoundingPlan.new("c", range(3)), 1)
         identity = await give_identity(tmp_path / "joining", FoundingPlan.new("c", range(3)), 1)
-        await broker._name_folder(tmp_path / "joining", identity)
+        await broker._rename_to_broker_folder(tmp_path / "joining", identity)
 
     with pytest.raises(ForeignDataDir, match="move that folder away"):
         asyncio.run(join())

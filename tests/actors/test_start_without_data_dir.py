@@ -57,7 +57,7 @@ def metadata(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
         )
         host = object.__new__(metadata_host.ClusterHost)
         host._processes = broker_processes.RayBrokerProcesses(spec, lambda: None)
-        host._is_user_requested = True
+        host._is_user_requested_start = True
         return asyncio.run(start(host))
 
     return run

@@ -242,7 +242,7 @@ def test_half_open_handshake_is_closed_after_its_time(
         world.until(lambda: raw.lost)
     assert 1.9 < world.loop.time() - start < 2.1
     assert "no handshake within" in caplog.text
-    assert not server._handshaking
+    assert not server._connections_in_handshake
     next_valid_request_succeeds(world)
 
 
@@ -273,7 +273,7 @@ def test_giving_up_at_any_moment_leaves_no_connection_behind(world: RpcWorld) ->
             task.cancel()
         world.loop.run_for(1.0)
         assert not server.connections, f"given up after {steps} steps"
-        assert not server._handshaking
+        assert not server._connections_in_handshake
     assert 0 < finished < 59
     assert len(closed) == finished, "only connections that the caller saw are reported as closed"
 
@@ -293,7 +293,7 @@ def test_silent_connections_do_not_lock_out_other_clients(world: RpcWorld) -> No
     raws = [world.dial_raw(f"n{i}") for i in range(3)]
     for _ in range(20):
         next_valid_request_succeeds(world)
-        while len(server._handshaking) < 3:
+        while len(server._connections_in_handshake) < 3:
             raws.append(world.dial_raw(f"n{len(raws)}"))
     assert len(raws) == 23
 

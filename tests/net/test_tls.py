@@ -383,7 +383,7 @@ def test_the_expiry_of_the_certificate_in_the_configured_files_is_reported(run, 
         expected = (now - CLOCK_SKEW).timestamp() * 1000
         assert await tls.expires_ms() == expected
         write(tmp_path, authority.issue(["localhost", "renewed"], now))
-        tls._checked_s = -100.0  # the last look at the files was long ago
+        tls._last_check_s = -100.0  # the last look at the files was long ago
         assert await tls.expires_ms() == expected + VALIDITY.total_seconds() * 1000
 
     run(main)

@@ -364,11 +364,11 @@ class Cluster:
 
     def _watch(self, replica: int) -> None:
         """Wake a quiet node that relies on a host which is silent."""
-        for member in self._relies_on(replica):
+        for member in self._members_relied_on(replica):
             if self.now - self.heard.get((replica, member), (-(10**9), 0))[0] >= 1000:
                 self._wake(replica, member)
 
-    def _relies_on(self, replica: int) -> list[int]:
+    def _members_relied_on(self, replica: int) -> list[int]:
         node = self.nodes[replica]
         if not node.quiet:
             return []
@@ -377,7 +377,7 @@ class Cluster:
         return [member for member, progress in node.progress.items() if progress.connected]
 
     def _wake(self, replica: int, lost: int) -> None:
-        if lost in self._relies_on(replica):
+        if lost in self._members_relied_on(replica):
             heard = {of: ms for (at, of), (ms, _) in self.heard.items() if at == replica}
             self.nodes[replica].wake(self.now, heard)
 

@@ -395,16 +395,16 @@ class MetadataChanges:
         self._alter(group, [(broker_id, before[0] if before else 0)])
         if before:
             self._apply(ReplaceReplica(group.topic_id, group.partition, before[0]))
-            self._complete(group)
+            self._complete_partition(group)
         (replica_id,) = self.image.partition(group.topic_id, group.partition).wanted
         self.created.append((group.topic_id, group.partition, replica_id, broker_id))
 
     def _alter(self, group: GroupAssessment, replicas: list[tuple[int, int]]) -> None:
         epoch = self.image.controller_epoch
         self._apply(AlterPartition(epoch, group.topic_id, group.partition, replicas))
-        self._complete(group)
+        self._complete_partition(group)
 
-    def _complete(self, group: GroupAssessment) -> None:
+    def _complete_partition(self, group: GroupAssessment) -> None:
         partition = self.image.partition(group.topic_id, group.partition)
         if partition.leaving:
             self._apply(CompletePartition(group.topic_id, group.partition, partition.version))

@@ -55,7 +55,7 @@ def uniform(members: Subscriptions, topics: Topics, held: PreviousAssignments) -
         builder.assign_unowned()
     else:
         builder.assign_unowned()
-        builder.reduce_differences()
+        builder.balance_greedily()
         builder.cancel_cycles()
     return builder.result()
 
@@ -99,40 +99,40 @@ class _AssignmentBuilder:
         self._names = sorted(members)
         self._topics = sorted((topic_id, count) for topic_id, count in topics.values())
         by_name = {name: topic_id for name, (topic_id, _) in topics.items()}
-        self._subscribed = [
+        self._topics_by_member = [
             {by_name[topic] for topic in members[name] if topic in by_name} for name in self._names
         ]
         self.has_equal_subscriptions = all(
-            subscribed == self._subscribed[0] for subscribed in self._subscribed
+            subscribed == self._topics_by_member[0] for subscribed in self._topics_by_member
         )
         self._previous_owner: dict[Key, int] = {}
         """Maps each partition to the index of the member that owned it before, if that member still
         subscribes to the topic.
         """
-        self._assigned: list[dict[bytes, set[int]]] = []
+        self._partitions_by_member: list[dict[bytes, set[int]]] = []
         for number, name in enumerate(self._names):
-            subscribed, assigned = self._subscribed[number], dict[bytes, set[int]]()
+            subscribed, assigned = self._topics_by_member[number], dict[bytes, set[int]]()
             sizes = dict(self._topics)
             for topic_id, partition in keys_of(held.get(name, {})):
                 if topic_id in subscribed and partition < sizes[topic_id]:
                     assigned.setdefault(topic_id, set()).add(partition)
                     self._previous_owner[topic_id, partition] = number
-            self._assigned.append(assigned)
-        self._load = [sum(map(len, assigned.values())) for assigned in self._assigned]
+            self._partitions_by_member.append(assigned)
+        self._partition_counts = [sum(map(len, assigned.values())) for assigned in self._partitions_by_member]
 
     def result(self) -> dict[str, Assignment]:
         return {
             name: assignment_from_keys((topic, part) for topic, parts in assigned.items() for part in parts)
-            for name, assigned in zip(self._names, self._assigned, strict=True)
+            for name, assigned in zip(self._names, self._partitions_by_member, strict=True)
         }
 
     def _assign(self, key: Key, to: int) -> None:
-        self._assigned[to].setdefault(key[0], set()).add(key[1])
-        self._load[to] += 1
+        self._partitions_by_member[to].setdefault(key[0], set()).add(key[1])
+        self._partition_counts[to] += 1
 
     def _unassign(self, key: Key, member: int) -> None:
-        self._assigned[member][key[0]].remove(key[1])
-        self._load[member] -= 1
+        self._partitions_by_member[member][key[0]].remove(key[1])
+        self._partition_counts[member] -= 1
 
     # -- equal subscriptions ---------------------------------------------------------------------------------
 
@@ -144,12 +144,14 @@ class _AssignmentBuilder:
         """
         if not self._names:
             return
-        wanted = sum(count for topic_id, count in self._topics if topic_id in self._subscribed[0])
+        wanted = sum(count for topic_id, count in self._topics if topic_id in self._topics_by_member[0])
         share, remainder = divmod(wanted, len(self._names))
-        for rank, number in enumerate(sorted(range(len(self._names)), key=lambda each: -self._load[each])):
+        for rank, number in enumerate(
+            sorted(range(len(self._names)), key=lambda each: -self._partition_counts[each])
+        ):
             quota = share + (rank < remainder)
-            while self._load[number] > quota:
-                assigned = self._assigned[number]
+            while self._partition_counts[number] > quota:
+                assigned = self._partitions_by_member[number]
                 topic = max(assigned, key=lambda each: (len(assigned[each]), each))
                 self._unassign((topic, max(assigned[topic])), number)
 
@@ -159,16 +161,18 @@ class _AssignmentBuilder:
         """
         had = {
             (topic, part)
-            for assigned in self._assigned
+            for assigned in self._partitions_by_member
             for topic, parts in assigned.items()
             for part in parts
         }
         readers = {
-            topic_id: [number for number, subscribed in enumerate(self._subscribed) if topic_id in subscribed]
+            topic_id: [
+                number for number, subscribed in enumerate(self._topics_by_member) if topic_id in subscribed
+            ]
             for topic_id, _ in self._topics
         }
         for topic_id, count in sorted(self._topics, key=lambda each: (len(readers[each[0]]), each[0])):
-            heap = [(self._load[number], number) for number in readers[topic_id]]
+            heap = [(self._partition_counts[number], number) for number in readers[topic_id]]
             if not heap:
                 continue
             heapify(heap)
@@ -182,24 +186,24 @@ class _AssignmentBuilder:
 
     def supply_idle_members(self) -> None:
         """Give each idle member one partition, taken from the most loaded member that has a suitable one."""
-        for number, subscribed in enumerate(self._subscribed):
-            if self._load[number]:
+        for number, subscribed in enumerate(self._topics_by_member):
+            if self._partition_counts[number]:
                 continue
             sources = [
                 source
-                for source, assigned in enumerate(self._assigned)
-                if self._load[source] > 1 and any(assigned.get(topic) for topic in subscribed)
+                for source, assigned in enumerate(self._partitions_by_member)
+                if self._partition_counts[source] > 1 and any(assigned.get(topic) for topic in subscribed)
             ]
             if sources:
-                source = max(sources, key=lambda each: (self._load[each], -each))
-                key = self._cheapest_to_move(source, number)
+                source = max(sources, key=lambda each: (self._partition_counts[each], -each))
+                key = self._cheapest_partition_to_move(source, number)
                 self._unassign(key, source)
                 self._assign(key, number)
 
     # -- unequal subscriptions -------------------------------------------------------------------------------
 
-    def _movable(self, source: int, recipient: int) -> Iterable[Key]:
-        subscribed, assigned = self._subscribed[recipient], self._assigned[source]
+    def _movable_partitions(self, source: int, recipient: int) -> Iterable[Key]:
+        subscribed, assigned = self._topics_by_member[recipient], self._partitions_by_member[source]
         for topic in sorted(subscribed.intersection(assigned)):
             for partition in assigned[topic]:
                 yield topic, partition
@@ -208,12 +212,13 @@ class _AssignmentBuilder:
         owner = self._previous_owner.get(key)
         return (owner == source) - (owner == recipient)
 
-    def _cheapest_to_move(self, source: int, recipient: int) -> Key:
+    def _cheapest_partition_to_move(self, source: int, recipient: int) -> Key:
         return min(
-            self._movable(source, recipient), key=lambda key: (self._move_cost(key, source, recipient), key)
+            self._movable_partitions(source, recipient),
+            key=lambda key: (self._move_cost(key, source, recipient), key),
         )
 
-    def reduce_differences(self) -> None:
+    def balance_greedily(self) -> None:
         """Even out the load by moving partitions, one at a time, to subscribers that have at least two fewer
         than the owner.
 
@@ -223,13 +228,16 @@ class _AssignmentBuilder:
         moved = True
         while moved:
             moved = False
-            by_load = sorted(range(count), key=lambda each: (self._load[each], each))
+            by_load = sorted(range(count), key=lambda each: (self._partition_counts[each], each))
             for source in reversed(by_load):
                 for recipient in by_load:
-                    if self._load[source] < self._load[recipient] + 2:
+                    if self._partition_counts[source] < self._partition_counts[recipient] + 2:
                         break
-                    if any(self._assigned[source].get(topic) for topic in self._subscribed[recipient]):
-                        key = self._cheapest_to_move(source, recipient)
+                    if any(
+                        self._partitions_by_member[source].get(topic)
+                        for topic in self._topics_by_member[recipient]
+                    ):
+                        key = self._cheapest_partition_to_move(source, recipient)
                         self._unassign(key, source)
                         self._assign(key, recipient)
                         moved = True
@@ -238,7 +246,7 @@ class _AssignmentBuilder:
     def cancel_cycles(self) -> None:
         """Cancel negative cycles until the flow has the least cost."""
         count = len(self._names)
-        scale = 1 + 2 * (sum(self._load) + 1)
+        scale = 1 + 2 * (sum(self._partition_counts) + 1)
         move_costs = [self._move_costs(source) for source in range(count)]
         while True:
             cycle = self._negative_cycle(move_costs, scale)
@@ -246,7 +254,7 @@ class _AssignmentBuilder:
                 return
             # Choose all partitions before moving any, because the edge costs refer to the current flow.
             moves = [
-                (self._cheapest_to_move(source, recipient), source, recipient)
+                (self._cheapest_partition_to_move(source, recipient), source, recipient)
                 for source, recipient in cycle
                 if source < count and recipient < count
             ]
@@ -266,7 +274,7 @@ class _AssignmentBuilder:
         own: set[bytes] = set()
         other: set[bytes] = set()
         returnable: set[tuple[int, bytes]] = set()
-        for topic, partitions in self._assigned[source].items():
+        for topic, partitions in self._partitions_by_member[source].items():
             for partition in partitions:
                 owner = self._previous_owner.get((topic, partition))
                 if owner == source:
@@ -276,7 +284,7 @@ class _AssignmentBuilder:
                     if owner is not None:
                         returnable.add((owner, topic))
         owners = {owner for owner, _ in returnable}
-        for recipient, subscribed in enumerate(self._subscribed):
+        for recipient, subscribed in enumerate(self._topics_by_member):
             if recipient == source:
                 continue
             if recipient in owners:
@@ -300,9 +308,11 @@ class _AssignmentBuilder:
                 *((recipient, move_cost) for recipient, move_cost in move_costs[source].items()),
                 (node, scale * (2 * load + 1)),
             ]
-            for source, load in enumerate(self._load)
+            for source, load in enumerate(self._partition_counts)
         ]
-        edges.append([(member, -scale * (2 * load - 1)) for member, load in enumerate(self._load) if load])
+        edges.append(
+            [(member, -scale * (2 * load - 1)) for member, load in enumerate(self._partition_counts) if load]
+        )
         cost = [0] * (node + 1)
         parent = [-1] * (node + 1)
         changed = list(range(node + 1))
@@ -317,14 +327,14 @@ class _AssignmentBuilder:
                         again.add(recipient)
             if not again:
                 return None
-            cycle = _cycle_of(parent)
+            cycle = _find_predecessor_cycle(parent)
             if cycle is not None:
                 return cycle
             changed = sorted(again)
         raise AssertionError("unreachable: Bellman-Ford must finish within one round per node")
 
 
-def _cycle_of(parent: list[int]) -> list[tuple[int, int]] | None:
+def _find_predecessor_cycle(parent: list[int]) -> list[tuple[int, int]] | None:
     """Return a cycle in the Bellman-Ford predecessor graph, or None. Any such cycle has a negative cost."""
     seen = [0] * len(parent)
     for start in range(len(parent)):

@@ -373,7 +373,7 @@ class ClassicGroupCoordinator:
         group.check_size(request)
         step = _DecisionBuilder(staged, group, now_ms)
         if member is not None:
-            self._join_again(step, member, request, waiter)
+            self._rejoin_member(step, member, request, waiter)
             return step.outcome()
         self._groups[request.group_id] = group
         former = None if name.instance_id is None else group.find_instance(name.instance_id)
@@ -533,9 +533,9 @@ class ClassicGroupCoordinator:
             latest_ms = group.first_join_ms + group.rebalance_timeout_ms()
             self._set_phase_deadline(group, min(now_ms + FIRST_JOIN_MS, latest_ms))
         else:
-            self._begin_joining(step)
+            self._begin_join_phase(step)
 
-    def _join_again(
+    def _rejoin_member(
         self, step: _DecisionBuilder, member: _Member, request: JoinRequest, waiter: Waiter
     ) -> None:
         """Handle a known member's JoinGroup, sent for a rebalance, to trigger one, or after a lost
@@ -549,7 +549,7 @@ class ClassicGroupCoordinator:
         if group.phase is Phase.JOINING or has_changed or is_needed:
             step.answer(member.join, rebalancing(group.group_id))  # end an older, superseded request
             member.join = waiter
-            self._begin_joining(step)
+            self._begin_join_phase(step)
         else:
             step.answer(waiter, group.joined(member))
 
@@ -581,7 +581,7 @@ class ClassicGroupCoordinator:
         )
         if group.phase is not Phase.STABLE or not is_same:
             member.join = waiter
-            self._begin_joining(step)
+            self._begin_join_phase(step)
             return
         step.has_changed = True
         answer = group.joined(member)
@@ -593,7 +593,7 @@ class ClassicGroupCoordinator:
             answer = replace(answer, leader=former_leader, members=())
         step.answer(waiter, answer)
 
-    def _begin_joining(self, step: _DecisionBuilder) -> None:
+    def _begin_join_phase(self, step: _DecisionBuilder) -> None:
         """Start a rebalance by entering the JOINING phase, which waits for every member's JoinGroup.
 
         The phase ends at once if all members have already sent theirs.
@@ -608,9 +608,9 @@ class ClassicGroupCoordinator:
             self._set_phase_deadline(group, step.now_ms + group.rebalance_timeout_ms())
         are_all_here = all(member.join is not None for member in group.members.values())
         if group.first_join_ms is None and not group.pending_member_ids and are_all_here:
-            self._end_joining(step)
+            self._end_join_phase(step)
 
-    def _end_joining(self, step: _DecisionBuilder) -> None:
+    def _end_join_phase(self, step: _DecisionBuilder) -> None:
         """Start the next generation, dropping the members that have not rejoined.
 
         Static members stay until their session expires, because they may be restarting.
@@ -668,7 +668,7 @@ class ClassicGroupCoordinator:
             self._become_empty(group)  # no generation has begun
             group.first_join_ms = None
         else:
-            self._begin_joining(step)
+            self._begin_join_phase(step)
 
     # -- timers ----------------------------------------------------------------------------------------------
 
@@ -830,12 +830,12 @@ class ClassicGroupCoordinator:
         if group.phase is Phase.EMPTY:
             self._become_empty(group)
         elif group.phase is Phase.JOINING:
-            self._begin_joining(step)
+            self._begin_join_phase(step)
 
     def _expire_phase(self, step: _DecisionBuilder) -> None:
         group = step.group
         if group.phase is Phase.JOINING:
-            self._end_joining(step)
+            self._end_join_phase(step)
         else:
             self._remove(step, [group.members[name] for name in sorted(group.unsynced)])
 

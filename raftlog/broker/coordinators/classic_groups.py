@@ -52,7 +52,7 @@ logger = logging.getLogger("raftlog.broker")
 _TIMER_NAME: Final = "classic groups"
 _TIMER_INTERVAL_S: Final = 0.01
 """The minimum interval of the expiry timer. A timeout may be handled late by up to this time."""
-_STALLED_MS: Final = 1_000
+_LOOP_STALL_THRESHOLD_MS: Final = 1_000
 """If the expiry timer fires more than this late, the event loop is assumed to have stalled.
 
 Heartbeats may then still be unread, so sessions are renewed instead of expired.
@@ -191,7 +191,7 @@ class ClassicGroups:
         staged = self._check_group(group_id)
         results, outcome = self._coordinator.leave(staged, group_id, names, self._replica.now_ms())
         left: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._carry_out(staged, Outcome(group_id, outcome.command, (*outcome.answers, (left, None))))
+        self._carry_out_outcome(staged, Outcome(group_id, outcome.command, (*outcome.answers, (left, None))))
         await left
         return results
 
@@ -240,7 +240,9 @@ class ClassicGroups:
         def decide(staged: GroupsState) -> Sequence[CommandStruct]:
             if is_member:
                 self._check_member(staged, group_id, name, generation)
-            return group_offsets.stage_numbered(staged, group_id, offsets, generation, identity, number)
+            return group_offsets.stage_numbered_offsets(
+                staged, group_id, offsets, generation, identity, number
+            )
 
         await self._decide_and_log(group_id, decide)
 
@@ -346,16 +348,18 @@ class ClassicGroups:
             outcome = decide(staged, waiter, self._replica.now_ms())
         except GroupRefusal as refused:
             outcome = Outcome(group_id, None, ((waiter, refused),))
-        self._carry_out(staged, outcome)
+        self._carry_out_outcome(staged, outcome)
         try:
             return await waiter
         finally:
             staged_now = self._replica.staged
             if waiter.cancelled() and staged_now is not None:
                 now_ms = self._replica.now_ms()
-                self._carry_out(staged_now, self._coordinator.withdraw(staged_now, group_id, waiter, now_ms))
+                self._carry_out_outcome(
+                    staged_now, self._coordinator.withdraw(staged_now, group_id, waiter, now_ms)
+                )
 
-    def _carry_out(self, staged: GroupsState, outcome: Outcome) -> None:
+    def _carry_out_outcome(self, staged: GroupsState, outcome: Outcome) -> None:
         """Log the outcome's command, if any, and then send its responses."""
         settle = partial(_complete_waiters, outcome.answers)
         if outcome.command is not None:
@@ -394,10 +398,10 @@ class ClassicGroups:
             logger.info("%s: member expiry is suspended: %s", self._replica.name, error)
             self._coordinator.renew_sessions(now_ms)
         else:
-            if now_ms - self._timer_ms > _STALLED_MS:
+            if now_ms - self._timer_ms > _LOOP_STALL_THRESHOLD_MS:
                 self._coordinator.renew_sessions(now_ms)
             for outcome in self._coordinator.expire(staged, now_ms):
-                self._carry_out(staged, outcome)
+                self._carry_out_outcome(staged, outcome)
         self._schedule()
 
 

@@ -221,7 +221,9 @@ class GroupCoordinator:
             ConfigError: The request has an invalid value, or the group is full.
             GroupNotEmpty: The group has classic members and cannot become a mixed group.
         """
-        update = self._begin(staged, request, view, allows_mixed_groups=allows_mixed_groups, present=present)
+        update = self._begin_group_update(
+            staged, request, view, allows_mixed_groups=allows_mixed_groups, present=present
+        )
         group = update.group
         known = None if instance_id is None else _check_instance(update, request, instance_id, protocols)
         if request.member_epoch == LEAVE_EPOCH:
@@ -256,9 +258,9 @@ class GroupCoordinator:
             member.epoch,
             member.previous_epoch,
         ):
-            member = self._advance(update, member, request, view, owned)
+            member = self._handle_current_heartbeat(update, member, request, view, owned)
         elif request.member_epoch == member.epoch and request.revision == member.revision:
-            member = self._advance(update, member, request, view)
+            member = self._handle_current_heartbeat(update, member, request, view)
         elif request.member_epoch not in (JOIN_EPOCH, member.epoch, member.previous_epoch) or (
             request.revision > member.revision
         ):
@@ -282,7 +284,7 @@ class GroupCoordinator:
         )
         return Decision(update.commands(), answer, unknown)
 
-    def _begin(
+    def _begin_group_update(
         self,
         staged: GroupsState,
         request: GroupHeartbeatRequest,
@@ -329,7 +331,7 @@ class GroupCoordinator:
         update.members[member.member_id] = member
         return member
 
-    def _advance(
+    def _handle_current_heartbeat(
         self,
         update: GroupUpdate,
         member: Member,
@@ -380,7 +382,7 @@ class GroupCoordinator:
         """Mark a static member as away. It keeps its partitions for one session timeout."""
         member_id = update.static[instance_id].member_id
         update.set_static(instance_id, StaticMember(member_id, is_away=True))
-        update.reconcile_absent(member_id)
+        update.reconcile_absent_member(member_id)
         self.renew_session(update.group.group_id, update.members[member_id], now_ms)
         return Decision(update.commands(), _LEAVE_RESPONSE)
 

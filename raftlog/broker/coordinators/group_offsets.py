@@ -88,14 +88,14 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
     new = _new_offsets(group_id, request.offsets)
     _check_member(staged, group_id, request.member_id, epoch, request.offsets)
     known = staged.offsets.get(group_id, {})
-    new = _drop_superseded(new, known.get, order, epoch)
+    new = _drop_superseded_offsets(new, known.get, order, epoch)
     for held in staged.pending.values() if order else ():
         here = {
             (topic_id, index): each
             for (name, topic_id, index), each in held.offsets.items()
             if name == group_id
         }
-        new = _drop_superseded(new, here.get, order, epoch)
+        new = _drop_superseded_offsets(new, here.get, order, epoch)
     return Decision((PutOffsets(group_id, new, epoch, order),) if new else (), EMPTY)
 
 
@@ -138,12 +138,12 @@ def stage(staged: GroupsState, request: StageOffsetsRequest) -> Decision[Empty]:
     _check_member(staged, group_id, request.member_id, request.member_epoch, request.offsets)
     raise_if_error(staged.check(StageOffsets(group_id, producer_id, request.producer_epoch, new)))
     known = staged.pending[producer_id].offsets if producer_id in staged.pending else {}
-    new = _drop_superseded(new, lambda key: known.get((group_id, *key)), order, request.member_epoch)
+    new = _drop_superseded_offsets(new, lambda key: known.get((group_id, *key)), order, request.member_epoch)
     command = StageOffsets(group_id, producer_id, request.producer_epoch, new, order, request.member_epoch)
     return Decision((command,) if new else (), EMPTY)
 
 
-def stage_numbered(
+def stage_numbered_offsets(
     staged: GroupsState,
     group_id: str,
     offsets: Iterable[GroupOffset],
@@ -354,7 +354,7 @@ def _check_member(
             )
 
 
-def _drop_superseded(
+def _drop_superseded_offsets(
     new: Iterable[NewOffset], last: Callable[[Key], Offset | None], order: int, member_epoch: int
 ) -> tuple[NewOffset, ...]:
     """Filter out the offsets of a commit request that arrived out of order.

@@ -141,7 +141,7 @@ class GroupUpdate:
                 self.members[name] = msgspec.structs.replace(self.members[name], target=target)
         for static in self.static.values():
             if static.is_away and static.member_id in self.members:
-                self.reconcile_absent(static.member_id)
+                self.reconcile_absent_member(static.member_id)
 
     def is_outdated(self, topics: Sequence[str], view: TopicView) -> bool:
         """Return True if these topics have changed since the target assignments were computed."""
@@ -170,7 +170,7 @@ class GroupUpdate:
                 revoking=assignment_from_keys(lost),
             )
         missing = target - held
-        free = missing - self._held_by_others(member) if missing else missing
+        free = missing - self._partitions_owned_by_others(member) if missing else missing
         changed = bool(free or member.revision == 0)
         return msgspec.structs.replace(
             member,
@@ -182,7 +182,7 @@ class GroupUpdate:
             revoking={},
         )
 
-    def reconcile_absent(self, member_id: str) -> None:
+    def reconcile_absent_member(self, member_id: str) -> None:
         """Update the assignment of a static member that has left temporarily and therefore sends no
         heartbeats.
 
@@ -201,7 +201,7 @@ class GroupUpdate:
         if self.classic_members.get(member_id) != protocols:
             self.classic_members[member_id] = self.changed_classic_members[member_id] = protocols
 
-    def _held_by_others(self, member: Member) -> set[Key]:
+    def _partitions_owned_by_others(self, member: Member) -> set[Key]:
         held: set[Key] = set()
         for other in self.members.values():
             if other.member_id != member.member_id:

@@ -19,7 +19,7 @@ from raftlog.errors import ConfigError
 _PREFIX: Final = "re2:"
 _RESTRICTED_PREFIX: Final = "re2["
 _RESTRICTED_LIST_END: Final = "]:"
-_CACHED_MAX: Final = 100_000
+_PATTERN_CACHE_SIZE: Final = 100_000
 PATTERNS_MAX: Final = 100
 EXPRESSION_CHARS_MAX: Final = 10_000
 """The maximum length of a regular expression in a user's request.
@@ -113,7 +113,7 @@ def resolve(topics: Iterable[str], names: Iterable[str]) -> set[str]:
     return found
 
 
-@lru_cache(_CACHED_MAX)
+@lru_cache(_PATTERN_CACHE_SIZE)
 def matches(expression: str, name: str) -> bool:
     """Return True if the expression matches the whole name. Raise InvalidPattern if it is invalid."""
     return _compile(expression).fullmatch(name) is not None

@@ -221,13 +221,14 @@ class TransactionCoordinator:
             )
             return Decision(PutTransaction(first), first.identity)
         if expected is not None:
-            _check_expected(old, expected)
+            _check_producer_owns_id(old, expected)
         if old.is_ending:
-            raise _concurrent_error(old)
+            raise _concurrent_transactions_error(old)
         if old.phase is Phase.ONGOING:
             cause = Cause.FENCED if expected is None else Cause.PRODUCER
             return Decision(
-                self._prepare(old, now_ms, False, cause, new_producer_id), error=_concurrent_error(old)
+                self._prepare(old, now_ms, False, cause, new_producer_id),
+                error=_concurrent_transactions_error(old),
             )
         identity = self._next_identity(old, new_producer_id)
         ended = old.ended
@@ -274,7 +275,7 @@ class TransactionCoordinator:
         old = _find_current(state, transactional_id, identity)
         begun = old.phase is Phase.ONGOING
         if (old.is_ending and not begun) or self._may_have_lost_records(old):
-            raise _concurrent_error(old)
+            raise _concurrent_transactions_error(old)
         if is_classic and not begun and self._predates_forced_recovery(old):
             # The recovery may have lost the coordinator's record of transactions that partitions have already
             # seen, so their numbers could be used twice.
@@ -331,15 +332,19 @@ class TransactionCoordinator:
         """
         old = state.transaction(transactional_id)
         for ended in (old.ended, old.before):
-            if ended is not None and identity == ended.identity != old.identity and not _is_fence_only(old):
+            if (
+                ended is not None
+                and identity == ended.identity != old.identity
+                and not _is_fencing_epoch(old)
+            ):
                 if commit != ended.commit:
                     raise _ended_error(old, ended)
                 return Decision(None, old.identity, old.phase is Phase.ONGOING)
         _find_current(state, transactional_id, identity)
         if old.is_ending and not (markers_written and old.phase is Phase.ONGOING):
-            raise _concurrent_error(old)
+            raise _concurrent_transactions_error(old)
         if commit and self._may_have_lost_records(old):
-            raise _concurrent_error(old)
+            raise _concurrent_transactions_error(old)
         if old.phase is Phase.ONGOING:
             can_begin_next = identity.epoch < EPOCH_MAX and not self._predates_forced_recovery(old)
             if commit and next_participants is not None and can_begin_next:
@@ -347,7 +352,7 @@ class TransactionCoordinator:
             prepare = self._prepare(old, now_ms, commit, Cause.PRODUCER, new_producer_id)
             return Decision(prepare, prepare.transaction.identity)
         if commit:
-            raise _nothing_begun_error(old)
+            raise _no_open_transaction_error(old)
         # End the epoch anyway, so that an enlistment that is still in flight cannot begin a transaction.
         return self._end_unused_epoch(old, now_ms, Cause.PRODUCER, new_producer_id)
 
@@ -375,7 +380,7 @@ class TransactionCoordinator:
         ended = old.ended
         if old.phase is Phase.ONGOING:
             if old.is_ending or (commit and self._may_have_lost_records(old)):
-                raise _concurrent_error(old)
+                raise _concurrent_transactions_error(old)
             new = self._changed(
                 old,
                 now_ms,
@@ -391,7 +396,7 @@ class TransactionCoordinator:
             if ended.commit != commit:
                 raise _ended_error(old, ended)
         elif commit:
-            raise _nothing_begun_error(old)
+            raise _no_open_transaction_error(old)
         return Decision(None, identity)
 
     def find_number(
@@ -588,7 +593,7 @@ class TransactionCoordinator:
         """
         old = state.transaction(transactional_id)
         if old.is_ending:
-            raise _concurrent_error(old)
+            raise _concurrent_transactions_error(old)
         if old.phase is Phase.ONGOING:
             return Decision(self._prepare(old, now_ms, False, cause, new_producer_id))
         if cause is Cause.TIMEOUT:
@@ -627,7 +632,7 @@ class TransactionCoordinator:
                 f"{EPOCH_MAX + 1}"
             )
         if transactional_id:
-            _check_hanging(state.transaction(transactional_id), identity, target)
+            _check_transaction_is_hanging(state.transaction(transactional_id), identity, target)
         else:
             for each in state.transactions.values():
                 ending = each.ended if each.is_ending else None
@@ -697,33 +702,33 @@ def is_marker_done(error: RaftlogError | None) -> bool:
 def _find_current(state: TransactionsState, transactional_id: str, identity: Identity) -> Transaction:
     """Return the state of a transactional id, and raise unless ``identity`` is its current identity."""
     found = state.transaction(transactional_id)
-    if identity == found.identity and not _is_fence_only(found):
+    if identity == found.identity and not _is_fencing_epoch(found):
         return found
     if found.ended is not None and identity == found.ended.identity:
         raise _ended_error(found, found.ended)
     raise _fenced_error(found, identity)
 
 
-def _is_fence_only(transaction: Transaction) -> bool:
+def _is_fencing_epoch(transaction: Transaction) -> bool:
     """Return True if the current epoch only serves to fence the old producer, and no producer holds it."""
     return transaction.ended is not None and transaction.ended.cause is Cause.FENCED
 
 
-def _check_expected(old: Transaction, expected: Identity) -> None:
+def _check_producer_owns_id(old: Transaction, expected: Identity) -> None:
     """Raise ProducerFenced if the producer no longer owns the transactional id.
 
     ``expected`` is the producer id and epoch that the producer sent. It may equal the current pair. It may
     also equal the pair of the last ended transaction, provided that no newer producer has taken over and no
     transaction is open.
     """
-    if _is_fence_only(old):
+    if _is_fencing_epoch(old):
         raise _fenced_error(old, expected)
     before = old.ended is not None and expected == old.ended.identity and old.phase is not Phase.ONGOING
     if expected != old.identity and not before:
         raise _fenced_error(old, expected)
 
 
-def _check_hanging(transaction: Transaction, identity: Identity, target: Target) -> None:
+def _check_transaction_is_hanging(transaction: Transaction, identity: Identity, target: Target) -> None:
     if identity == transaction.identity:
         raise InvalidTransaction(
             f"the transaction is not hanging, because {tuple(identity)} is the current producer id and "
@@ -731,14 +736,14 @@ def _check_hanging(transaction: Transaction, identity: Identity, target: Target)
         )
     ended = transaction.ended
     if ended is not None and identity == ended.identity and target in ended.partitions:
-        raise _concurrent_error(transaction)
+        raise _concurrent_transactions_error(transaction)
 
 
-def _concurrent_error(transaction: Transaction) -> ConcurrentTransactions:
+def _concurrent_transactions_error(transaction: Transaction) -> ConcurrentTransactions:
     return ConcurrentTransactions(f"the last transaction of {transaction.transactional_id!r} is still ending")
 
 
-def _nothing_begun_error(transaction: Transaction) -> InvalidTransaction:
+def _no_open_transaction_error(transaction: Transaction) -> InvalidTransaction:
     return InvalidTransaction(
         f"{transaction.transactional_id!r}: no transaction has begun, so there is nothing to commit"
     )

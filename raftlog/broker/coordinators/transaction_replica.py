@@ -85,14 +85,14 @@ already begun.
 The producer's next batch to a partition also delivers the marker, which saves a request. ``read_committed``
 consumers do not see the committed records until the marker arrives.
 """
-_COMPLETE_DELAY_S: Final = 1.0
+_COMPLETION_LOG_DELAY_S: Final = 1.0
 """How long the coordinator may delay logging that all markers of a transaction are written.
 
 If the producer's next transaction ends within this time, one log entry records both events. Otherwise a
 separate entry is written. Producers whose transactions take longer than this do not begin the next
 transaction together with a commit.
 """
-_ROUNDING_MS: Final = 2
+_TIMER_ROUNDING_MARGIN_MS: Final = 2
 """A margin for timers, which can seem to fire early because times are rounded to whole milliseconds."""
 _EMPTY: Final = Empty()
 _OPEN_PHASES: Final = (Phase.ONGOING, Phase.PREPARE_COMMIT, Phase.PREPARE_ABORT)
@@ -151,13 +151,13 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
 
     _coordinator: TransactionCoordinator | None = None
     """Makes the decisions. A new instance is created for each term in which this replica leads."""
-    _unwritten: dict[str, _UnwrittenMarkers]
+    _unwritten_markers: dict[str, _UnwrittenMarkers]
     """The ended transactions that are not complete yet, by transactional id."""
-    _to_send: list[str]
+    _ids_with_markers_to_send: list[str]
     """The transactional ids whose markers are sent once the current batch of entries is applied."""
     _delayed: dict[str, list[_DelayedRequest]]
     """The requests that are waiting for the previous transaction to complete, by transactional id."""
-    _open: dict[Identity, int]
+    _open_transactions: dict[Identity, int]
     """The open transactions in the applied state, each with its number within the epoch."""
     _next_scan_ms: int
     """The log time at which the next scan for overdue transactions is due."""
@@ -174,21 +174,23 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             self.leader_time_ms(),
             timeout_ms_max=config.transaction_timeout_ms_max,
         )
-        self._unwritten = {}
-        self._to_send = []
+        self._unwritten_markers = {}
+        self._ids_with_markers_to_send = []
         self._delayed = {}
         known = self.machine.transactions.values()
-        self._open = {each.identity: each.number for each in known if each.phase is Phase.ONGOING}
+        self._open_transactions = {
+            each.identity: each.number for each in known if each.phase is Phase.ONGOING
+        }
         for transaction in self.machine.ending():
-            self._track_end(self._coordinator, transaction, is_urgent=True)
+            self._schedule_markers_if_ended(self._coordinator, transaction, is_urgent=True)
         self._next_scan_ms = self.leader_time_ms()
-        self.call_later("scan", 0.0, self._abort_overdue)
+        self.call_later("scan", 0.0, self._abort_overdue_transactions)
 
     def stopped_serving(self) -> None:
         super().stopped_serving()
         if self._coordinator is not None:
             self._coordinator = None
-            for unwritten in self._unwritten.values():
+            for unwritten in self._unwritten_markers.values():
                 unwritten.stop()
             waiting, self._delayed = self._delayed, {}
             for requests in waiting.values():
@@ -197,7 +199,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                     each.timer.cancel()
                     each.done(None, self._not_leader())
 
-    def _serving(self) -> tuple[TransactionCoordinator, TransactionsState]:
+    def _require_coordinator(self) -> tuple[TransactionCoordinator, TransactionsState]:
         staged = self.check_serving()
         assert self._coordinator is not None
         return self._coordinator, staged
@@ -224,7 +226,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     def enlist(self, request: EnlistRequest, done: Done) -> None:
         """Add partitions and groups to a transaction, then call ``done(Empty, None)``."""
         if request.classic:
-            self._check_classic()
+            self._check_classic_producers_supported()
         image = self.host.metadata.image
         partitions = _all_partitions(request)
         _check_participants(image, partitions, request.groups)
@@ -285,7 +287,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             if self._waits_for_archive(name):
                 done = self.archive_waiters.defer_until_archived(done)
         if request.classic:
-            self._check_classic()
+            self._check_classic_producers_supported()
             self._decide(
                 name,
                 lambda coordinator, staged, now_ms, _: coordinator.end_classic(
@@ -333,7 +335,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             or any(topic_id in topics for topic_id, _ in known.partitions)
         )
 
-    def _check_classic(self) -> None:
+    def _check_classic_producers_supported(self) -> None:
         """Raise NeedsUpgrade if the cluster's feature level is too low for classic Kafka transactions.
 
         In those, a producer uses one epoch for many transactions.
@@ -363,7 +365,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         return Participants(partitions, tuple(request.groups))
 
     def _decide(self, name: str, decide: _Decide, done: Done, new_producer_id: int | None = None) -> None:
-        coordinator, staged = self._serving()
+        coordinator, staged = self._require_coordinator()
         self.check_name(name)
         try:
             decision = decide(coordinator, staged, self.leader_time_ms(), new_producer_id)
@@ -407,23 +409,23 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             raise request.refusal
         waiting.append(request)
         request.timer = asyncio.get_running_loop().call_later(
-            _DELAYED_REQUEST_TIMEOUT_S, self._reject_delayed, name, request
+            _DELAYED_REQUEST_TIMEOUT_S, self._reject_delayed_request, name, request
         )
-        unwritten = self._unwritten.get(name)
+        unwritten = self._unwritten_markers.get(name)
         if unwritten is not None and self._coordinator is not None:
             if unwritten.is_sent and not unwritten.left:
                 self._complete_transaction(self._coordinator, name, unwritten)
             else:
                 self._send_markers(self._coordinator, name, unwritten)
 
-    def _reject_delayed(self, name: str, request: _DelayedRequest) -> None:
+    def _reject_delayed_request(self, name: str, request: _DelayedRequest) -> None:
         """Fail a request that has waited too long. The client may retry."""
         self._delayed[name].remove(request)
         if not self._delayed[name]:
             del self._delayed[name]
         request.done(None, request.refusal)
 
-    def _decide_delayed(self, name: str) -> None:
+    def _decide_delayed_requests(self, name: str) -> None:
         """Decide the requests that were waiting for a transaction that is now complete."""
         for request in self._delayed.pop(name, ()):
             assert request.timer is not None
@@ -440,28 +442,28 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         if coordinator is not None and isinstance(result, Transaction):
             self._count_transaction(result)
             is_urgent = result.phase is not Phase.ONGOING or result.transactional_id in self._delayed
-            self._track_end(coordinator, result, is_urgent)
+            self._schedule_markers_if_ended(coordinator, result, is_urgent)
             if result.phase is Phase.ONGOING:
-                self._scan_at(coordinator.due_ms(result))
+                self._schedule_timeout_scan(coordinator.due_ms(result))
         return result
 
     def _count_transaction(self, transaction: Transaction) -> None:
         """Update the counters if this change began or ended a transaction."""
         counters, ended = self.host.counters, transaction.ended
-        if ended is not None and self._open.get(ended.identity) == ended.number:
-            del self._open[ended.identity]
+        if ended is not None and self._open_transactions.get(ended.identity) == ended.number:
+            del self._open_transactions[ended.identity]
             if ended.commit:
                 counters.transactions_committed += 1
             else:
                 counters.transactions_aborted += 1
-        if transaction.phase is Phase.ONGOING and transaction.identity not in self._open:
-            self._open[transaction.identity] = transaction.number
+        if transaction.phase is Phase.ONGOING and transaction.identity not in self._open_transactions:
+            self._open_transactions[transaction.identity] = transaction.number
             counters.transactions_begun += 1
 
     @property
     def open_transactions(self) -> int:
         """The number of open transactions in this partition, or 0 if this replica is not the leader."""
-        return 0 if self._coordinator is None else len(self._open)
+        return 0 if self._coordinator is None else len(self._open_transactions)
 
     def outcomes(self, wanted: Set[Identity], target: Target) -> tuple[list[MarkerRow], list[Identity]]:
         """Look up the given transactions in the applied state.
@@ -476,12 +478,12 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         known = self.machine.transactions
         ended = [
             _marker_row(target, coordinator.marker(known[name]))
-            for name, unwritten in self._unwritten.items()
+            for name, unwritten in self._unwritten_markers.items()
             if unwritten.identity in wanted
         ]
-        return ended, sorted(wanted & self._open.keys())
+        return ended, sorted(wanted & self._open_transactions.keys())
 
-    def _track_end(
+    def _schedule_markers_if_ended(
         self, coordinator: TransactionCoordinator, transaction: Transaction, is_urgent: bool
     ) -> None:
         """Schedule the sending of transaction markers, if the state that was just applied ends a transaction.
@@ -492,7 +494,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         """
         loop = asyncio.get_running_loop()
         name, ended = transaction.transactional_id, transaction.ended
-        known = self._unwritten.get(name)
+        known = self._unwritten_markers.get(name)
         if known is not None:
             if (
                 ended is not None
@@ -501,25 +503,25 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             ):
                 return
             known.stop()
-            del self._unwritten[name]
+            del self._unwritten_markers[name]
         if ended is None or ended.is_complete:
             return
-        unwritten = self._unwritten[name] = _UnwrittenMarkers(ended.identity, ended.number)
+        unwritten = self._unwritten_markers[name] = _UnwrittenMarkers(ended.identity, ended.number)
         if not is_urgent:
             unwritten.timer = loop.call_later(
                 _MARKER_DELAY_S, self._send_markers, coordinator, name, unwritten
             )
             return
         # Send the markers once the current batch of entries is applied.
-        if not self._to_send:
+        if not self._ids_with_markers_to_send:
             loop.call_soon(self._send_all)
-        self._to_send.append(name)
+        self._ids_with_markers_to_send.append(name)
 
     def _send_all(self) -> None:
         coordinator = self._coordinator
-        to_send, self._to_send = self._to_send, []
+        to_send, self._ids_with_markers_to_send = self._ids_with_markers_to_send, []
         for name in to_send:
-            unwritten = self._unwritten.get(name)
+            unwritten = self._unwritten_markers.get(name)
             if coordinator is not None and unwritten is not None:
                 self._send_markers(coordinator, name, unwritten)
 
@@ -529,7 +531,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         """Send the transaction's markers to the partitions that may lack them, unless they were sent
         already.
         """
-        if self._coordinator is not coordinator or self._unwritten.get(name) is not unwritten:
+        if self._coordinator is not coordinator or self._unwritten_markers.get(name) is not unwritten:
             return
         if unwritten.is_sent:
             return
@@ -565,12 +567,12 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         If the producer's next transaction is open and no request is waiting, the entry is delayed briefly. It
         can then be combined with the entry that ends the next transaction.
         """
-        if self._coordinator is not coordinator or self._unwritten.get(name) is not written:
+        if self._coordinator is not coordinator or self._unwritten_markers.get(name) is not written:
             return
         written.stop()
         if self.machine.transactions[name].phase is Phase.ONGOING and name not in self._delayed:
             written.timer = asyncio.get_running_loop().call_later(
-                _COMPLETE_DELAY_S, self._complete_transaction, coordinator, name, written
+                _COMPLETION_LOG_DELAY_S, self._complete_transaction, coordinator, name, written
             )
         else:
             self._complete_transaction(coordinator, name, written)
@@ -607,7 +609,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         must have the marker, because a partition accepts new records only after it.
         """
         name = request.transactional_id
-        unwritten, present = self._unwritten.get(name), staged.transactions.get(name)
+        unwritten, present = self._unwritten_markers.get(name), staged.transactions.get(name)
         if unwritten is None or present is None or present.identity != identity:
             return False
         if present.ended is None or present.ended.identity != unwritten.identity:
@@ -641,7 +643,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             )
             if command is not None:
                 self.log_command(staged, command, ignore_result)
-                self._decide_delayed(name)
+                self._decide_delayed_requests(name)
         except RaftlogError as error:
             logger.debug("%s: completing the transaction of %r is postponed: %s", self.name, name, error)
             again = partial(self._complete_transaction, coordinator, name, written)
@@ -653,22 +655,22 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     def has_expiring_data(self) -> bool:
         return bool(self.machine.transactions)
 
-    def _scan_at(self, due_ms: int) -> None:
+    def _schedule_timeout_scan(self, due_ms: int) -> None:
         """Schedule a scan for overdue transactions at this log time, unless an earlier scan is scheduled."""
         if due_ms >= self._next_scan_ms:
             return
         now_ms = self.leader_time_ms()
-        at_ms = max(due_ms + _ROUNDING_MS, now_ms + ABORT_LATE_MS)
+        at_ms = max(due_ms + _TIMER_ROUNDING_MARGIN_MS, now_ms + ABORT_LATE_MS)
         if at_ms < self._next_scan_ms:
             self._next_scan_ms = at_ms
-            self.call_later("scan", (at_ms - now_ms) / 1000, self._abort_overdue)
+            self.call_later("scan", (at_ms - now_ms) / 1000, self._abort_overdue_transactions)
 
-    def _abort_overdue(self) -> None:
+    def _abort_overdue_transactions(self) -> None:
         """Abort transactions that have been open for too long, and delete expired transactional ids."""
         self._next_scan_ms = self.leader_time_ms() + SCAN_MS
-        self.call_later("scan", SCAN_MS / 1000, self._abort_overdue)
+        self.call_later("scan", SCAN_MS / 1000, self._abort_overdue_transactions)
         try:
-            coordinator, staged = self._serving()
+            coordinator, staged = self._require_coordinator()
             now_ms = self.leader_time_ms()
             for name in coordinator.overdue(staged, now_ms):
                 logger.info("%s: transaction of %r timed out and is aborted", self.name, name)
@@ -682,7 +684,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         if self._coordinator is not None and self.staged is not None:
             known = self.staged.transactions.values()
             due = [self._coordinator.due_ms(each) for each in known if each.phase is Phase.ONGOING]
-            self._scan_at(min(due, default=self._next_scan_ms))
+            self._schedule_timeout_scan(min(due, default=self._next_scan_ms))
 
     # -- operators -------------------------------------------------------------------------------------------
 
@@ -698,7 +700,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             name = request.transactional_id
             self._decide(name, partial(_abort, name, Cause.OPERATOR), partial(_reply_empty, done))
             return
-        coordinator, staged = self._serving()
+        coordinator, staged = self._require_coordinator()
         target = hanging.topic_id, hanging.partition
         identity = Identity(hanging.producer_id, hanging.epoch)
         marker = coordinator.abort_hanging(staged, request.transactional_id, identity, target)
@@ -713,9 +715,9 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                 # __transactions, whose coordinator has since forgotten the producer. Retry with the higher
                 # epoch.
                 again = Marker(*identity, error.details["epoch"], False, ANY_TRANSACTION_NUMBER)
-                self._send(coordinator, again, target, partial(_reply_written, done))
+                self._send(coordinator, again, target, partial(_reply_when_marker_written, done))
             else:
-                _reply_written(done, error)
+                _reply_when_marker_written(done, error)
 
         self._send(coordinator, marker, target, on_written)
 
@@ -768,7 +770,7 @@ def _reply_empty(done: Done, answer: Any, error: RaftlogError | None) -> None:
     done(None if error is not None else _EMPTY, error)
 
 
-def _reply_written(done: Done, error: RaftlogError | None) -> None:
+def _reply_when_marker_written(done: Done, error: RaftlogError | None) -> None:
     done(None if error is not None else _EMPTY, error)
 
 

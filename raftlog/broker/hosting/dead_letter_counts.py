@@ -49,22 +49,22 @@ class _DeadLetterOffsets:
         self.replica: Final = replica
         self.start = start
         self._finder = TaskFinder(replica, QueueState(start, keeps=False))
-        self._found = Runs()
+        self._found_offsets = Runs()
 
     async def read_from(self, start: int) -> None:
         """Forget the dead letters below ``start``, and scan the log for new ones."""
         self.start = start
-        self._found.remove(0, start)
+        self._found_offsets.remove(0, start)
         self._finder.unread.remove(0, start)
         for _ in range(_READS_MAX):
             end = self.replica.machine.last_stable_offset
             first = self._finder.first(start, end)
-            if first is None or len(self._found) >= _RANGES_MAX:
+            if first is None or len(self._found_offsets) >= _RANGES_MAX:
                 return
             found = self._finder.classify(await self._finder.read(first), first, end)
             if found is None:
                 return
-            self._found.update(found.tasks)
+            self._found_offsets.update(found.tasks)
 
     def count(self, finished: Runs) -> int:
         """Return the number of dead letters in the partition, excluding those at the offsets in ``finished``.
@@ -77,7 +77,7 @@ class _DeadLetterOffsets:
         offsets = offsets_between(replica.first_offset, replica.committed_offset)
         share = max(offsets - replica.markers, 0) / max(offsets, 1)
         guessed = math.ceil(offsets_between(0, unread.size) * share)
-        return self._found.size - self._found.common(finished).size + guessed
+        return self._found_offsets.size - self._found_offsets.common(finished).size + guessed
 
 
 class DeadLetterCounts:
@@ -89,7 +89,7 @@ class DeadLetterCounts:
 
     def __init__(self, router: LeaderRouter) -> None:
         self._router = router
-        self._letters: dict[int, _DeadLetterOffsets] = {}
+        self._dead_letters_by_replica: dict[int, _DeadLetterOffsets] = {}
 
     def find(
         self, image: MetadataState, replicas: Iterable[object], topic_ids: Collection[bytes] | None = None
@@ -104,7 +104,11 @@ class DeadLetterCounts:
                 spec = each.log.spec
                 if spec.topic.endswith(DEAD_LETTER_SUFFIX):
                     led.setdefault(spec.topic_id, []).append(each)
-        self._letters = {key: each for key, each in self._letters.items() if each.replica.staged is not None}
+        self._dead_letters_by_replica = {
+            key: each
+            for key, each in self._dead_letters_by_replica.items()
+            if each.replica.staged is not None
+        }
         if not led:
             return []
         topics = image.topics.values() if topic_ids is None else map(image.topic_by_id, sorted({*topic_ids}))
@@ -126,9 +130,9 @@ class DeadLetterCounts:
         except RaftlogError:
             return None
         start = max(start, replica.first_offset)
-        letters = self._letters.get(replica.replica_id)
+        letters = self._dead_letters_by_replica.get(replica.replica_id)
         if letters is None or letters.replica is not replica or start < letters.start:
-            letters = self._letters[replica.replica_id] = _DeadLetterOffsets(replica, start)
+            letters = self._dead_letters_by_replica[replica.replica_id] = _DeadLetterOffsets(replica, start)
         # The records may be damaged, or in a slow archive. The unread part is then estimated.
         with suppress(RaftlogError, TimeoutError):
             async with asyncio.timeout(_TIMEOUT_S):

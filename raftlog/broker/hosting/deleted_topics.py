@@ -95,7 +95,7 @@ class DeletedTopics:
         self._replicas = replicas
         self._last_heard_ms = last_heard_ms
         self._loop = asyncio.get_running_loop()
-        self._current_until_s = 0.0
+        self._metadata_trusted_until_s = 0.0
         self._deletion_revision = 0
         self._applied_indexes: dict[int, int] = {}
         """Maps a broker id to the metadata index that the broker has reported as applied."""
@@ -103,7 +103,7 @@ class DeletedTopics:
         """Maps the id of each broker that was found to be down to this broker's applied metadata index at
         that moment.
         """
-        self._removed_ms: dict[int, int] = {}
+        self._removed_last_heard_ms: dict[int, int] = {}
         """When each broker that was removed from the cluster was last heard from, by broker id. The time is
         copied here because heartbeats are tracked only for current members.
         """
@@ -124,11 +124,11 @@ class DeletedTopics:
 
     def _note_removed(self) -> None:
         removed = self._host.image.removed
-        if len(removed) != len(self._removed_ms):
-            self._removed_ms = {each: self._heard_ms(each) for each in removed}
+        if len(removed) != len(self._removed_last_heard_ms):
+            self._removed_last_heard_ms = {each: self._heard_ms(each) for each in removed}
 
     def _heard_ms(self, broker_id: int) -> int:
-        return self._removed_ms.get(broker_id) or self._last_heard_ms(broker_id)
+        return self._removed_last_heard_ms.get(broker_id) or self._last_heard_ms(broker_id)
 
     def end_if_deleted(self, replica: RetirableReplica) -> None:
         """Take a replica out of service if its topic was deleted."""
@@ -140,7 +140,7 @@ class DeletedTopics:
         """Raise Busy if this broker may have missed topic deletions, because it has just started or was
         frozen.
         """
-        if self._loop.time() > self._current_until_s:
+        if self._loop.time() > self._metadata_trusted_until_s:
             raise Busy(
                 f"broker {self._host.broker_id} cannot accept writes, because it has just started or "
                 "was frozen and does not know yet which topics were deleted; try again"
@@ -152,9 +152,9 @@ class DeletedTopics:
         The metadata must be up to date when this is called.
         """
         while True:
-            self._current_until_s = self._loop.time() + _FROZEN_AFTER_S
-            while self._loop.time() <= self._current_until_s:
-                self._current_until_s = self._loop.time() + _FROZEN_AFTER_S
+            self._metadata_trusted_until_s = self._loop.time() + _FROZEN_AFTER_S
+            while self._loop.time() <= self._metadata_trusted_until_s:
+                self._metadata_trusted_until_s = self._loop.time() + _FROZEN_AFTER_S
                 await asyncio.sleep(_FROZEN_AFTER_S / 4)
             await catch_up()
 
@@ -191,15 +191,19 @@ class DeletedTopics:
 
     def _can_commit(self, topic: Topic, index: int) -> set[int]:
         hosts = {broker_id for partition in topic.partitions for _, broker_id in partition.members}
-        unaware = {each for each in hosts if not self._is_aware(each, index)}
+        unaware = {each for each in hosts if not self._has_applied_deletion(each, index)}
         leading = {
             each
             for each in unaware
             if self._found_down_at_index.get(each, 0) < index and not self._is_gone(each)
         }
-        return {each for partition in topic.partitions for each in _committing(partition, unaware, leading)}
+        return {
+            each
+            for partition in topic.partitions
+            for each in _brokers_that_could_commit(partition, unaware, leading)
+        }
 
-    def _is_aware(self, broker_id: int, index: int) -> bool:
+    def _has_applied_deletion(self, broker_id: int, index: int) -> bool:
         return broker_id == self._host.broker_id or self._applied_indexes.get(broker_id, 0) >= index
 
     def _is_gone(self, broker_id: int) -> bool:
@@ -212,12 +216,12 @@ class DeletedTopics:
             request = MetadataRequest([], without_brokers=True)
             answer = await self._host.router.send_to_broker(broker_id, request, timeout=_PROBE_TIMEOUT_S)
         except RaftlogError:
-            if await self._is_refused(broker_id):
+            if await self._is_connection_refused(broker_id):
                 self._found_down_at_index[broker_id] = index
         else:
             self._applied_indexes[broker_id] = answer.version
 
-    async def _is_refused(self, broker_id: int) -> bool:
+    async def _is_connection_refused(self, broker_id: int) -> bool:
         """Return whether connecting to the broker fails with "connection refused", which shows that it is not
         running.
         """
@@ -234,7 +238,7 @@ class DeletedTopics:
         return False
 
 
-def _committing(partition: Partition, unaware: set[int], leading: set[int]) -> Iterable[int]:
+def _brokers_that_could_commit(partition: Partition, unaware: set[int], leading: set[int]) -> Iterable[int]:
     """Return the brokers that could still lead a deleted partition and commit records to it.
 
     This requires a majority of voters that do not know of the deletion. If the number of voters was being

@@ -63,7 +63,7 @@ FRAMES_BYTES_MAX: Final = 1 << 20
 be larger.
 """
 _ASK_TIMEOUT_S: Final = 5.0
-_BEFORE_START_S: Final = 10.0
+_STARTUP_REPAIR_TIMEOUT_S: Final = 10.0
 _BACKOFF_MIN_S: Final = 0.1
 _BACKOFF_MAX_S: Final = 5.0
 
@@ -178,7 +178,7 @@ class ReplicaRepair:
             DamagedData: The replica cannot be repaired, or no peer supplied the data in time.
         """
         loop = asyncio.get_running_loop()
-        until = loop.time() + _BEFORE_START_S
+        until = loop.time() + _STARTUP_REPAIR_TIMEOUT_S
         while replica_id in self._damage.needing_repair:
             # Without its metadata, the broker does not know which peers matter, so it connects to all.
             for broker_id in self._peers.addresses:

@@ -169,7 +169,7 @@ def _choose_leaders(placement: list[list[int]], leaders: dict[int, int]) -> None
     """
     led: dict[int, dict[int, list[int]]] = {broker_id: {} for broker_id in leaders}
     for index, brokers in enumerate(placement):
-        _put_first(brokers, min(brokers, key=leaders.__getitem__))
+        _make_preferred_leader(brokers, min(brokers, key=leaders.__getitem__))
         leaders[brokers[0]] += 1
         led[brokers[0]][index] = brokers
     done: set[int] = set()
@@ -221,10 +221,10 @@ def _apply_chain(
     while (link := reached[recipient]) is not None:
         holder, index = link
         brokers = led[recipient][index] = led[holder].pop(index)
-        _put_first(brokers, recipient)
+        _make_preferred_leader(brokers, recipient)
         recipient = holder
 
 
-def _put_first(brokers: list[int], leader: int) -> None:
+def _make_preferred_leader(brokers: list[int], leader: int) -> None:
     brokers.remove(leader)
     brokers.insert(0, leader)

@@ -57,7 +57,7 @@ LEVELS: Final[dict[str, int]] = {
 A broker cannot run a topic that has a setting which it does not know. When you add a setting, therefore give
 it the feature level of the release that introduces it.
 """
-_LONG_INTERVAL_LEVEL: Final = 2
+_LONG_FLUSH_INTERVAL_FEATURE_LEVEL: Final = 2
 """The minimum feature level for setting a topic's ``flush_interval_ms`` above ``FLUSH_INTERVAL_MS_MAX``."""
 _FLUSH_ARCHIVE_LEVEL: Final = 6
 _IMMUTABLE_SETTINGS: Final = {
@@ -106,11 +106,11 @@ def changed_config(topic: Topic, changes: Mapping[str, Any], replace: bool = Fal
                 f"{name} of topic {topic.name!r} cannot be changed from {now!r} to {then!r}, because "
                 f"{reason}; create another topic with the new value instead"
             )
-    check_insync(after, min(len(partition.replicas) for partition in topic.partitions))
+    check_min_insync_replicas(after, min(len(partition.replicas) for partition in topic.partitions))
     return explicit_config(after)
 
 
-def check_insync(settings: TopicConfig, replicas: int) -> None:
+def check_min_insync_replicas(settings: TopicConfig, replicas: int) -> None:
     """Raise ConfigError if ``min.insync.replicas`` is greater than a majority of ``replicas``.
 
     Raft acknowledges a record once a majority has it, so a higher value could not be guaranteed.
@@ -173,7 +173,7 @@ def check_level(config: Mapping[str, Any], level: int) -> None:
     """Raise NeedsUpgrade if the settings need a higher feature level than ``level``."""
     needed = {name: LEVELS[name] for name in config}
     if config.get("flush_interval_ms", 0) > FLUSH_INTERVAL_MS_MAX:
-        needed["this flush_interval_ms"] = _LONG_INTERVAL_LEVEL
+        needed["this flush_interval_ms"] = _LONG_FLUSH_INTERVAL_FEATURE_LEVEL
     if config.get("flush") == "archive":
         needed["flush='archive'"] = _FLUSH_ARCHIVE_LEVEL
     for name, each in needed.items():

@@ -44,7 +44,9 @@ def choose_voters(
     """
     chosen, left = list(voters), list(others)
     while len(chosen) < METADATA_VOTERS_MAX and left:
-        chosen.append(min(_distinct_candidates(left, chosen), key=lambda site: _risk([*chosen, site])))
+        chosen.append(
+            min(_distinct_candidates(left, chosen), key=lambda site: _joint_failure_risk([*chosen, site]))
+        )
         left.remove(chosen[-1])
     if len(chosen) == len(voters):
         candidates = _distinct_candidates(left, chosen)
@@ -53,7 +55,7 @@ def choose_voters(
             for old in sorted(voters, key=lambda site: (site.member == leader, -site.member))
             for new in candidates
         ]
-        chosen = min([chosen, *options], key=_risk)
+        chosen = min([chosen, *options], key=_joint_failure_risk)
     return [site.member for site in chosen]
 
 
@@ -72,7 +74,7 @@ def _distinct_candidates(
     return list(kinds.values())
 
 
-def _risk(voters: Sequence[VoterCandidate]) -> tuple[int, ...]:
+def _joint_failure_risk(voters: Sequence[VoterCandidate]) -> tuple[int, ...]:
     nodes, zones = Counter(site.node_id for site in voters), Counter(site.zone for site in voters)
     return (
         sum(site.is_absent for site in voters),

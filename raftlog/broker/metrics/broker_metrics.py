@@ -50,19 +50,19 @@ class BrokerSampler:
         self._group_lag = GroupLag(broker, broker.replicas)
         self._dead_letters: Counter[str] = Counter()
         self._free_bytes: int | None = None
-        self._measuring: asyncio.Task[None] | None = None
-        self._committed: dict[int, int] = {}
+        self._disk_measurement_task: asyncio.Task[None] | None = None
+        self._previous_commit_indexes: dict[int, int] = {}
         """The commit index of each leading replica at the previous sample, by replica id."""
-        self._leaderless: set[int] = set()
+        self._leaderless_replica_ids: set[int] = set()
         """The ids of the replicas that knew no leader at the previous sample."""
 
     async def refresh(self) -> None:
         """Update the values that need I/O: consumer group lag, dead letter counts and free disk space."""
         await self._group_lag.refresh()
         await self._count_dead_letters()
-        if self._measuring is None or self._measuring.done():
-            self._measuring = self._broker.spawn(self._measure_disk())
-            await asyncio.wait([self._measuring], timeout=_DISK_TIMEOUT_S)
+        if self._disk_measurement_task is None or self._disk_measurement_task.done():
+            self._disk_measurement_task = self._broker.spawn(self._measure_disk())
+            await asyncio.wait([self._disk_measurement_task], timeout=_DISK_TIMEOUT_S)
 
     async def _measure_disk(self) -> None:
         try:
@@ -123,8 +123,8 @@ class BrokerSampler:
 
     def _replicas(self) -> Iterator[Sample]:
         broker = self._broker
-        committed, self._committed = self._committed, {}
-        leaderless, self._leaderless = self._leaderless, set()
+        committed, self._previous_commit_indexes = self._previous_commit_indexes, {}
+        leaderless, self._leaderless_replica_ids = self._leaderless_replica_ids, set()
         leaders = under_replicated = uncommitted = waiting = transactions = replicas = 0
         for replica in broker.replicas:
             if replica.fault is not None:
@@ -135,9 +135,9 @@ class BrokerSampler:
                 leaders += 1
                 uncommitted += node.last_index - node.commit
                 under_replicated += self._is_under_replicated(replica, committed.get(replica_id, 0))
-                self._committed[replica_id] = node.commit
+                self._previous_commit_indexes[replica_id] = node.commit
             elif node.leader == 0:
-                self._leaderless.add(replica_id)
+                self._leaderless_replica_ids.add(replica_id)
             if isinstance(replica, PartitionReplica):
                 waiting += replica.readers_waiting
             elif isinstance(replica, TransactionReplica):
@@ -145,7 +145,7 @@ class BrokerSampler:
         yield Sample(c.REPLICAS, (replicas,))
         yield Sample(c.LEADERS, (leaders,))
         yield Sample(c.UNDER_REPLICATED, (under_replicated,))
-        yield Sample(c.LEADERLESS, (len(self._leaderless & leaderless),))
+        yield Sample(c.LEADERLESS, (len(self._leaderless_replica_ids & leaderless),))
         retired = sum(replica.fault is not None for replica in broker.replicas)
         yield Sample(c.OUT_OF_SERVICE, (retired + len(out_of_service_rows(broker)),))
         yield Sample(c.UNCOMMITTED, (uncommitted,))

@@ -68,14 +68,14 @@ class GroupLag:
     async def refresh(self) -> None:
         """Compute the lag of all groups. Partitions whose brokers do not respond are left out."""
         reads = list(self._consumed_partitions())
-        spans = self._local_spans({each.partition_name for each in reads})
+        spans = self._local_offset_ranges({each.partition_name for each in reads})
         await self._ask_leaders({each.partition_name for each in reads} - spans.keys(), spans)
         self.lag = {}
         for group, partition_name, committed in reads:
             if partition_name in spans:
                 start, end = spans[partition_name]
                 self.lag[group, *partition_name] = offsets_between(max(committed or 0, start), end)
-        self._count_consumed(reads)
+        self._count_consumed_records(reads)
 
     def _consumed_partitions(self) -> Iterator[_ConsumedPartition]:
         """Yield every partition of the topics that a group subscribes to or has committed offsets for."""
@@ -86,7 +86,9 @@ class GroupLag:
             machine = replica.machine
             for group in machine.groups.keys() | machine.offsets.keys():
                 offsets = machine.offsets.get(group, {})
-                for topic_id in {topic_id for topic_id, _ in offsets} | _subscribed(machine, group, image):
+                for topic_id in {topic_id for topic_id, _ in offsets} | _subscribed_topic_ids(
+                    machine, group, image
+                ):
                     topic = image.topic_by_id(topic_id)
                     for index in range(0 if topic is None else len(topic.partitions)):
                         assert topic is not None
@@ -95,7 +97,7 @@ class GroupLag:
                             group, (topic.name, index), None if known is None else known.offset
                         )
 
-    def _local_spans(self, wanted: set[PartitionName]) -> dict[PartitionName, Span]:
+    def _local_offset_ranges(self, wanted: set[PartitionName]) -> dict[PartitionName, Span]:
         """Return the start and end offsets of the partitions that have a local replica with a known
         leader.
         """
@@ -115,7 +117,9 @@ class GroupLag:
         for name, partition in missing:
             for _, broker_id in image.topics[name].partitions[partition].replicas:
                 topics.setdefault(broker_id, set()).add(name)
-        answers = await asyncio.gather(*(self._ask(each, sorted(topics[each])) for each in sorted(topics)))
+        answers = await asyncio.gather(
+            *(self._request_broker_status(each, sorted(topics[each])) for each in sorted(topics))
+        )
         for answer in answers:
             for row in () if answer is None else answer.replicas:
                 partition_name = row.topic, row.partition
@@ -125,7 +129,7 @@ class GroupLag:
                     start, end = spans.get(partition_name, (0, 0))
                     spans[partition_name] = max(row.start_offset, start), max(row.committed_offset, end)
 
-    async def _ask(self, broker_id: int, topics: list[str]) -> BrokerStatusResponse | None:
+    async def _request_broker_status(self, broker_id: int, topics: list[str]) -> BrokerStatusResponse | None:
         try:
             return await self._host.router.send_to_broker(
                 broker_id, BrokerStatusRequest(topics), timeout=_ASK_TIMEOUT_S
@@ -133,7 +137,7 @@ class GroupLag:
         except RaftlogError:
             return None
 
-    def _count_consumed(self, reads: list[_ConsumedPartition]) -> None:
+    def _count_consumed_records(self, reads: list[_ConsumedPartition]) -> None:
         offsets = {
             (each.group, each.partition_name): each.committed for each in reads if each.committed is not None
         }
@@ -148,7 +152,7 @@ class GroupLag:
         self.consumed = {key: total for key, total in self.consumed.items() if key in here}
 
 
-def _subscribed(machine: GroupsState, group: str, image: MetadataState) -> set[bytes]:
+def _subscribed_topic_ids(machine: GroupsState, group: str, image: MetadataState) -> set[bytes]:
     """Return the ids of the topics that a group's members subscribe to."""
     known = machine.groups.get(group)
     found = set() if known is None else {topic_id for topic_id, _ in known.topics.values()}

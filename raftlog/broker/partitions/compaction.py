@@ -175,23 +175,23 @@ class PartitionCompaction:
         self.changing: Final = asyncio.Lock()
         """Held while volume files are being built, fetched or replaced."""
         self.queue_compaction: Final = QueueCompaction(partition, self._volumes.volume_target_bytes)
-        self._compacting: asyncio.Task[list[Volume]] | None = None
+        self._compaction_task: asyncio.Task[list[Volume]] | None = None
         self._last_download_ms = -READER_PAUSE_MS
         """When another replica last downloaded part of a volume file from this one."""
-        self._last_times: dict[Volume, int] = {}
+        self._last_entry_ms_by_volume: dict[Volume, int] = {}
         """Caches the log time of the last entry in each volume file."""
-        self._oldest = -1, 0
+        self._oldest_batch_cache = -1, 0
         """A cached (log start offset, timestamp of the batch at that offset). With it, time-based retention
         can tell that nothing has expired without reading a volume file.
         """
-        self._counted: tuple[Volume | None, int, int] = None, 0, 0
+        self._count_resume_point: tuple[Volume | None, int, int] = None, 0, 0
         """How far the records of the first volume file have been counted, so that the next count can resume
         there. The items are the file, the offset that was reached, and the number of records before that
         offset.
         """
         self._paused_until_ms = 0
         """After a failure, compaction is not retried before this time."""
-        self._lacking_since_ms = -1
+        self._volumes_missing_since_ms = -1
         """When this leader first found that it lacks volume files listed in the replicated state, or -1 if it
         has them all.
         """
@@ -199,7 +199,7 @@ class PartitionCompaction:
     @property
     def is_running(self) -> bool:
         """Whether this leader is building volume files, which can take minutes."""
-        return self._compacting is not None
+        return self._compaction_task is not None
 
     @property
     def clean_bytes(self) -> int:
@@ -329,14 +329,18 @@ class PartitionCompaction:
             if volume.last_batch_ms:
                 found.append(StoredVolume(volume.end_offset, volume.length, volume.last_batch_ms))
                 continue
-            if volume not in self._last_times:
+            if volume not in self._last_entry_ms_by_volume:
                 frames = await volumes.read(volume.end_offset - 1, 1)
                 *_, (last, _) = iter_frames(frames[-1], check=False)
-                self._last_times = {
-                    each: time for each, time in self._last_times.items() if each in volumes.listed
+                self._last_entry_ms_by_volume = {
+                    each: time
+                    for each, time in self._last_entry_ms_by_volume.items()
+                    if each in volumes.listed
                 }
-                self._last_times[volume] = last.leader_time_ms
-            found.append(StoredVolume(volume.end_offset, volume.length, self._last_times[volume]))
+                self._last_entry_ms_by_volume[volume] = last.leader_time_ms
+            found.append(
+                StoredVolume(volume.end_offset, volume.length, self._last_entry_ms_by_volume[volume])
+            )
         return found
 
     async def find_expired(self, old_ms: int, due_ms: int) -> int:
@@ -357,9 +361,9 @@ class PartitionCompaction:
         end = min(self._volumes.end_offset, self._log.start_offset)
         if start >= end:
             return start
-        if self._oldest[0] != start:
-            self._oldest = start, (await self._batch_from(start)).leader_time_ms
-        if self._oldest[1] >= due_ms:
+        if self._oldest_batch_cache[0] != start:
+            self._oldest_batch_cache = start, (await self._batch_from(start)).leader_time_ms
+        if self._oldest_batch_cache[1] >= due_ms:
             return start
         while start < end:  # binary search, since log times never decrease
             middle = (start + end) // 2
@@ -385,7 +389,7 @@ class PartitionCompaction:
         volume = next(iter(self._volumes.listed), None)
         if volume is None or not volume.base_offset < start < volume.end_offset <= self._log.start_offset:
             return 0
-        known, offset, records = self._counted
+        known, offset, records = self._count_resume_point
         if known != volume or offset > start:
             offset, records = volume.base_offset, 0
         within = None
@@ -394,10 +398,12 @@ class PartitionCompaction:
             for frame, at in iter_frames(frames, check=False):
                 header = BatchHeader.parse(frames, at + FRAME_HEADER_BYTES)
                 if header.next_offset > start:
-                    within = _count_below(frames[at + FRAME_HEADER_BYTES : at + frame.length], header, start)
+                    within = _count_records_below(
+                        frames[at + FRAME_HEADER_BYTES : at + frame.length], header, start
+                    )
                     break
                 offset, records = header.next_offset, records + header.record_count
-        self._counted = volume, offset, records
+        self._count_resume_point = volume, offset, records
         return max(start - volume.base_offset - records - within, 0)
 
     def describe(self) -> VolumesResponse:
@@ -522,8 +528,8 @@ class PartitionCompaction:
 
     def stop(self) -> None:
         """Cancel any running compaction, because this replica is no longer the leader."""
-        if self._compacting is not None:
-            self._compacting.cancel()
+        if self._compaction_task is not None:
+            self._compaction_task.cancel()
 
     def _may_replace_volumes(self) -> bool:
         partition, volumes, now_ms = self._partition, self._volumes, self._host.now_ms()
@@ -541,15 +547,15 @@ class PartitionCompaction:
             and _local_volumes(volumes.listed) == _local_volumes(staged.volumes)
         )
         if has_named and not volumes.needs_volumes:
-            self._lacking_since_ms = -1
-        elif self._lacking_since_ms < 0:
-            self._lacking_since_ms = now_ms
-        if self._lacking_since_ms >= 0 and now_ms - self._lacking_since_ms < PATIENCE_MS:
+            self._volumes_missing_since_ms = -1
+        elif self._volumes_missing_since_ms < 0:
+            self._volumes_missing_since_ms = now_ms
+        if self._volumes_missing_since_ms >= 0 and now_ms - self._volumes_missing_since_ms < PATIENCE_MS:
             return False  # another replica may still supply the missing volumes
         if volumes.needs_volumes and len(partition.node.conf.voters) > 1:
             # No replica has an intact copy of the damaged volume files. Another replica may still have the
             # data from which they were built, so step down and let it compact that data again.
-            self._lacking_since_ms = -1
+            self._volumes_missing_since_ms = -1
             partition.node.step_down(now_ms)
             self._host.mark(partition)
             return False
@@ -603,21 +609,21 @@ class PartitionCompaction:
         """Run ``work`` as a cancellable task and return the volume files that it built, or None if leadership
         ended.
         """
-        self._compacting = asyncio.ensure_future(work)
+        self._compaction_task = asyncio.ensure_future(work)
         try:
             with self.reporting_damage():
-                return await self._compacting
+                return await self._compaction_task
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
-                self._compacting.cancel()
+                self._compaction_task.cancel()
                 raise
             return None
         except RaftlogError:
             self._paused_until_ms = self._host.now_ms() + PATIENCE_MS
             raise
         finally:
-            self._compacting = None
+            self._compaction_task = None
 
     # -- finished tasks --------------------------------------------------------------------------------------
 
@@ -638,7 +644,7 @@ class PartitionCompaction:
         async with self.changing:
             if not self._may_replace_volumes():
                 return
-            if self._lacking_since_ms >= 0:
+            if self._volumes_missing_since_ms >= 0:
                 await self._recover_lost_volumes()
                 return
             staged = partition.check_serving()
@@ -795,7 +801,7 @@ def _as_local(volume: Volume) -> Volume:
     return msgspec.structs.replace(volume, is_archived=False)
 
 
-def _count_below(batch: Buffer, header: BatchHeader, end: int) -> int:
+def _count_records_below(batch: Buffer, header: BatchHeader, end: int) -> int:
     """Return the number of records in a batch whose offsets are below ``end``."""
     offsets = max(end - header.base_offset, 0)
     if offsets and header.record_count < header.next_offset - header.base_offset:

@@ -30,7 +30,7 @@ from raftlog.record.frame import Buffer
 from raftlog.state.transactions import Identity
 
 
-class _Waiting:
+class _WaitingBatches:
     """Batches that are waiting for the coordinator's response about their producer."""
 
     __slots__ = ("batches", "is_invalidated")
@@ -62,16 +62,16 @@ class ProducerAdmissions:
         self._replica = replica
         self._admit = admit
         self._append = append
-        self._admitted: set[Identity] = set()
-        self._waiting: dict[Identity, _Waiting] = {}
+        self._admitted_producers: set[Identity] = set()
+        self._waiting_by_producer: dict[Identity, _WaitingBatches] = {}
 
     def is_admitted(self, identity: Identity) -> bool:
         """Return whether this producer's batches may be appended without asking the coordinator."""
-        return identity in self._admitted
+        return identity in self._admitted_producers
 
     def is_asking(self, identity: Identity) -> bool:
         """Return whether a request to the coordinator about this producer is in flight."""
-        return identity in self._waiting
+        return identity in self._waiting_by_producer
 
     def append_later(
         self, identity: Identity, batch: Buffer, done: Done, transaction: KafkaTransaction, *, keyed: bool
@@ -79,13 +79,15 @@ class ProducerAdmissions:
         """Append the batch once the coordinator has confirmed its transaction. ``keyed`` means that all
         records are known to have keys.
         """
-        waiting = self._waiting.get(identity)
+        waiting = self._waiting_by_producer.get(identity)
         if waiting is None:
-            waiting = self._waiting[identity] = _Waiting()
-            self._replica.host.spawn(self._ask(identity, transaction, waiting))
+            waiting = self._waiting_by_producer[identity] = _WaitingBatches()
+            self._replica.host.spawn(self._request_admission(identity, transaction, waiting))
         waiting.batches.append((batch, done, keyed))
 
-    async def _ask(self, identity: Identity, transaction: KafkaTransaction, waiting: _Waiting) -> None:
+    async def _request_admission(
+        self, identity: Identity, transaction: KafkaTransaction, waiting: _WaitingBatches
+    ) -> None:
         spec, enlistments = self._replica.log.spec, self._replica.host.enlistments
         target = spec.topic_id, spec.partition
         refusal: RaftlogError | None = None
@@ -95,14 +97,14 @@ class ProducerAdmissions:
                 number = await enlistments.find_number(transaction, identity, (target,))
                 if not waiting.is_invalidated:
                     break
-            if self._waiting.get(identity) is waiting:
+            if self._waiting_by_producer.get(identity) is waiting:
                 self._admit(identity, number)
-                self._admitted.add(identity)
+                self._admitted_producers.add(identity)
         except RaftlogError as error:
             refusal = error
-        if self._waiting.get(identity) is not waiting:
+        if self._waiting_by_producer.get(identity) is not waiting:
             return  # leadership has ended, and stopped_serving() has already failed these batches
-        del self._waiting[identity]
+        del self._waiting_by_producer[identity]
         for batch, done, keyed in waiting.batches:
             try:
                 if refusal is not None:
@@ -115,15 +117,15 @@ class ProducerAdmissions:
         """Revoke a producer's admission, or invalidate the pending request, because one of its transactions
         has ended.
         """
-        self._admitted.discard(identity)
-        waiting = self._waiting.get(identity)
+        self._admitted_producers.discard(identity)
+        waiting = self._waiting_by_producer.get(identity)
         if waiting is not None:
             waiting.is_invalidated = True
 
     def stopped_serving(self, error: RaftlogError) -> None:
         """Fail all waiting batches with ``error``, because the replica is no longer the leader."""
-        self._admitted.clear()
-        all_waiting, self._waiting = self._waiting, {}
+        self._admitted_producers.clear()
+        all_waiting, self._waiting_by_producer = self._waiting_by_producer, {}
         for waiting in all_waiting.values():
             for _, done, _ in waiting.batches:
                 done(None, error)

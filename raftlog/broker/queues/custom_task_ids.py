@@ -43,11 +43,11 @@ def has_room(state: PartitionState) -> bool:
 class TaskIdKeeper:
     """Finds the caller-supplied ids of unfinished tasks before the partition evicts or expires them."""
 
-    __slots__ = ("_left", "_newest")
+    __slots__ = ("_ids_left_to_keep", "_newest_producer_id")
 
     def __init__(self) -> None:
-        self._newest = -1
-        self._left = 0
+        self._newest_producer_id = -1
+        self._ids_left_to_keep = 0
         """How many more task ids may be saved from eviction. The budget is reset when a new producer arrives.
 
         Saving one id moves another to the front of the eviction order. Without a budget, that would never end
@@ -61,9 +61,11 @@ class TaskIdKeeper:
         last used before the log time ``before_ms``.
         """
         producers = state.producers
-        if next(reversed(producers)) != self._newest:
-            self._left = len(producers)
-        first = max(min(len(producers) + _EVICTION_LOOKAHEAD - state.PRODUCERS_MAX, self._left), 0)
+        if next(reversed(producers)) != self._newest_producer_id:
+            self._ids_left_to_keep = len(producers)
+        first = max(
+            min(len(producers) + _EVICTION_LOOKAHEAD - state.PRODUCERS_MAX, self._ids_left_to_keep), 0
+        )
         looked_at = chain(
             islice(producers.items(), first),
             takewhile(
@@ -74,8 +76,8 @@ class TaskIdKeeper:
         kept = tuple(
             producer_id for producer_id, producer in looked_at if _is_unfinished_task(state, producer)
         )
-        self._newest = kept[-1] if kept else next(reversed(producers))
-        self._left = self._left - len(kept) if kept else 0
+        self._newest_producer_id = kept[-1] if kept else next(reversed(producers))
+        self._ids_left_to_keep = self._ids_left_to_keep - len(kept) if kept else 0
         return kept
 
 

@@ -178,11 +178,11 @@ class Deliveries:
         self._finder = TaskFinder(replica, queue)
         self._table = TaskTable()
         self._table.move(queue.staged, TaskState.STAGED)
-        self._free: Final = self._table[TaskState.FREE]
+        self._free_tasks: Final = self._table[TaskState.FREE]
         self.leases: Final = self._table.leases
         self.keys: KeyOrder | None = None
         self.priorities: Priorities | None = None
-        self._suspects = Runs()
+        self._crash_suspects = Runs()
         """Tasks that may have crashed a worker. Each is delivered alone, so that another crash does not
         affect other tasks.
         """
@@ -191,12 +191,12 @@ class Deliveries:
         The value is 0 if tasks without attempts left go to a dead-letter topic instead of being finished
         here.
         """
-        self._cancelling = Runs()
+        self._tasks_being_cancelled = Runs()
         """The tasks that an open transaction is cancelling. Unlike other tasks in a transaction, they are not
         leased to the client that runs it.
         """
         self._progress: dict[int, tuple[float, str]] = {}
-        self._due = TaskTimes()
+        self._due_times = TaskTimes()
         """The due times of delayed tasks, taken from their headers and measured by the wall clock."""
         self._retry_times = TaskTimes()
         self._lease_deadlines = TaskTimes()
@@ -250,14 +250,14 @@ class Deliveries:
         one.
         """
         if self._has_too_many_due_times:
-            return self._free.size
+            return self._free_tasks.size
         unread = self._finder.count(self._withheld_below, self._replica.machine.last_stable_offset)
-        return self._free.size + offsets_between(0, unread)
+        return self._free_tasks.size + offsets_between(0, unread)
 
     @property
     def free(self) -> int:
         """The number of tasks that have been scanned and can be delivered now."""
-        return self._free.size
+        return self._free_tasks.size
 
     @property
     def held(self) -> int:
@@ -276,7 +276,7 @@ class Deliveries:
 
     @property
     def _has_too_many_due_times(self) -> bool:
-        return len(self._due) >= GAPS_MAX
+        return len(self._due_times) >= GAPS_MAX
 
     async def scan(self, wanted: int) -> bool:
         """Scan the log until ``wanted`` tasks are free or all committed records are scanned. With priorities,
@@ -289,7 +289,7 @@ class Deliveries:
         for number in range(_READS_PER_SCAN_MAX):
             end = self._replica.machine.last_stable_offset
             start = finder.first(self._withheld_below, end)
-            has_enough = self._free.size >= wanted and self.priorities is None
+            has_enough = self._free_tasks.size >= wanted and self.priorities is None
             if start is None or has_enough or self._has_too_many_due_times or self._is_closed:
                 return True
             if number:
@@ -317,14 +317,14 @@ class Deliveries:
         wall_ms = host.wall_ms()
         for due_ms, offsets in found.due.items():
             if due_ms > wall_ms:
-                self._due.set(Runs.of(offsets), due_ms)
+                self._due_times.set(Runs.of(offsets), due_ms)
         for offset in found.tasks.among(queue.returned):
             if self._retry_times.time_of(offset) is None:
-                self._suspects.add(offset, offset + 1)
-                self._pause(offset, queue.returned[offset][1] - self._replica.leader_time_ms())
+                self._crash_suspects.add(offset, offset + 1)
+                self._delay_redelivery(offset, queue.returned[offset][1] - self._replica.leader_time_ms())
         if self.keys is not None:
             unavailable = found.tasks.without(self._table.outside(found.tasks, *_UNAVAILABLE))
-            for times in (self._due, self._retry_times):
+            for times in (self._due_times, self._retry_times):
                 unavailable.update(times.among(found.tasks))
             priorities = {offset: each for each, offsets in found.priorities.items() for offset in offsets}
             self.keys.add(
@@ -343,7 +343,7 @@ class Deliveries:
         queue, table = self._queue, self._table
         found = table.outside(Runs(tasks.within(queue.start, OFFSET_MAX)), *_UNAVAILABLE)
         found = found.without(queue.done).without(self._finder.unread)
-        for times in (self._due, self._retry_times):
+        for times in (self._due_times, self._retry_times):
             if delayed := times.among(found):
                 table.move(delayed, TaskState.DELAYED)
                 found.subtract(delayed)
@@ -371,7 +371,7 @@ class Deliveries:
             or _is_full(queue)
             or self.keys is not None
             or self.priorities is not None
-            or self._free
+            or self._free_tasks
             or self._finder.first(0, OFFSET_MAX) != first
             or machine.last_stable_offset < end
             or not has_only_due_tasks(frame)
@@ -410,7 +410,7 @@ class Deliveries:
             NotLeader: leadership ended during the call.
             StorageFailed, DamagedData: the records cannot be read now.
         """
-        if not await self.scan(room) and (self.priorities is not None or not self._free):
+        if not await self.scan(room) and (self.priorities is not None or not self._free_tasks):
             self._listener.wake()
             return None
         if self._is_closed:
@@ -420,7 +420,7 @@ class Deliveries:
         write_dead_letters = None if rules is None else rules.write_dead_letters
         if write_dead_letters is not None:
             self._dead_letter_exhausted(attempts_max, write_dead_letters)
-        picked = self._pick(room, attempts_max)
+        picked = self._pick_free_tasks(room, attempts_max)
         if self.keys is not None and (key_rate or not self.keys.is_ordered):
             picked = self._apply_key_rate_limit(self.keys, picked, key_rate)
         if not picked:
@@ -436,7 +436,7 @@ class Deliveries:
             queue = self._queue  # raises if leadership was lost during the read
             is_read = True
             if rules is not None and rules.fills and frames and self.leases.get(worker) is own:
-                rest = self._pick_rest(picked, frames[-1], attempts_max)
+                rest = self._pick_rest_of_batch(picked, frames[-1], attempts_max)
                 self._table.lease(worker, rest)
                 covered.update(rest)
         finally:
@@ -448,28 +448,30 @@ class Deliveries:
         given = covered.common(own)
         failed = [(offset, queue.attempts(offset)) for offset in given.among(queue.returned)]
         self._set_time_limit(given, limit_ms)
-        return DeliveredTasks(given, frames, failed, bool(given.common(self._suspects))) if given else None
+        return (
+            DeliveredTasks(given, frames, failed, bool(given.common(self._crash_suspects))) if given else None
+        )
 
     @property
     def priority(self) -> int:
         """The priority of the next task to be delivered."""
-        return 0 if self.priorities is None else self.priorities.first(self._free, 1)[0]
+        return 0 if self.priorities is None else self.priorities.first(self._free_tasks, 1)[0]
 
     def _dead_letter_exhausted(self, attempts_max: int, write_dead_letters: Callable[[Runs], None]) -> None:
         queue = self._queue
         exhausted = Runs.of(
-            each for each in self._free.among(queue.returned) if queue.attempts(each) >= attempts_max
+            each for each in self._free_tasks.among(queue.returned) if queue.attempts(each) >= attempts_max
         )
         if exhausted:
             self._table.lease(DEAD_LETTER_WRITER, exhausted)
             write_dead_letters(exhausted)
 
-    def _pick(self, room: int, attempts_max: int) -> Runs:
+    def _pick_free_tasks(self, room: int, attempts_max: int) -> Runs:
         """Select up to ``room`` of the first free tasks. A task that may have crashed a worker is only
         selected alone.
         """
         queue, picked = self._queue, Runs()
-        end, free = OFFSET_MAX, self._free
+        end, free = OFFSET_MAX, self._free_tasks
         if _is_full(queue):
             end = max(queue.done.end, max(queue.returned, default=0) + 1)
         elif self.priorities is not None:
@@ -491,7 +493,7 @@ class Deliveries:
         now_ms = self._replica.host.now_ms()
         times = keys.begin(picked, now_ms, 1000 / key_rate if key_rate else 0.0)
         for offset, due_ms in times.items():
-            self._pause(offset, due_ms - now_ms)
+            self._delay_redelivery(offset, due_ms - now_ms)
         waiting = Runs.of(sorted(times))
         if waiting:
             self._assign_state(waiting)
@@ -508,12 +510,12 @@ class Deliveries:
         must not use up.
         """
         if not attempts_max:
-            return next((first for first, _ in self._suspects.within(start, end)), None)
+            return next((first for first, _ in self._crash_suspects.within(start, end)), None)
         queue = self._queue
         failed = Runs([(start, end)]).among(queue.returned)
         return next((each for each in failed if queue.attempts(each) >= attempts_max - 1), None)
 
-    def _pick_rest(self, picked: Runs, last: Buffer, attempts_max: int) -> Runs:
+    def _pick_rest_of_batch(self, picked: Runs, last: Buffer, attempts_max: int) -> Runs:
         """Return the free tasks that follow the picked ones within the last batch that was read."""
         start = max(picked.end, batch_base_offset(last, 0))
         end = min(batch_fields(last, 0)[0], start + FILL_MAX)
@@ -522,14 +524,14 @@ class Deliveries:
         if self._find_suspect(start - 1, start, attempts_max) is not None:
             return Runs()
         suspect = self._find_suspect(start, end, attempts_max)
-        return Runs(self._free.within(start, end if suspect is None else suspect))
+        return Runs(self._free_tasks.within(start, end if suspect is None else suspect))
 
     async def measure(self) -> int:
         """Return the size in bytes of the next batches to deliver: those in one log read from the first
         deliverable task.
         """
         await self.scan(1)
-        first = next(iter(self._free), None)
+        first = next(iter(self._free_tasks), None)
         if first is None or self._is_closed:
             return 0
         batches = batches_of(await self._finder.read(first[0]))
@@ -667,8 +669,8 @@ class Deliveries:
         if len(queue.returned) >= 2 * FAILED_MAX:
             failed = Runs.of(failed.among(queue.returned))
         failed = failed.first(self._listener.count_lost_attempts(worker, failed.size))
-        self._suspects.update(failed)
-        exhausted = self._exhausted(failed, attempts_max)
+        self._crash_suspects.update(failed)
+        exhausted = self._tasks_without_attempts_left(failed, attempts_max)
         returned = tuple((each, queue.attempts(each) + 1, 0) for each in failed.without(exhausted).offsets())
         if returned or exhausted:
             command = SettleTasks(self.group, exhausted.packed(), returned)
@@ -682,7 +684,7 @@ class Deliveries:
                     error,
                 )
 
-    def _exhausted(self, failed: Runs, attempts_max: int) -> Runs:
+    def _tasks_without_attempts_left(self, failed: Runs, attempts_max: int) -> Runs:
         """Return the failed tasks for which this was the last allowed attempt."""
         if not attempts_max:
             return Runs()
@@ -691,7 +693,7 @@ class Deliveries:
 
     def _on_attempts_counted(self, tasks: Runs, _: Any, error: RaftlogError | None) -> None:
         if error is None and tasks:
-            self._finished(tasks)
+            self._clean_up_finished_tasks(tasks)
 
     # -- settling --------------------------------------------------------------------------------------------
 
@@ -713,7 +715,7 @@ class Deliveries:
         self.check_held(worker, named)
         self._set_time_limit(Runs(renewed.within(queue.start, OFFSET_MAX)), limit_ms)
         back = Runs(released.within(queue.start, OFFSET_MAX))
-        exhausted = self._exhausted(back, self._attempts_max.get(worker, 0))
+        exhausted = self._tasks_without_attempts_left(back, self._attempts_max.get(worker, 0))
         back.subtract(exhausted)
         exhausted.update(done)
         returned = [(each, queue.attempts(each) + 1, 0) for each in back.offsets()]
@@ -777,7 +779,7 @@ class Deliveries:
             refused.update(done.without(own).common(table.leased))
         end = self._replica.machine.next_offset
         accepted = Runs(done.without(refused).within(queue.start, end)).without(queue.done)
-        counted = self._take_returned(worker, returned, accepted, refused)
+        counted = self._requeue_returned_tasks(worker, returned, accepted, refused)
         # The worker forgets tasks whose outcomes are rejected, so end its leases on them. Such a task may
         # belong to an open transaction, and must be deliverable again if that transaction aborts.
         self.take_back(worker, refused)
@@ -795,7 +797,7 @@ class Deliveries:
         settlement.add(accepted, counted, results)
         settlement.answers.append((worker, accepted, refused.packed(), answered))
 
-    def _take_returned(
+    def _requeue_returned_tasks(
         self, worker: str, returned: Iterable[tuple[int, int, int]], done: Runs, refused: Runs
     ) -> dict[int, tuple[int, int]]:
         """Put the tasks that a worker has returned back into the queue.
@@ -820,10 +822,10 @@ class Deliveries:
             known = queue.attempts(offset)
             if failed > known and (known or len(queue.returned) < 2 * FAILED_MAX):
                 counted[offset] = known + 1, delay_ms
-            self._pause(offset, delay_ms)
+            self._delay_redelivery(offset, delay_ms)
             back.add(offset, offset + 1)
         if back:
-            self._suspects.subtract(back)
+            self._crash_suspects.subtract(back)
             self._clear_limit_and_progress(self._table.end_lease(worker, back))
             self._assign_state(back)
             self._set_timer()
@@ -844,7 +846,7 @@ class Deliveries:
         if settlement.results:
             command = SettleWithResults(self.group, command.done, returned, tuple(settlement.results.items()))
         try:
-            self._replica.queue_command(command, partial(self._settled, settlement))
+            self._replica.queue_command(command, partial(self._on_settle_result, settlement))
         except RaftlogError as error:
             self._resume(settlement.done)
             settlement.answer(error)
@@ -871,15 +873,15 @@ class Deliveries:
             self._assign_state(tasks)
             self._listener.wake()
 
-    def _settled(self, settlement: _Settlement, _: Any, error: RaftlogError | None) -> None:
+    def _on_settle_result(self, settlement: _Settlement, _: Any, error: RaftlogError | None) -> None:
         if error is None:
             for worker, tasks, _refused, _answered in settlement.answers:
                 self._table.end_lease(worker, tasks)
             self._listener.ended.finished += settlement.done.size
-            self._finished(settlement.done)
+            self._clean_up_finished_tasks(settlement.done)
         settlement.answer(error)
 
-    def _finished(self, done: Runs) -> None:
+    def _clean_up_finished_tasks(self, done: Runs) -> None:
         """Clean up after the completion of these tasks has committed, and notify any worker that still holds
         one.
         """
@@ -891,9 +893,9 @@ class Deliveries:
 
     def _forget(self, tasks: Runs) -> None:
         """Discard the timers, priorities and per-key state of tasks that will never be delivered again."""
-        self._suspects.subtract(tasks)
+        self._crash_suspects.subtract(tasks)
         self._clear_limit_and_progress(tasks)
-        self._due.remove(tasks)
+        self._due_times.remove(tasks)
         self._retry_times.remove(tasks)
         if self.priorities is not None:
             self.priorities.finish(tasks)
@@ -927,12 +929,12 @@ class Deliveries:
         if refusal is not None:
             self._replica.reply_when_confirmed(None, refusal, answered)
             return
-        self._replica.queue_command(command, partial(self._staged, tasks, answered))
+        self._replica.queue_command(command, partial(self._on_stage_result, tasks, answered))
         self._table.move(tasks, TaskState.ENDING)
         if worker == NO_WORKER:
-            self._cancelling.update(tasks)
+            self._tasks_being_cancelled.update(tasks)
 
-    def _staged(self, tasks: Runs, answered: Done, _: Any, error: RaftlogError | None) -> None:
+    def _on_stage_result(self, tasks: Runs, answered: Done, _: Any, error: RaftlogError | None) -> None:
         if error is None:
             self._table.move(tasks.common(self._table[TaskState.ENDING]), TaskState.STAGED)
         answered((), error)
@@ -948,7 +950,7 @@ class Deliveries:
             self._end_transactions(queue)
         if queue.start > self._start:
             passed, self._start = Runs([(self._start, queue.start)]), queue.start
-            self._finished(passed)
+            self._clean_up_finished_tasks(passed)
 
     def _end_transactions(self, queue: QueueState) -> None:
         ended = self._table[TaskState.STAGED].without(queue.staged)
@@ -957,10 +959,10 @@ class Deliveries:
         aborted = Runs(ended.within(queue.start, OFFSET_MAX)).without(queue.done)
         done = ended.without(aborted)
         if done:
-            self._table.end_leases(done.without(self._cancelling))
+            self._table.end_leases(done.without(self._tasks_being_cancelled))
             self._listener.ended.finished += done.size
-            self._finished(done)
-        self._cancelling.subtract(ended)
+            self._clean_up_finished_tasks(done)
+        self._tasks_being_cancelled.subtract(ended)
         if aborted:
             self._resume(aborted)
 
@@ -987,7 +989,7 @@ class Deliveries:
         self._lease_deadlines.set(tasks, self._replica.host.now_ms() + limit_ms)
         self._set_timer()
 
-    def _pause(self, offset: int, pause_ms: int) -> None:
+    def _delay_redelivery(self, offset: int, pause_ms: int) -> None:
         task = Runs([(offset, offset + 1)])
         if pause_ms > 0:
             self._retry_times.set(task, self._replica.host.now_ms() + pause_ms)
@@ -1002,8 +1004,8 @@ class Deliveries:
             self._lease_deadlines.next_ms,
             self._claims_end if self._claims_below else None,
         ]
-        if self._due.next_ms is not None:
-            times.append(self._due.next_ms - host.wall_ms() + host.now_ms())
+        if self._due_times.next_ms is not None:
+            times.append(self._due_times.next_ms - host.wall_ms() + host.now_ms())
         next_ms = min((each for each in times if each is not None), default=None)
         if self._timer is not None:
             self._timer.cancel()
@@ -1020,7 +1022,7 @@ class Deliveries:
         overdue = self._lease_deadlines.take_overdue(now_ms)
         try:
             self._assign_state(self._retry_times.take_overdue(now_ms))
-            self._assign_state(self._due.take_overdue(host.wall_ms()))
+            self._assign_state(self._due_times.take_overdue(host.wall_ms()))
             for worker, tasks in list(self.leases.items()) if overdue else ():
                 late = tasks.common(overdue)
                 if late:
@@ -1046,15 +1048,15 @@ class Deliveries:
         """Scan the remaining offsets, so that the task count excludes those that are not tasks. Skip this for
         a long backlog, where an estimate is good enough.
         """
-        if self.available - self._free.size <= _EXACT_COUNT_MAX:
-            await self.scan(self._free.size + _EXACT_COUNT_MAX + 1)
+        if self.available - self._free_tasks.size <= _EXACT_COUNT_MAX:
+            await self.scan(self._free_tasks.size + _EXACT_COUNT_MAX + 1)
 
     @property
     def counts(self) -> tuple[int, int, int]:
         """The numbers of (waiting, running, delayed) tasks."""
         table, end = self._table, self._replica.machine.last_stable_offset
         unread = self._finder.count(0, end) - table.leased.common(self._finder.unread).size
-        waiting = self._free.size + table[TaskState.BEHIND].size + offsets_between(0, max(unread, 0))
+        waiting = self._free_tasks.size + table[TaskState.BEHIND].size + offsets_between(0, max(unread, 0))
         return waiting, table.leased.size, table[TaskState.DELAYED].size
 
     @property
@@ -1074,7 +1076,7 @@ class Deliveries:
             return TaskRow(self.partition, offset, RUNNING, failed, progress=self._progress.get(offset))
         if self._table.state_of(offset) is not TaskState.DELAYED:
             return TaskRow(self.partition, offset, WAITING, failed)
-        due_ms, pause_ms = self._due.time_of(offset), self._retry_times.time_of(offset)
+        due_ms, pause_ms = self._due_times.time_of(offset), self._retry_times.time_of(offset)
         left_ms = max((due_ms or 0) - host.wall_ms(), (pause_ms or 0) - host.now_ms(), 0)
         return TaskRow(self.partition, offset, DELAYED, failed, left_ms)
 

@@ -31,7 +31,7 @@ class LostAttempts:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._since_ms = 0
-        self._used: dict[str, int] = {}
+        self._used_by_principal: dict[str, int] = {}
 
     def grant(self, principal: str, tasks: int) -> int:
         """Return how many of the ``tasks`` tasks that this user's worker has lost count as failed
@@ -41,8 +41,8 @@ class LostAttempts:
             return tasks
         now_ms = self._now_ms()
         if now_ms - self._since_ms >= 1_000:
-            self._since_ms, self._used = now_ms, {}
-        used = self._used.get(principal, 0)
+            self._since_ms, self._used_by_principal = now_ms, {}
+        used = self._used_by_principal.get(principal, 0)
         more = min(tasks - LOSS_TASKS_MIN, LOSS_TASKS_MAX - used)
-        self._used[principal] = used + more
+        self._used_by_principal[principal] = used + more
         return LOSS_TASKS_MIN + more

@@ -75,7 +75,7 @@ def next_after(schedule: Schedule, after_ms: int) -> int | None:
     Raises:
         ConfigError: the cron expression is invalid, or this machine does not know its time zone.
     """
-    return next(_after(schedule, after_ms), None)
+    return next(_occurrences_after(schedule, after_ms), None)
 
 
 def due(schedule: Schedule, after_ms: int, now_ms: int) -> list[int]:
@@ -89,21 +89,21 @@ def due(schedule: Schedule, after_ms: int, now_ms: int) -> list[int]:
     if first is None or first > now_ms:
         return []
     if now_ms - first <= LATE_MS:
-        return _between(schedule, after_ms, now_ms)
+        return _occurrences_between(schedule, after_ms, now_ms)
     wanted = max(schedule.missed_max, 1)
     # Years may have been missed, so search backwards from now for a starting point. Then iterate forwards,
     # because only that is exact across daylight saving transitions.
-    back = takewhile(lambda each: each > after_ms, _before(schedule, now_ms))
+    back = takewhile(lambda each: each > after_ms, _occurrences_before(schedule, now_ms))
     oldest = next(islice(back, wanted, None), after_ms)
-    newest = _between(schedule, oldest, now_ms)[-wanted:]
+    newest = _occurrences_between(schedule, oldest, now_ms)[-wanted:]
     return newest if schedule.missed_max else [each for each in newest if now_ms - each <= LATE_MS]
 
 
-def _between(schedule: Schedule, after_ms: int, until_ms: int) -> list[int]:
-    return list(takewhile(lambda each: each <= until_ms, _after(schedule, after_ms)))
+def _occurrences_between(schedule: Schedule, after_ms: int, until_ms: int) -> list[int]:
+    return list(takewhile(lambda each: each <= until_ms, _occurrences_after(schedule, after_ms)))
 
 
-def _after(schedule: Schedule, after_ms: int) -> Iterator[int]:
+def _occurrences_after(schedule: Schedule, after_ms: int) -> Iterator[int]:
     if schedule.every_ms:
         yield from count(after_ms - after_ms % schedule.every_ms + schedule.every_ms, schedule.every_ms)
         return
@@ -114,7 +114,7 @@ def _after(schedule: Schedule, after_ms: int) -> Iterator[int]:
             yield each
 
 
-def _before(schedule: Schedule, now_ms: int) -> Iterator[int]:
+def _occurrences_before(schedule: Schedule, now_ms: int) -> Iterator[int]:
     if schedule.every_ms:
         return count(now_ms - now_ms % schedule.every_ms, -schedule.every_ms)
     return _cron_times(schedule, now_ms, reverse=True)

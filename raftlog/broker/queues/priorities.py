@@ -8,12 +8,12 @@ from raftlog.record.runs import Runs
 class Priorities:
     """Indexes the tasks of one queue in one partition by priority."""
 
-    __slots__ = ("_offered", "_tasks")
+    __slots__ = ("_free_tasks_by_priority", "_tasks")
 
     def __init__(self) -> None:
         self._tasks: dict[int, Runs] = {}
         """The unfinished tasks of each priority, except for the default priority 0."""
-        self._offered: dict[int, Runs] = {}
+        self._free_tasks_by_priority: dict[int, Runs] = {}
         """The free tasks of each priority. Tasks that are no longer free are removed lazily."""
 
     def add(self, priority: int, tasks: Runs) -> None:
@@ -25,14 +25,14 @@ class Priorities:
         rest = tasks.copy()
         for priority, known in self._tasks.items():
             if found := tasks.common(known):
-                self._offered.setdefault(priority, Runs()).update(found)
+                self._free_tasks_by_priority.setdefault(priority, Runs()).update(found)
                 rest.subtract(found)
         if rest:
-            self._offered.setdefault(0, Runs()).update(rest)
+            self._free_tasks_by_priority.setdefault(0, Runs()).update(rest)
 
     def finish(self, tasks: Runs) -> None:
         """Remove these finished tasks from the index."""
-        for known in (self._tasks, self._offered):
+        for known in (self._tasks, self._free_tasks_by_priority):
             for priority in list(known):
                 known[priority].subtract(tasks)
                 if not known[priority]:
@@ -40,12 +40,12 @@ class Priorities:
 
     def first(self, free: Runs, count: int) -> tuple[int, Runs]:
         """Return the highest priority that has free tasks, and up to ``count`` of its oldest free tasks."""
-        for priority in sorted(self._offered, reverse=True):
-            offered = self._offered[priority]
+        for priority in sorted(self._free_tasks_by_priority, reverse=True):
+            offered = self._free_tasks_by_priority[priority]
             while candidates := offered.first(count):
                 found = candidates.common(free)
                 if found.size == candidates.size:
                     return priority, found
                 offered.subtract(candidates.without(found))
-            del self._offered[priority]
+            del self._free_tasks_by_priority[priority]
         return 0, Runs()

@@ -102,7 +102,7 @@ class QueueCompaction:
     def __init__(self, partition: RecordReplica, volume_bytes: int) -> None:
         self._partition = partition
         self._volume_bytes = volume_bytes
-        self._expired: tuple[int, TopicConfig | None] = 0, None
+        self._expiry_offset_and_config: tuple[int, TopicConfig | None] = 0, None
         self._last_check: _Check | None = None
         """The state at the last check that found no finished tasks worth removing, for comparison at the next
         check. The value is None while retention is not blocked by an unfinished task.
@@ -113,7 +113,7 @@ class QueueCompaction:
         """
         self._sweep_offset = OFFSET_MAX
         """The offset that the current daily sweep has reached, or OFFSET_MAX if no sweep is running."""
-        self._unremovable: dict[Volume, int] = {}
+        self._unremovable_counts: dict[Volume, int] = {}
         """For each volume file, the number of finished tasks that queue compaction had to keep because their
         batches cannot be decoded.
         """
@@ -123,30 +123,30 @@ class QueueCompaction:
 
         Retention would delete those records if no queue had unfinished tasks among them.
         """
-        if settings != self._expired[1]:
+        if settings != self._expiry_offset_and_config[1]:
             self._last_check = None
-        self._expired = offset, settings
+        self._expiry_offset_and_config = offset, settings
 
-    def _held_below(self) -> int:
+    def _retention_held_below(self) -> int:
         """Return the offset below which records have expired, if unfinished tasks keep retention from
         deleting them.
 
         Return 0 if retention is not being held back.
         """
-        partition, (expired, settings) = self._partition, self._expired
+        partition, (expired, settings) = self._partition, self._expiry_offset_and_config
         kept_from = partition.check_serving().queues.kept_from
         is_held = kept_from is not None and kept_from < expired and settings == partition.settings
         return expired if is_held and partition.host.feature_level >= QUEUE_COMPACTION_LEVEL else 0
 
-    def _keeping_queues(self) -> list[QueueState]:
+    def _queues_holding_retention(self) -> list[QueueState]:
         return [each for each in self._partition.check_serving().queues.by_group.values() if each.keeps]
 
     def find_finished(self, end: int = OFFSET_MAX) -> RemovableTasks | None:
         """Return the expired, finished tasks below ``end``, or None if no task is holding back retention."""
-        end = min(end, self._held_below())
+        end = min(end, self._retention_held_below())
         if not end:
             return None
-        queues, found = self._keeping_queues(), None
+        queues, found = self._queues_holding_retention(), None
         for queue in queues:
             done = queue.done.copy()
             done.add(0, queue.start)
@@ -162,7 +162,7 @@ class QueueCompaction:
         tasks stay finished.
         """
         return finished.settings == self._partition.settings and all(
-            any(queue is known for known in finished.queues) for queue in self._keeping_queues()
+            any(queue is known for known in finished.queues) for queue in self._queues_holding_retention()
         )
 
     def choose(
@@ -174,7 +174,7 @@ class QueueCompaction:
             volumes: all of the partition's volume files.
             segments: the segments after them that may be converted to volumes.
         """
-        partition, last_check, expired = self._partition, self._last_check, self._held_below()
+        partition, last_check, expired = self._partition, self._last_check, self._retention_held_below()
         kept_from, now_ms = partition.check_serving().queues.kept_from, partition.host.now_ms()
         if kept_from is None or not expired:
             self._last_check = None
@@ -205,11 +205,13 @@ class QueueCompaction:
         """Update the counts of unremovable records after a rewrite. ``made`` is the subset of ``volumes``
         that it produced.
         """
-        self._unremovable = {each: self._unremovable[each] for each in volumes if each in self._unremovable}
+        self._unremovable_counts = {
+            each: self._unremovable_counts[each] for each in volumes if each in self._unremovable_counts
+        }
         for volume in made:
-            stayed = volume.record_count - _count_left(volume, finished.offsets)
+            stayed = volume.record_count - _count_unfinished(volume, finished.offsets)
             if stayed > 0:
-                self._unremovable[volume] = stayed
+                self._unremovable_counts[volume] = stayed
 
     def _plan(
         self, volumes: Sequence[Volume], segments: Sequence[Segment], finished: Runs, counted_from: int
@@ -217,34 +219,34 @@ class QueueCompaction:
         """Choose the first run of consecutive files that are worth rewriting, plus any small volumes just
         before it.
         """
-        parts = [self._measure(each, finished, counted_from) for each in volumes]
-        parts += [self._measure(each, finished, counted_from) for each in segments]
+        parts = [self._estimate_rewrite(each, finished, counted_from) for each in volumes]
+        parts += [self._estimate_rewrite(each, finished, counted_from) for each in segments]
         count = len(volumes)
         first = next((number for number in range(count) if self._is_due(parts[number])), count)
         end = next((number for number in range(first, count) if not self._is_due(parts[number])), None)
         if end is None:
-            end = count + self._count_due(parts[count:])
+            end = count + self._count_segments_to_rewrite(parts[count:])
         if first == end:
             return None
         limit = _VOLUMES_PER_REWRITE_MAX * self._volume_bytes
         sizes = accumulate(part.kept_bytes + part.fetched_bytes for part in parts[first:end])
         end = next((number for number, size in enumerate(sizes, first + 1) if size >= limit), end)
         kept_bytes = sum(part.kept_bytes for part in parts[first:end])
-        while first and self._is_merged(volumes[first - 1], parts[first], kept_bytes):
+        while first and self._should_merge_volume(volumes[first - 1], parts[first], kept_bytes):
             first -= 1
             kept_bytes += parts[first].kept_bytes
         if self._sweep_offset < OFFSET_MAX:
             self._sweep_offset = max(self._sweep_offset, parts[end - 1].end_offset)
         return Rewrite(volumes[:first], volumes[first:end], segments[: max(end - count, 0)], volumes[end:])
 
-    def _measure(self, part: Volume | Segment, finished: Runs, counted_from: int) -> _FileEstimate:
+    def _estimate_rewrite(self, part: Volume | Segment, finished: Runs, counted_from: int) -> _FileEstimate:
         """Estimate how many bytes a rewrite of this file keeps and frees. Offsets without a record may count
         as unfinished, so the gain is a lower bound.
         """
-        start, end, left = part.base_offset, part.end_offset, _count_left(part, finished)
+        start, end, left = part.base_offset, part.end_offset, _count_unfinished(part, finished)
         if isinstance(part, Volume):
             size, count = part.length, part.record_count
-            left += self._unremovable.get(part, 0)
+            left += self._unremovable_counts.get(part, 0)
             fetched = size if part.is_archived and left else 0
         else:
             size, count, fetched = part.end_position, offsets_between(start, end), 0
@@ -256,7 +258,7 @@ class QueueCompaction:
     def _is_due(self, part: _FileEstimate) -> bool:
         return part.freed_bytes > 0 and (part.profit >= 0 or part.end_offset > self._sweep_offset)
 
-    def _count_due(self, segments: Sequence[_FileEstimate]) -> int:
+    def _count_segments_to_rewrite(self, segments: Sequence[_FileEstimate]) -> int:
         """Return how many of the oldest segments should be rewritten to remove their finished tasks.
 
         Only a prefix of the log can be rewritten. A segment that frees no space is therefore included if the
@@ -269,7 +271,7 @@ class QueueCompaction:
                 best, found = max(best, profit), count
         return found
 
-    def _is_merged(self, volume: Volume, following: _FileEstimate, kept_bytes: float) -> bool:
+    def _should_merge_volume(self, volume: Volume, following: _FileEstimate, kept_bytes: float) -> bool:
         """Return whether a volume file is small enough to be merged with the files after it, which are being
         rewritten.
 
@@ -282,7 +284,7 @@ class QueueCompaction:
         return not volume.is_lost and volume.length <= limit and volume.length < self._volume_bytes
 
 
-def _count_left(part: Volume | Segment, finished: Runs) -> int:
+def _count_unfinished(part: Volume | Segment, finished: Runs) -> int:
     """Return how many offsets of a volume file or segment are not in ``finished``.
 
     Offset ranges that the partition skipped after losing records are not counted.

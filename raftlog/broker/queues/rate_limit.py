@@ -60,7 +60,7 @@ class Permits:
         self._host = host
         self._topic_id = topic_id
         self._group = group
-        self._arrived = arrived
+        self._on_permits_arrived = arrived
         self._count = 0
         self._until_ms = 0
         self._rate = 0.0
@@ -78,14 +78,14 @@ class Permits:
             self._request_task.cancel()
             self._request_task = None
         if self._request_task is None and wanted:
-            self._rate, self._request_task = rate, self._host.spawn(self._ask(rate, wanted))
+            self._rate, self._request_task = rate, self._host.spawn(self._request_permits(rate, wanted))
         return 0
 
     def use(self, count: int) -> None:
         """Consume permits for ``count`` delivered tasks."""
         self._count -= count
 
-    async def _ask(self, rate: float, wanted: int) -> None:
+    async def _request_permits(self, rate: float, wanted: int) -> None:
         request = TaskPermitsRequest(self._topic_id, self._group, rate, wanted)
         try:
             answer = await self._host.router.send_to_leader(
@@ -100,4 +100,4 @@ class Permits:
             self._host.now_ms() + max(_PERMIT_LIFETIME_MS, int(1000 / rate)),
         )
         self._request_task = None
-        self._arrived()
+        self._on_permits_arrived()

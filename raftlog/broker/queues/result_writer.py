@@ -84,8 +84,8 @@ class ResultWriter:
         """
         self._progress_logged_ms = replica.host.now_ms()
         self._limit: tuple[Topic | None, int] = None, 0
-        self._changed = asyncio.Event()
-        self._has_written = asyncio.Event()
+        self._change_event = asyncio.Event()
+        self._write_finished = asyncio.Event()
         self._task = replica.host.spawn(self._run())
 
     def close(self) -> None:
@@ -119,7 +119,7 @@ class ResultWriter:
 
     def wake(self) -> None:
         """Signal that new results were committed to the outbox."""
-        self._changed.set()
+        self._change_event.set()
 
     @property
     def unwritten(self) -> set[int]:
@@ -135,7 +135,7 @@ class ResultWriter:
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while wanted and not self._task.done():
-                    await self._has_written.wait()
+                    await self._write_finished.wait()
                     wanted &= self.unwritten
 
     async def _run(self) -> None:
@@ -156,7 +156,7 @@ class ResultWriter:
         host, outbox = self._replica.host, self._replica.machine.queues.outbox
         is_own = outbox.writer == self._producer_id
         end = len(outbox.results) if is_own else self._inherited * (outbox.writer != NO_WRITER)
-        self._changed.clear()
+        self._change_event.clear()
         is_due = (
             host.now_ms() - self._progress_logged_ms >= _LOG_PROGRESS_INTERVAL_MS
             or 2 * outbox.size > OUTBOX_BYTES_MAX
@@ -172,7 +172,7 @@ class ResultWriter:
         else:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_LOG_PROGRESS_INTERVAL_MS / 1000 if self._written else None):
-                    await self._changed.wait()
+                    await self._change_event.wait()
 
     async def _log_progress(self, *, is_own: bool) -> None:
         """Remove the results that have reached the result topic from the outbox, by committing
@@ -235,8 +235,8 @@ class ResultWriter:
             # recreated.
             else:
                 self._switch_producer_id()
-        self._has_written.set()
-        self._has_written.clear()
+        self._write_finished.set()
+        self._write_finished.clear()
         if self._written >= end:
             await asyncio.sleep(_WRITE_INTERVAL_S)
 

@@ -62,20 +62,20 @@ class Scheduler:
         self._replica = replica
         self._host = replica.host
         self._plans: dict[str, _Plan] = {}
-        self._uncommitted = 0
-        self._woken = asyncio.Event()
-        self._running: asyncio.Task[None] | None = None
+        self._uncommitted_count = 0
+        self._wake_event = asyncio.Event()
+        self._run_task: asyncio.Task[None] | None = None
 
     def wake(self) -> None:
         """Recheck the schedules, because they have changed."""
-        self._woken.set()
-        if self._running is None or self._running.done():
-            self._running = self._host.spawn(self._run())
+        self._wake_event.set()
+        if self._run_task is None or self._run_task.done():
+            self._run_task = self._host.spawn(self._run())
 
     def stop(self) -> None:
         """Stop the scheduler, because the replica is no longer the leader."""
-        if self._running is not None:
-            self._running.cancel()
+        if self._run_task is not None:
+            self._run_task.cancel()
 
     def check(self, schedule: Schedule) -> None:
         """Raise ConfigError or RecordTooLarge if this schedule is invalid or its tasks could not be added."""
@@ -109,7 +109,7 @@ class Scheduler:
 
     async def _run(self) -> None:
         while self._states:
-            self._woken.clear()
+            self._wake_event.clear()
             self._plans = {name: plan for name, plan in self._plans.items() if name in self._states}
             served = 0
             for name in list(self._states):
@@ -117,7 +117,7 @@ class Scheduler:
                 if state is not None and not (
                     plan and plan.schedule is state.schedule and plan.checked_ms <= now_ms < plan.until_ms
                 ):
-                    self._plans[name] = await self._put_due(state, now_ms)
+                    self._plans[name] = await self._add_due_tasks(state, now_ms)
                     served += 1
                     if served % _SCHEDULES_PER_YIELD == 0:
                         await asyncio.sleep(0)
@@ -127,7 +127,7 @@ class Scheduler:
             )
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(wait_ms, 1) / 1000):
-                    await self._woken.wait()
+                    await self._wake_event.wait()
 
     def _after_ms(self, state: ScheduleState, now_ms: int) -> int:
         """Return the time up to which a schedule's tasks have already been added.
@@ -141,19 +141,19 @@ class Scheduler:
         plan = self._plans.get(state.schedule.name)
         return now_ms if plan is None else min(plan.checked_ms, now_ms)
 
-    async def _put_due(self, state: ScheduleState, now_ms: int) -> _Plan:
+    async def _add_due_tasks(self, state: ScheduleState, now_ms: int) -> _Plan:
         """Add the tasks that are due for a schedule, and return when to check it next."""
         schedule, after_ms = state.schedule, self._after_ms(state, now_ms)
         try:
             for due_ms in occurrences.due(schedule, after_ms, now_ms):
-                while self._uncommitted >= _UNCOMMITTED_MAX:
-                    self._woken.clear()
-                    await self._woken.wait()
-                    self._woken.set()  # keep the event set, because the schedules may have changed too
+                while self._uncommitted_count >= _UNCOMMITTED_MAX:
+                    self._wake_event.clear()
+                    await self._wake_event.wait()
+                    self._wake_event.set()  # keep the event set, because the schedules may have changed too
                 current = self._states.get(schedule.name)
                 if current is None or current.schedule is not schedule:
                     break
-                self._put(schedule, due_ms)
+                self._append_occurrence(schedule, due_ms)
             next_ms = occurrences.next_after(schedule, max(after_ms, now_ms))
         except RaftlogError as error:
             known = self._plans.get(schedule.name)
@@ -168,7 +168,7 @@ class Scheduler:
             return _Plan(schedule, now_ms, now_ms + again_ms, error.message)
         return _Plan(schedule, now_ms, now_ms + CORRECTION_MS if next_ms is None else next_ms)
 
-    def _put(self, schedule: Schedule, due_ms: int) -> None:
+    def _append_occurrence(self, schedule: Schedule, due_ms: int) -> None:
         """Append the task for one occurrence, subject to the same checks as a produce request."""
         replica, host = self._replica, self._host
         staged = replica.check_serving()
@@ -185,7 +185,7 @@ class Scheduler:
         replica.propose(
             staged, BATCH, stamped(batch, staged.next_offset, replica.node.term), self._on_proposal_done
         )
-        self._uncommitted += 1
+        self._uncommitted_count += 1
         traffic = host.counters.traffic(replica.log.spec.topic)
         traffic.records_in += 1
         traffic.bytes_in += len(batch)
@@ -194,9 +194,9 @@ class Scheduler:
         """Count a proposal as completed. Errors can be ignored, because the next leader sees in its log
         whether the task was added.
         """
-        if self._uncommitted >= _UNCOMMITTED_MAX:
-            self._woken.set()
-        self._uncommitted -= 1
+        if self._uncommitted_count >= _UNCOMMITTED_MAX:
+            self._wake_event.set()
+        self._uncommitted_count -= 1
 
     def _batch(self, schedule: Schedule, due_ms: int) -> bytes:
         """Build the record batch for one occurrence.

@@ -124,11 +124,11 @@ class TaskQueue:
         self._group = group
         self._partitions = partitions
         self._sessions: dict[str, Session] = {}
-        self._waiting: dict[str, Session] = {}
+        self._waiting_sessions: dict[str, Session] = {}
         """The sessions that are waiting for tasks, in the order of their requests."""
         self._is_serving = False
         self._is_woken = False
-        self._left_ms = host.now_ms()
+        self._last_worker_left_ms = host.now_ms()
         """When the last worker left."""
         self._partition_rotation = 0
         """Rotates the partition from which tasks are taken first, so that no partition is starved."""
@@ -180,7 +180,7 @@ class TaskQueue:
             self.lost(request.worker, partition, tasks)
         self._claim(session, request, lost)
         if request.by_key or request.by_priority or request.key_rate:
-            self._arrange(request)
+            self._update_ordering_options(request)
         poll = session.poll = Poll(request, reply, bytes_max, self._host.now_ms())
         if session.has_notifications or (request.wait_ms <= 0 and not poll.room):
             self._respond(session, poll, [], [])
@@ -188,12 +188,12 @@ class TaskQueue:
         wait_s = min(max(request.wait_ms, 0), WAIT_MS_MAX) / 1000
         poll.timer = asyncio.get_running_loop().call_later(wait_s, self._time_out, session, poll)
         if poll.room:
-            self._waiting[session.worker] = session
+            self._waiting_sessions[session.worker] = session
             self.wake()
         if self._lost_workers:
             asyncio.get_running_loop().call_later(_REPORT_LOST_DELAY_S, self._report_lost_workers)
 
-    def _arrange(self, request: TakeTasksRequest) -> None:
+    def _update_ordering_options(self, request: TakeTasksRequest) -> None:
         before = self._ordering_options
         self._ordering_options = {
             "by_key": request.by_key or before["by_key"],
@@ -283,7 +283,7 @@ class TaskQueue:
         if len(noted) > _MARKS_MAX:
             self._read_marks(session)
         if not session.is_watched:
-            self._watch(session, UNSTARTED_RELEASE_MS)
+            self._schedule_unstarted_check(session, UNSTARTED_RELEASE_MS)
 
     def _read_marks(self, session: Session) -> None:
         leases = ((queue.partition, queue.leases.get(session.worker)) for queue in self._open_deliveries())
@@ -300,9 +300,9 @@ class TaskQueue:
                 session.unstarted.setdefault(row.partition, Runs()).update(tasks)
                 session.last_delivery_ms = self._host.now_ms()
         if session.unstarted and not session.is_watched:
-            self._watch(session, UNSTARTED_RELEASE_MS)
+            self._schedule_unstarted_check(session, UNSTARTED_RELEASE_MS)
 
-    def _watch(self, session: Session, delay_ms: int) -> None:
+    def _schedule_unstarted_check(self, session: Session, delay_ms: int) -> None:
         session.is_watched = True
         due_ms = self._host.now_ms() + delay_ms
         asyncio.get_running_loop().call_later(delay_ms / 1000, self._check_unstarted, session, due_ms)
@@ -321,11 +321,11 @@ class TaskQueue:
             return
         left_ms = session.last_delivery_ms + session.start_timeout_ms - now_ms
         if left_ms > 0 or not session.is_being_read or now_ms - due_ms > _STALL_THRESHOLD_MS:
-            self._watch(session, max(left_ms, _STALL_THRESHOLD_MS))
+            self._schedule_unstarted_check(session, max(left_ms, _STALL_THRESHOLD_MS))
             return
-        self._finish_marked(session)
+        self._finish_tasks_marked_done(session)
         if session.done:
-            self._watch(session, _STALL_THRESHOLD_MS)
+            self._schedule_unstarted_check(session, _STALL_THRESHOLD_MS)
         if not session.unstarted:
             return
         # Allow more time from now on, in case the worker's network is slow.
@@ -333,7 +333,7 @@ class TaskQueue:
         self._notify(session)  # End the worker's long poll first, or it would receive the same tasks again.
         self._take_back_unstarted(session)
 
-    def _finish_marked(self, session: Session) -> None:
+    def _finish_tasks_marked_done(self, session: Session) -> None:
         """Finish the tasks that a worker has reported as done in a one-way message, but has not acknowledged
         yet.
 
@@ -381,7 +381,7 @@ class TaskQueue:
         left.
         """
         poll, session.poll = session.poll, None
-        self._waiting.pop(session.worker, None)
+        self._waiting_sessions.pop(session.worker, None)
         if poll is not None and not poll.is_busy:
             self._answer(poll, [], [])
 
@@ -411,7 +411,7 @@ class TaskQueue:
         """End a worker's session and make its tasks available again."""
         self._end_wait(session)
         self._read_marks(session)
-        self._finish_marked(session)
+        self._finish_tasks_marked_done(session)
         self._take_back_unstarted(session)
         self._end_leases(session.worker, has_begun=has_begun)
         session.end_after(0, None)
@@ -432,7 +432,7 @@ class TaskQueue:
             self._end_leases(member, has_begun=True)
 
     def _end_leases(self, worker: str, *, has_begun: bool) -> None:
-        self._left_ms = self._host.now_ms()
+        self._last_worker_left_ms = self._host.now_ms()
         for replica in list(self._partitions.values()):
             queue = replica.queues.get(self._group)
             if queue is not None:
@@ -470,7 +470,7 @@ class TaskQueue:
             refusal = staged.check_command(command)
             if refusal is not None:
                 raise refusal
-            replica.queue_command(command, self._opened)
+            replica.queue_command(command, self._on_queue_opened)
         return self.deliveries(replica)
 
     def deliveries(self, replica: PartitionReplica) -> Deliveries | None:
@@ -497,7 +497,7 @@ class TaskQueue:
         made.arrange(**self._ordering_options)
         return made
 
-    def _opened(self, _: Any, error: RaftlogError | None) -> None:
+    def _on_queue_opened(self, _: Any, error: RaftlogError | None) -> None:
         if error is None:
             self.wake()
 
@@ -525,7 +525,11 @@ class TaskQueue:
 
         Time before ``since_ms`` is not counted.
         """
-        return 0 if self._sessions or self.members else self._host.now_ms() - max(self._left_ms, since_ms)
+        return (
+            0
+            if self._sessions or self.members
+            else self._host.now_ms() - max(self._last_worker_left_ms, since_ms)
+        )
 
     @property
     def is_idle(self) -> bool:
@@ -546,11 +550,11 @@ class TaskQueue:
         """Deliver a newly committed batch immediately, if a waiting worker can take all of it. Otherwise its
         records are found by the regular scan.
         """
-        if self._is_serving or self.waiters or not self._waiting:
+        if self._is_serving or self.waiters or not self._waiting_sessions:
             return
-        session = next(iter(self._waiting.values()))
+        session = next(iter(self._waiting_sessions.values()))
         poll, count = session.poll, end - first
-        if poll is None or poll.rate or count > poll.room or (count > 1 and len(self._waiting) > 1):
+        if poll is None or poll.rate or count > poll.room or (count > 1 and len(self._waiting_sessions) > 1):
             return
         connection = poll.reply.connection
         if connection is None or connection.closed or len(frame) > poll.bytes_max:
@@ -565,11 +569,11 @@ class TaskQueue:
     def wake(self) -> None:
         """Try to serve the waiting workers, because tasks or a new request may have arrived."""
         self._is_woken = True
-        if not (self._waiting or self.waiters) or not self.may_have_tasks:
+        if not (self._waiting_sessions or self.waiters) or not self.may_have_tasks:
             return
-        if self._waiting and not self._is_serving:
+        if self._waiting_sessions and not self._is_serving:
             self._is_serving = True
-            self._host.spawn(self._serve())
+            self._host.spawn(self._serve_waiting_sessions())
         for waiter in list(self.waiters):
             waiter.wake()
 
@@ -583,17 +587,17 @@ class TaskQueue:
         known = (replica.queues.get(self._group) for replica in self._partitions.values())
         return any(queue is None or queue.available > 0 for queue in known)
 
-    async def _serve(self) -> None:
+    async def _serve_waiting_sessions(self) -> None:
         try:
-            while self._is_woken and self._waiting:
+            while self._is_woken and self._waiting_sessions:
                 self._is_woken = False
-                for session in list(self._waiting.values()):
+                for session in list(self._waiting_sessions.values()):
                     if not self.may_have_tasks:
                         break
                     poll = session.poll
-                    if poll is not None and self._waiting.get(session.worker) is session:
+                    if poll is not None and self._waiting_sessions.get(session.worker) is session:
                         await self._give_if_connection_free(session, poll)
-                if self._is_woken and self._waiting:
+                if self._is_woken and self._waiting_sessions:
                     await asyncio.sleep(0)
         finally:
             self._is_serving = False
@@ -622,7 +626,7 @@ class TaskQueue:
         try:
             queues = list(self.open(session.rights))
             available = sum(queue.available for queue in queues)
-            room = min(poll.room, -(-available // (len(self._waiting) + len(self.waiters))))
+            room = min(poll.room, -(-available // (len(self._waiting_sessions) + len(self.waiters))))
             bytes_left = poll.bytes_max
             self._partition_rotation += 1
             begin = self._partition_rotation % len(queues) if queues else 0
@@ -701,7 +705,7 @@ class TaskQueue:
     def _fail_poll(self, session: Session, poll: Poll, error: RaftlogError) -> None:
         if session.poll is poll:
             session.poll = None
-            self._waiting.pop(session.worker, None)
+            self._waiting_sessions.pop(session.worker, None)
             session.end_after(SILENT_SESSION_MS, self._on_session_timeout)
         if poll.timer is not None:
             poll.timer.cancel()
@@ -724,7 +728,7 @@ class TaskQueue:
             self._note_delivered(session, rows)
         if session.poll is poll:
             session.poll = None
-            self._waiting.pop(session.worker, None)
+            self._waiting_sessions.pop(session.worker, None)
             lost, session.lost = session.lost, {}
             errors, session.errors = session.errors, {}
             rows += [TakenTasks(partition, lost=tasks.packed()) for partition, tasks in lost.items()]
@@ -766,7 +770,7 @@ class TaskQueues:
 
     def __init__(self, host: PartitionHost) -> None:
         self._host = host
-        self._led: dict[bytes, dict[int, PartitionReplica]] = {}
+        self._led_replicas: dict[bytes, dict[int, PartitionReplica]] = {}
         """The replicas that this broker leads, by topic id and then by partition number."""
         self._queues: dict[tuple[bytes, str], TaskQueue] = {}
         self._count_after_pruning = 0
@@ -783,7 +787,7 @@ class TaskQueues:
             if len(self._queues) >= 2 * self._count_after_pruning + _PRUNE_MARGIN:
                 self._queues = {key: each for key, each in self._queues.items() if each.exists}
                 self._count_after_pruning = len(self._queues)
-            led = self._led.setdefault(topic_id, {})
+            led = self._led_replicas.setdefault(topic_id, {})
             found = self._queues[topic_id, group] = TaskQueue(
                 self._host, topic_id, group, led, self._attempts
             )
@@ -799,7 +803,7 @@ class TaskQueues:
 
     def led(self, topic_id: bytes) -> dict[int, PartitionReplica]:
         """Return the replicas of this topic that this broker leads, by partition number."""
-        return self._led.get(topic_id, {})
+        return self._led_replicas.get(topic_id, {})
 
     def deliveries(self, replica: PartitionReplica, group: str) -> Deliveries | None:
         """Return a queue's state in one partition, or None if the queue does not exist or is still being
@@ -827,7 +831,7 @@ class TaskQueues:
         """Start serving the queues and schedules of a partition that this broker now leads."""
         self.schedulers.began_serving(replica)
         spec = replica.log.spec
-        self._led.setdefault(spec.topic_id, {})[spec.partition] = replica
+        self._led_replicas.setdefault(spec.topic_id, {})[spec.partition] = replica
         if replica.machine.queues.outbox.results:
             self.result_writer(replica)
         for (topic_id, _), queue in self._queues.items():
@@ -838,7 +842,7 @@ class TaskQueues:
         """Stop serving the queues and schedules of a partition that this broker no longer leads."""
         self.schedulers.stopped_serving(replica)
         spec = replica.log.spec
-        self._led.get(spec.topic_id, {}).pop(spec.partition, None)
+        self._led_replicas.get(spec.topic_id, {}).pop(spec.partition, None)
         if replica in self._writers:
             self._writers.pop(replica).close()
         for group in list(replica.queues):

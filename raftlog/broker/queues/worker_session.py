@@ -130,7 +130,10 @@ class Session:
             self.note_begun(partition, Runs.of(offsets))
             done = Runs.of(offset for offset in offsets if marks[partition, offset])
             self.done.setdefault(partition, Runs()).update(done)
-        self.unstarted, self.done = _among(self.unstarted, leases), _among(self.done, leases)
+        self.unstarted, self.done = (
+            _intersect_with_leases(self.unstarted, leases),
+            _intersect_with_leases(self.done, leases),
+        )
 
     def note_begun(self, partition: int, tasks: Runs) -> None:
         """Record that the worker is starting these tasks, possibly for a second time."""
@@ -164,7 +167,7 @@ class Session:
             self.timer = asyncio.get_running_loop().call_later(delay_ms / 1000, end, self)
 
 
-def _among(tasks: dict[int, Runs], leases: Mapping[int, Runs]) -> dict[int, Runs]:
+def _intersect_with_leases(tasks: dict[int, Runs], leases: Mapping[int, Runs]) -> dict[int, Runs]:
     found = (
         (partition, tasks[partition].common(own)) for partition, own in leases.items() if partition in tasks
     )

@@ -12,9 +12,9 @@ from typing import Final
 from raftlog.broker.replication.scheduler import ReplicaScheduler
 from raftlog.storage.store import BrokerStore
 
-_PROCESS: Final = 0
-_WRITE: Final = 1
-_SEND: Final = 2
+_STAGE_PROCESS: Final = 0
+_STAGE_WRITE: Final = 1
+_STAGE_SEND: Final = 2
 
 
 class Backlog:
@@ -41,10 +41,10 @@ class Backlog:
         It takes effect once the work that was pending at that time has been processed, written and answered.
         """
         self._watermark_ms = 0
-        self._stage = _PROCESS
+        self._stage = _STAGE_PROCESS
         self._since_ms = 0
         """When the watermark began to wait for its current stage: processing, writing or sending."""
-        self._marked_at_stage_start = 0
+        self._queued_count_at_stage_start = 0
         """The scheduler's running count of queued replicas when the current stage (processing or sending)
         began.
 
@@ -54,19 +54,19 @@ class Backlog:
     def handled_until_ms(self, now_ms: int) -> int:
         """Return the latest time such that this broker has fully handled every message received before it."""
         while self._is_stage_complete(now_ms):
-            if self._stage == _SEND:
+            if self._stage == _STAGE_SEND:
                 self._watermark_ms = self._next_watermark_ms
                 if self._watermark_ms == now_ms:
                     break
                 self._next_watermark_ms = now_ms
             self._stage = (self._stage + 1) % 3
             self._since_ms = now_ms
-            self._marked_at_stage_start = self._scheduler.marked
+            self._queued_count_at_stage_start = self._scheduler.marked
         return self._watermark_ms
 
     def _is_stage_complete(self, now_ms: int) -> bool:
-        if self._stage != _WRITE:
-            return self._scheduler.processed >= self._marked_at_stage_start
+        if self._stage != _STAGE_WRITE:
+            return self._scheduler.processed >= self._queued_count_at_stage_start
         store = self._store
         if store.fault is not None:
             # On a full device a write waits until there is space, and peers should not wait with it.

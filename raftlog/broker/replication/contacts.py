@@ -37,7 +37,7 @@ _REDUCED_RATE_AFTER_TIMEOUTS: Final = 2
 """How long two brokers' shared partitions must be idle (quiesced) before the brokers lower their heartbeat
 rate, in election timeouts.
 """
-_AWAKE_MAX: Final = 32
+_AWAKE_REPLICAS_MAX: Final = 32
 """The maximum number of active (not quiesced) replicas for which heartbeat rates are chosen per peer.
 
 With more, every broker that shares a partition with this one gets heartbeats at the full rate.
@@ -78,7 +78,7 @@ class Contacts:
         self.unreachable_from_hub: frozenset[int] = frozenset()
         self.revision = 0
         self._peers = peers
-        self._own: Final = peers.local.broker_id
+        self._own_broker_id: Final = peers.local.broker_id
         self._timeout_ms: Final = config.election_timeout_ms
         self._metadata: Replica[MetadataState]
         self._unreachable_by_all_voters: frozenset[int] = frozenset()
@@ -95,15 +95,15 @@ class Contacts:
         """Maps a broker id to the heartbeat rate that the broker requested in its last heartbeat."""
         self._metadata_cache_key: tuple[object, ...] = ()
         self._is_voter = False
-        self._busy_ms: dict[int, int] = {}
+        self._partner_last_active_ms: dict[int, int] = {}
         """Maps a peer's broker id to the last time that a partition on both brokers was active (not
         quiesced).
 
         The listed peers need heartbeats at the full rate. Old times are dropped.
         """
         self._leader_seen_ms = 0
-        self._announced_ms = 0
-        self._announced_to = self._own
+        self._address_announced_ms = 0
+        self._last_announced_broker_id = self._own_broker_id
 
     def follow(
         self, metadata: Replica[MetadataState], now_ms: int, relay_updates: Callable[[Set[int] | None], None]
@@ -120,7 +120,7 @@ class Contacts:
 
     def set_partners(self, partners: Set[int]) -> None:
         """Set the brokers that have a replica of at least one of this broker's partitions."""
-        partners = partners - {self._own}
+        partners = partners - {self._own_broker_id}
         if partners != self._partners:
             self._partners = partners
             self._update_needed_rates()
@@ -130,7 +130,7 @@ class Contacts:
         needed_rate = self._needed_rates.get(broker_id, NEVER)
         return (
             HEARTBEAT_RATE_FULL
-            if needed_rate == HEARTBEAT_RATE_REDUCED and broker_id in self._busy_ms
+            if needed_rate == HEARTBEAT_RATE_REDUCED and broker_id in self._partner_last_active_ms
             else needed_rate
         )
 
@@ -152,8 +152,8 @@ class Contacts:
         node, image, hosts = replica.node, replica.machine, replica.hosts
         self._metadata_cache_key = node.conf, node.leader, image.applied_index
         voters = {hosts[each] for each in (*voter_ids(node.conf), node.leader) if each in hosts}
-        self._is_voter = self._own in voters
-        self.voters = frozenset(voters - {self._own})
+        self._is_voter = self._own_broker_id in voters
+        self.voters = frozenset(voters - {self._own_broker_id})
         is_mixed = any(broker.level < _SPARSE_HEARTBEATS_FEATURE_LEVEL for broker in image.brokers.values())
         needs: dict[int, int] = {}
         if self._is_voter or is_mixed:
@@ -167,7 +167,7 @@ class Contacts:
             else HEARTBEAT_RATE_FULL,
         )
         needs |= dict.fromkeys(needs if is_mixed else voters if self._is_voter else (), HEARTBEAT_RATE_FULL)
-        needs.pop(self._own, None)
+        needs.pop(self._own_broker_id, None)
         before, self._needed_rates = self._needed_rates, needs
         for broker_id in sorted({broker_id for broker_id, _ in before.items() ^ needs.items()}):
             self._update_rate(broker_id)
@@ -200,35 +200,39 @@ class Contacts:
         ):
             self._update_needed_rates()
         if len(self._partners) >= _REDUCED_RATE_PARTNERS_MIN:
-            self._find_busy(now_ms, awake)
+            self._update_active_partners(now_ms, awake)
         leader = replica.leader_broker
-        self.leader = leader if leader is not None and (leader == self._own or is_heard(leader)) else None
+        self.leader = (
+            leader if leader is not None and (leader == self._own_broker_id or is_heard(leader)) else None
+        )
         if self.leader is not None:
             self._leader_seen_ms = now_ms
         leaderless_ms = now_ms - self._leader_seen_ms
         was_hub = self.is_hub
-        self.is_hub = self.leader == self._own or (self._is_voter and leaderless_ms >= self._timeout_ms)
+        self.is_hub = self.leader == self._own_broker_id or (
+            self._is_voter and leaderless_ms >= self._timeout_ms
+        )
         if self.is_hub and not was_hub:
             self._relay_updates(None)
         known = self._metadata_cache_key, self._peers.revision, self.leader
         if known != self._unreachable_cache_key:
             self._unreachable_cache_key = known
-            self._update_unreachable()
+            self._update_unreachable_brokers()
         is_due = (
-            now_ms - max(self._leader_seen_ms, self._announced_ms)
+            now_ms - max(self._leader_seen_ms, self._address_announced_ms)
             >= _ANNOUNCE_AFTER_TIMEOUTS * self._timeout_ms
         )
         if is_due and not any(map(is_heard, self.voters)):
-            self._announced_ms = now_ms
+            self._address_announced_ms = now_ms
             self._announce_to_next_broker()
 
-    def _update_unreachable(self) -> None:
+    def _update_unreachable_brokers(self) -> None:
         before, self.unreachable, self.unreachable_from_hub = self.unreachable_from_hub, None, frozenset()
         if self._is_voter:
             self.unreachable = frozenset(filter(self._peers.is_down, self._metadata.machine.brokers))
             if self.leader in self._unreachable_by_voter:
                 self.unreachable_from_hub = (
-                    self._unreachable_by_voter[self.leader] - self.unreachable - {self._own}
+                    self._unreachable_by_voter[self.leader] - self.unreachable - {self._own_broker_id}
                 )
         reported = [each for voter, each in self._unreachable_by_voter.items() if self._peers.is_up(voter)]
         if reported:
@@ -249,15 +253,18 @@ class Contacts:
             else:
                 self._unreachable_by_voter[broker_id] = reported
 
-    def _find_busy(self, now_ms: int, awake: Collection[Replica[Any]]) -> None:
+    def _update_active_partners(self, now_ms: int, awake: Collection[Replica[Any]]) -> None:
         busy = self._partners
-        if len(awake) <= _AWAKE_MAX:
+        if len(awake) <= _AWAKE_REPLICAS_MAX:
             busy = {host for each in awake if each is not self._metadata for host in each.hosts.values()}
-        before, since_ms = self._busy_ms, now_ms - _REDUCED_RATE_AFTER_TIMEOUTS * self._timeout_ms
+        before, since_ms = (
+            self._partner_last_active_ms,
+            now_ms - _REDUCED_RATE_AFTER_TIMEOUTS * self._timeout_ms,
+        )
         if busy or before:
-            self._busy_ms = {each: at_ms for each, at_ms in before.items() if at_ms > since_ms}
-            self._busy_ms |= dict.fromkeys(busy, now_ms)
-            for broker_id in sorted(before.keys() ^ self._busy_ms.keys()):
+            self._partner_last_active_ms = {each: at_ms for each, at_ms in before.items() if at_ms > since_ms}
+            self._partner_last_active_ms |= dict.fromkeys(busy, now_ms)
+            for broker_id in sorted(before.keys() ^ self._partner_last_active_ms.keys()):
                 self._update_rate(broker_id)
 
     def _announce_to_next_broker(self) -> None:
@@ -267,12 +274,14 @@ class Contacts:
         metadata voters, and they do not know its current address. The chosen broker passes the address on to
         them.
         """
-        non_contacts = sorted(self._peers.addresses.keys() - self.heartbeat_rates.keys() - {self._own})
+        non_contacts = sorted(
+            self._peers.addresses.keys() - self.heartbeat_rates.keys() - {self._own_broker_id}
+        )
         if non_contacts:
-            self._announced_to = next(
-                (each for each in non_contacts if each > self._announced_to), non_contacts[0]
+            self._last_announced_broker_id = next(
+                (each for each in non_contacts if each > self._last_announced_broker_id), non_contacts[0]
             )
-            self._peers.connect_temporarily(self._announced_to)
+            self._peers.connect_temporarily(self._last_announced_broker_id)
 
     def is_alive(self, broker_id: int) -> bool:
         """Return whether a broker is reachable.

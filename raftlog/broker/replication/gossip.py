@@ -42,7 +42,7 @@ class Gossip:
         self._leaders = leaders
         self._loop = asyncio.get_running_loop()
         self._addresses: dict[int, Address] = {}
-        self._leads: dict[int, dict[bytes, dict[int, int]]] = {}
+        self._leaderships_to_relay: dict[int, dict[bytes, dict[int, int]]] = {}
         """The new leaderships that this broker has yet to relay, as leader's broker id -> topic id ->
         partition -> term.
 
@@ -68,7 +68,7 @@ class Gossip:
         if message.kafka is not None and (
             self._contacts.is_hub or broker_id in self._contacts.unreachable_from_hub
         ):
-            leads = self._leads.setdefault(broker_id, {})
+            leads = self._leaderships_to_relay.setdefault(broker_id, {})
             for topic_id, terms in message.leads.items():
                 leads.setdefault(topic_id, {}).update(terms)
             self._send_soon()
@@ -93,7 +93,7 @@ class Gossip:
         self._addresses |= {
             each: address for each, address in self._peers.addresses.items() if each in wanted
         }
-        self._leads |= {
+        self._leaderships_to_relay |= {
             each: reported.leads
             for each, reported in self._leaders.describe_others().items()
             if each in wanted
@@ -109,7 +109,7 @@ class Gossip:
         self._timer = None
         contacts, peers = self._contacts, self._peers
         addresses, self._addresses = self._addresses, {}
-        leads, self._leads = self._leads, {}
+        leads, self._leaderships_to_relay = self._leaderships_to_relay, {}
         if contacts.is_hub or contacts.unreachable_from_hub:
             relayed: dict[int, BrokerLeaderships] = {
                 each: self._leaders.relay(each, leads[each]) for each in leads

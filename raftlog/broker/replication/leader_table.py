@@ -22,7 +22,7 @@ from raftlog.state.image import Topic
 
 _BATCH_DELAY_S: Final = 0.02
 """Leader changes are batched for this time before they are sent to other brokers."""
-_DELETED_MAX: Final = 10_000
+_DELETED_TOPICS_MAX: Final = 10_000
 """The maximum number of deleted topics to remember. Late updates about a topic arrive within seconds of its
 deletion.
 """
@@ -51,7 +51,7 @@ class LeaderTable:
         self.revision = 0
         self._broker_id = broker_id
         self._broadcast = broadcast
-        self._on_learned = on_learned
+        self._on_addresses_changed = on_learned
         self._loop = asyncio.get_running_loop()
         self._leaders: dict[bytes, dict[int, tuple[int, int]]] = {}
         self._address_incarnations: dict[int, int] = {}
@@ -64,15 +64,15 @@ class LeaderTable:
         """
         self._pending_updates: dict[bytes, dict[int, int]] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._changed: dict[bytes, dict[int, int]] = {}
+        self._leader_change_times: dict[bytes, dict[int, int]] = {}
         """Records when each local replica last saw its leader change, as topic id -> partition ->
         ``revision`` of this table.
 
         Each topic's partitions are ordered by revision, so that :meth:`changed_since` finds recent changes
         quickly.
         """
-        self._existing: frozenset[bytes] = frozenset()
-        self._deleted: dict[bytes, None] = {}
+        self._existing_topic_ids: frozenset[bytes] = frozenset()
+        self._deleted_topic_ids: dict[bytes, None] = {}
         """The most recently deleted topics. Other brokers may still send updates about them, which are
         ignored.
         """
@@ -106,7 +106,7 @@ class LeaderTable:
 
         This fallback lasts until a leader is reported. Kafka clients are not told about it.
         """
-        if topic_id not in self._deleted:
+        if topic_id not in self._deleted_topic_ids:
             self._fallbacks.setdefault(topic_id, {})[partition] = fallback
 
     def kafka_server(self, broker_id: int) -> str:
@@ -116,7 +116,7 @@ class LeaderTable:
 
     def learn(self, topic_id: bytes, partition: int, term: int, broker_id: int) -> None:
         """Record that ``broker_id`` leads the partition in ``term``, unless a newer leader is known."""
-        if topic_id in self._deleted:
+        if topic_id in self._deleted_topic_ids:
             return
         leaders = self._leaders.setdefault(topic_id, {})
         known = leaders.get(partition, (0, -1))
@@ -136,9 +136,9 @@ class LeaderTable:
         leader from other brokers.
         """
         self.revision += 1
-        if topic_id in self._deleted:
+        if topic_id in self._deleted_topic_ids:
             return
-        changed = self._changed.setdefault(topic_id, {})
+        changed = self._leader_change_times.setdefault(topic_id, {})
         changed.pop(partition, None)
         changed[partition] = self.revision
 
@@ -147,7 +147,7 @@ class LeaderTable:
         had ``revision``.
         """
         found = []
-        for partition, changed in reversed(self._changed.get(topic_id, {}).items()):
+        for partition, changed in reversed(self._leader_change_times.get(topic_id, {}).items()):
             if changed <= revision:
                 break
             found.append(partition)
@@ -172,7 +172,7 @@ class LeaderTable:
         if any(self.kafka_addresses.get(broker_id) != address for broker_id, address in addresses.items()):
             self.kafka_addresses.update(addresses)
             self.revision += 1
-            self._on_learned()
+            self._on_addresses_changed()
 
     def describe(self) -> Addresses:
         """Return a message with this broker's Kafka address, the partitions that it leads, and the other
@@ -228,14 +228,14 @@ class LeaderTable:
         topic that this broker's metadata has never contained is kept, because it may just have been created.
         """
         existing = frozenset(topic_ids)
-        for topic_id in self._existing - existing:
+        for topic_id in self._existing_topic_ids - existing:
             self._leaders.pop(topic_id, None)
             self._fallbacks.pop(topic_id, None)
-            self._changed.pop(topic_id, None)
-            self._deleted[topic_id] = None
-        while len(self._deleted) > _DELETED_MAX:
-            del self._deleted[next(iter(self._deleted))]
-        self._existing = existing
+            self._leader_change_times.pop(topic_id, None)
+            self._deleted_topic_ids[topic_id] = None
+        while len(self._deleted_topic_ids) > _DELETED_TOPICS_MAX:
+            del self._deleted_topic_ids[next(iter(self._deleted_topic_ids))]
+        self._existing_topic_ids = existing
 
     def close(self) -> None:
         """Cancel the pending broadcast of leader changes."""

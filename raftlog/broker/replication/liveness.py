@@ -179,28 +179,30 @@ class BrokerLiveness:
         self._is_transient: Final = is_transient
         self._store = store
         self._replicas = replicas
-        self._retired = retired
-        self._halted = halted
+        self._retired_replicas = retired
+        self._halted_replica_ids = halted
         self._loop = asyncio.get_running_loop()
         self._heartbeat_ms: Final = config.heartbeat_ms
-        self._silence_ms: Final = config.election_timeout_ms
+        self._silence_timeout_ms: Final = config.election_timeout_ms
         self._clock_s = clock_s
-        self._awake: dict[Replica[Any], int] = {}
+        self._next_tick_by_replica: dict[Replica[Any], int] = {}
         """Maps each replica whose timers are running to the time of its next tick. This is the "tick set"."""
         self._ticks: list[tuple[int, int, Replica[Any]]] = []
-        """A heap of the upcoming ticks. An entry is stale if its time differs from the one in ``_awake``."""
+        """A heap of the upcoming ticks. An entry is stale if its time differs from the one in
+        ``_next_tick_by_replica``.
+        """
         self._sequence = 0
         self._heard: dict[int, _PeerState] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._due_ms = 0
+        self._next_tick_due_ms = 0
         self._heartbeat_due_ms = 0
         self._closed = False
         self._backlog: Backlog | None = None
-        self._rounds: Final = self._silence_ms // self._heartbeat_ms
+        self._rounds_per_silence_timeout: Final = self._silence_timeout_ms // self._heartbeat_ms
         self._rounds_per_heartbeat: Final = {
             rpc.HEARTBEAT_RATE_FULL: 1,
-            rpc.HEARTBEAT_RATE_REDUCED: -(-self._rounds // 2),
-            rpc.HEARTBEAT_RATE_MINIMAL: self._rounds,
+            rpc.HEARTBEAT_RATE_REDUCED: -(-self._rounds_per_silence_timeout // 2),
+            rpc.HEARTBEAT_RATE_MINIMAL: self._rounds_per_silence_timeout,
         }
         """Maps each heartbeat rate to the number of rounds between two heartbeats at that rate."""
         self._round = 0
@@ -218,13 +220,13 @@ class BrokerLiveness:
         """The brokers that this one reports as unreachable in its heartbeats, or None if it is not a metadata
         voter.
         """
-        self._pending_notification: list[int] = []
+        self._brokers_to_notify: list[int] = []
         """The brokers that have not yet been sent the latest set of unreachable brokers."""
 
     @property
     def awake(self) -> int:
         """The number of replicas that are being ticked."""
-        return len(self._awake)
+        return len(self._next_tick_by_replica)
 
     # -- time ------------------------------------------------------------------------------------------------
 
@@ -247,7 +249,7 @@ class BrokerLiveness:
     def _tick(self) -> None:
         now = self._now_ms()
         try:
-            late_ms = now - self._due_ms
+            late_ms = now - self._next_tick_due_ms
             if late_ms > self._heartbeat_ms:
                 # The event loop stalled, and the heartbeats that arrived in the meantime are still unread. Do
                 # not count the stall as silence.
@@ -261,7 +263,7 @@ class BrokerLiveness:
 
     def _tick_replicas(self, now_ms: int) -> None:
         """Tick the replicas that are due, for at most one time slice."""
-        ticks, awake = self._ticks, self._awake
+        ticks, awake = self._ticks, self._next_tick_by_replica
         end = self._clock_s() + _TIME_SLICE_S
         while ticks and ticks[0][0] <= now_ms and self._clock_s() < end:
             at_ms, _, replica = heapq.heappop(ticks)
@@ -278,7 +280,7 @@ class BrokerLiveness:
                 self._tick_at(replica, next_ms)
 
     def _tick_at(self, replica: Replica[Any], at_ms: int) -> None:
-        self._awake[replica] = at_ms
+        self._next_tick_by_replica[replica] = at_ms
         if at_ms < NEVER:  # An entry that is never due would stay in the heap and keep the replica in memory.
             self._sequence += 1
             heapq.heappush(self._ticks, (at_ms, self._sequence, replica))
@@ -289,52 +291,52 @@ class BrokerLiveness:
             self._timer.cancel()
         if not self._closed:
             next_ms = self._ticks[0][0] if self._ticks else self._heartbeat_due_ms
-            self._due_ms = max(now_ms, min(next_ms, self._heartbeat_due_ms))
-            self._timer = self._loop.call_later((self._due_ms - now_ms) / 1000, self._tick)
+            self._next_tick_due_ms = max(now_ms, min(next_ms, self._heartbeat_due_ms))
+            self._timer = self._loop.call_later((self._next_tick_due_ms - now_ms) / 1000, self._tick)
 
     # -- the tick set ----------------------------------------------------------------------------------------
 
     def start_ticking(self, replica: Replica[Any]) -> None:
         """Start ticking a replica that is awake."""
-        if replica not in self._awake:
-            self._tick_before(replica, replica.next_tick_ms(self._now_ms()))
+        if replica not in self._next_tick_by_replica:
+            self._schedule_tick(replica, replica.next_tick_ms(self._now_ms()))
 
-    def _tick_before(self, replica: Replica[Any], at_ms: int) -> None:
+    def _schedule_tick(self, replica: Replica[Any], at_ms: int) -> None:
         """Schedule a replica's next tick for ``at_ms``, and move the timer forward if that is earlier than
         planned.
         """
         self._tick_at(replica, at_ms)
-        if at_ms < self._due_ms:
+        if at_ms < self._next_tick_due_ms:
             self._schedule(self._now_ms())
 
     def update_tick_set(self, replica: Replica[Any]) -> None:
         """Update a replica's tick schedule after it was processed, which may have woken or quiesced it."""
         node = replica.node
         if not node.quiet:
-            at_ms = self._awake.get(replica)
+            at_ms = self._next_tick_by_replica.get(replica)
             if at_ms is None:
                 if replica.fault is None:
                     self.start_ticking(replica)
             elif node.deadline_ms < at_ms:
-                self._tick_before(replica, node.deadline_ms)
-        elif replica in self._awake:
-            if self._may_be_quiet(replica):
-                self._tick_quiet(replica)
+                self._schedule_tick(replica, node.deadline_ms)
+        elif replica in self._next_tick_by_replica:
+            if self._may_stay_quiesced(replica):
+                self._schedule_quiesced_tick(replica)
             else:
                 node.wake(self._now_ms(), {})
-                self._tick_before(replica, node.deadline_ms)
+                self._schedule_tick(replica, node.deadline_ms)
 
-    def _tick_quiet(self, replica: Replica[Any]) -> None:
+    def _schedule_quiesced_tick(self, replica: Replica[Any]) -> None:
         """Schedule the next tick of a quiesced replica if it has a pending change of configuration or leader.
 
         Otherwise stop ticking the replica.
         """
         at_ms = replica.reconfiguration.next_ms(self._now_ms())
         if at_ms < NEVER:
-            if self._awake.get(replica) != at_ms:
-                self._tick_before(replica, at_ms)
+            if self._next_tick_by_replica.get(replica) != at_ms:
+                self._schedule_tick(replica, at_ms)
         else:
-            self._awake.pop(replica, None)
+            self._next_tick_by_replica.pop(replica, None)
 
     def wake_if_busy(self, replica: Replica[Any]) -> None:
         """Wake an idle (quiesced) replica if it is a leader that is sending a snapshot or has damaged files.
@@ -345,12 +347,12 @@ class BrokerLiveness:
             if replica.keeps_awake:
                 self._wake(replica, self._now_ms())
             else:
-                self._tick_quiet(replica)
+                self._schedule_quiesced_tick(replica)
 
-    def _may_be_quiet(self, replica: Replica[Any]) -> bool:
+    def _may_stay_quiesced(self, replica: Replica[Any]) -> bool:
         if replica.keeps_awake:
             return False
-        for member in _relies_on(replica):
+        for member in _members_relied_on(replica):
             heard = self._heard.get(replica.hosts.get(member, -1))
             if heard is None or heard.silent or member in heard.retired:
                 return False
@@ -361,25 +363,25 @@ class BrokerLiveness:
     def _send_heartbeat(self, now_ms: int) -> None:
         self._heartbeat_due_ms = max(self._heartbeat_due_ms + self._heartbeat_ms, now_ms + 1)
         contacts = self._contacts
-        contacts.update(now_ms, self.is_heard, self._awake)
+        contacts.update(now_ms, self.is_heard, self._next_tick_by_replica)
         if contacts.revision != self._revision:
             self._contacts_changed(now_ms)
         if contacts.unreachable != self._reported_unreachable:
             # When an unreachable broker comes back, all brokers should learn of it immediately. Only one
             # metadata voter needs to tell them: the one that relays updates (the hub).
-            self._reported_unreachable, self._pending_notification = (
+            self._reported_unreachable, self._brokers_to_notify = (
                 contacts.unreachable,
                 sorted(contacts.heartbeat_rates) if contacts.is_hub else [],
             )
-        self._round = (self._round + 1) % self._rounds
+        self._round = (self._round + 1) % self._rounds_per_silence_timeout
         due = self._recipients_by_round[self._round]
-        if self._pending_notification:
-            due = list(dict.fromkeys(due + self._pending_notification[:_EARLY_HEARTBEATS_PER_ROUND]))
-            del self._pending_notification[:_EARLY_HEARTBEATS_PER_ROUND]
+        if self._brokers_to_notify:
+            due = list(dict.fromkeys(due + self._brokers_to_notify[:_EARLY_HEARTBEATS_PER_ROUND]))
+            del self._brokers_to_notify[:_EARLY_HEARTBEATS_PER_ROUND]
         self._send_to(due, now_ms)
         if not self._round:
             self._peers.close_unused()
-        last_ms = now_ms - self._silence_ms
+        last_ms = now_ms - self._silence_timeout_ms
         for broker_id, heard in self._heard.items():
             if heard.at_ms + heard.pause_ms <= last_ms and not heard.silent:
                 heard.silent = True
@@ -393,11 +395,14 @@ class BrokerLiveness:
         self._contact_since_ms = {
             broker_id: self._contact_since_ms.get(broker_id, now_ms) for broker_id in heartbeat_rates
         }
-        self._recipients_by_round = [[] for _ in range(self._rounds)]
+        self._recipients_by_round = [[] for _ in range(self._rounds_per_silence_timeout)]
         for broker_id, rate in sorted(heartbeat_rates.items()):
             every = self._rounds_per_heartbeat[rate]
             for due in self._recipients_by_round[
-                broker_id % (self._rounds // 2 if rate == rpc.HEARTBEAT_RATE_REDUCED else every) :: every
+                broker_id
+                % (
+                    self._rounds_per_silence_timeout // 2 if rate == rpc.HEARTBEAT_RATE_REDUCED else every
+                ) :: every
             ]:
                 due.append(broker_id)
 
@@ -414,7 +419,7 @@ class BrokerLiveness:
         if self._backlog is None:
             return
         store, contacts = self._store, self._contacts
-        retired = [*self._retired, *store.out_of_service, *self._halted]
+        retired = [*self._retired_replicas, *store.out_of_service, *self._halted_replica_ids]
         handled_until_ms = self._backlog.handled_until_ms(now_ms)
         away = None if self._reported_unreachable is None else sorted(self._reported_unreachable)
         for broker_id in broker_ids:
@@ -458,8 +463,8 @@ class BrokerLiveness:
         heard.record_progress(message, 2 * self._heartbeat_ms)
         # Use the peer's reported progress only if it is meaningful. An older release reports none, and a peer
         # that does not receive this broker's messages will never respond.
-        may_answer = message.sent_ms and heard.unacknowledged_for_ms < 2 * self._silence_ms
-        answered_ms = message.answered_ms if may_answer else now - self._silence_ms
+        may_answer = message.sent_ms and heard.unacknowledged_for_ms < 2 * self._silence_timeout_ms
+        answered_ms = message.answered_ms if may_answer else now - self._silence_timeout_ms
         if message.pause_ms:
             # Messages sent before the peer was connected will never be answered. A peer with a low heartbeat
             # rate would report that late, so treat them as processed when its first heartbeat arrives.
@@ -475,8 +480,8 @@ class BrokerLiveness:
         if message.retired or heard.retired:
             retired = frozenset(message.retired)
             before, heard.retired = heard.retired, retired
-            self._members_retired(retired - before, now)
-            self._members_back(before - retired, now)
+            self._on_members_out_of_service(retired - before, now)
+            self._on_members_back_in_service(before - retired, now)
 
     def on_raft_messages(self, broker_id: int) -> None:
         """Record that Raft messages arrived from another broker.
@@ -538,27 +543,27 @@ class BrokerLiveness:
         restarted.
         """
         for replica in self._replicas.values():
-            if any(replica.hosts.get(member) == broker_id for member in _relies_on(replica)):
+            if any(replica.hosts.get(member) == broker_id for member in _members_relied_on(replica)):
                 self._wake(replica, now_ms)
 
     def _wake(self, replica: Replica[Any], now_ms: int) -> None:
-        replica.node.wake(now_ms, self._heard_members(replica))
+        replica.node.wake(now_ms, self._last_heard_ms_by_member(replica))
         replica.host.mark(replica)
 
-    def _heard_members(self, replica: Replica[Any]) -> dict[int, int]:
+    def _last_heard_ms_by_member(self, replica: Replica[Any]) -> dict[int, int]:
         heard, now_ms = self._heard, self._now_ms()
         return {
             member: heard[host].until_ms(now_ms) for member, host in replica.hosts.items() if host in heard
         }
 
-    def _members_retired(self, members: frozenset[int], now_ms: int) -> None:
+    def _on_members_out_of_service(self, members: frozenset[int], now_ms: int) -> None:
         for replica in self._replicas.values():
             for member in members & replica.hosts.keys():
                 if replica.fault is None:
                     replica.node.peer_lost(member, now_ms)
                     replica.host.mark(replica)
 
-    def _members_back(self, members: frozenset[int], now_ms: int) -> None:
+    def _on_members_back_in_service(self, members: frozenset[int], now_ms: int) -> None:
         for replica in self._replicas.values():
             for member in members & replica.hosts.keys():
                 if replica.fault is None:
@@ -580,7 +585,7 @@ class BrokerLiveness:
             replica.node.leader_heard(self.heard_ms(replica.hosts.get(leader, -1), leader))
 
 
-def _relies_on(replica: Replica[Any]) -> Iterable[int]:
+def _members_relied_on(replica: Replica[Any]) -> Iterable[int]:
     """Return the members whose brokers must be alive while this replica is quiesced.
 
     A leader relies on all connected members, and a follower relies on its leader.

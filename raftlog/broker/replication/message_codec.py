@@ -22,7 +22,7 @@ from raftlog.raft import types as t
 from raftlog.record.frame import Buffer, split_frames
 
 _APPEND: Final = 3
-_VIEWED_BYTES_MIN: Final = 4096
+_ZERO_COPY_ENTRY_BYTES_MIN: Final = 4096
 """The minimum average size at which received log entries are kept as views of the receive buffer.
 
 Smaller entries are copied. A memoryview would take too much memory relative to their size, and copying them
@@ -130,7 +130,7 @@ def _append_request(head: _AppendRow, frames: memoryview) -> t.AppendRequest:
     assert isinstance(received, bytes | bytearray)
     try:
         found = split_frames(frames)
-        if len(frames) >= _VIEWED_BYTES_MIN * len(found) and 4 * len(frames) >= 3 * len(received):
+        if len(frames) >= _ZERO_COPY_ENTRY_BYTES_MIN * len(found) and 4 * len(frames) >= 3 * len(received):
             entries = tuple([t.Entry(*fields) for fields in found])
         else:  # Copy the entries, because a view would keep the whole receive buffer in memory.
             entries = tuple(

@@ -139,15 +139,15 @@ class Peers:
         self._dialer = Dialer(runtime, secret, uses_tls=uses_tls)
         self._on_up = on_up
         self._on_down = on_down
-        self._on_learned = on_learned
+        self._on_addresses_changed = on_learned
         self._on_replaced = on_replaced
         self._links: dict[int, _Link] = {}
         self._waiting: dict[_Link, None] = {}
-        self._kept: set[int] = set()
-        self._used_s: dict[int, float] = {}
+        self._maintained_broker_ids: set[int] = set()
+        self._last_used_s: dict[int, float] = {}
         """Maps a broker id to when its connections were last used. Only on-demand connections are listed."""
         self._is_flush_due = False
-        self._removed: set[int] = set()
+        self._removed_broker_ids: set[int] = set()
         self._closed = False
         self.revision = 0
         self.addresses: dict[int, Address] = {}
@@ -166,15 +166,15 @@ class Peers:
             self.addresses.update(news)
             self.revision += 1
             for broker_id in news:
-                if broker_id in self._kept or broker_id in self._links:
+                if broker_id in self._maintained_broker_ids or broker_id in self._links:
                     self._dial(broker_id)
-            self._on_learned()
+            self._on_addresses_changed()
         return news
 
     def _is_newer(self, broker_id: int, address: Address) -> bool:
         known = self.addresses.get(broker_id)
         if known is None:
-            return broker_id not in self._removed
+            return broker_id not in self._removed_broker_ids
         return broker_id != self.local.broker_id and address[0] > known[0]
 
     def forget(self, broker_id: int) -> bool:
@@ -182,9 +182,9 @@ class Peers:
 
         Returns False if this was already done.
         """
-        if broker_id in self._removed:
+        if broker_id in self._removed_broker_ids:
             return False
-        self._removed.add(broker_id)
+        self._removed_broker_ids.add(broker_id)
         self.addresses.pop(broker_id, None)
         if self._drop(broker_id):
             self._on_down(broker_id)
@@ -194,8 +194,8 @@ class Peers:
 
     def keep(self, broker_id: int) -> None:
         """Connect to the broker as soon as its address is known, and stay connected."""
-        self._kept.add(broker_id)
-        self._used_s.pop(broker_id, None)
+        self._maintained_broker_ids.add(broker_id)
+        self._last_used_s.pop(broker_id, None)
         if broker_id not in self._links:
             self._dial(broker_id)
 
@@ -203,7 +203,7 @@ class Peers:
         """Stop keeping the connections to the broker open. They are closed once they have been unused for a
         while.
         """
-        self._kept.discard(broker_id)
+        self._maintained_broker_ids.discard(broker_id)
         if broker_id in self._links:
             self.connect_temporarily(broker_id)
 
@@ -211,19 +211,19 @@ class Peers:
         """Connect to the broker temporarily, if its address is known."""
         if broker_id not in self._links:
             self._dial(broker_id)
-        if broker_id not in self._kept and broker_id in self._links:
-            self._used_s[broker_id] = asyncio.get_running_loop().time()
+        if broker_id not in self._maintained_broker_ids and broker_id in self._links:
+            self._last_used_s[broker_id] = asyncio.get_running_loop().time()
 
     def close_unused(self) -> None:
         """Close the on-demand connections that have not been used for a while."""
         before_s = asyncio.get_running_loop().time() - _IDLE_CLOSE_S
-        for broker_id in [each for each, used_s in self._used_s.items() if used_s < before_s]:
+        for broker_id in [each for each, used_s in self._last_used_s.items() if used_s < before_s]:
             self._drop(broker_id)
 
     def _drop(self, broker_id: int) -> bool:
         """Close and forget the connections to a broker. Returns False if there were none."""
         self.revision += 1
-        self._used_s.pop(broker_id, None)
+        self._last_used_s.pop(broker_id, None)
         link = self._links.pop(broker_id, None)
         if link is None or link.task is None:
             return False
@@ -339,9 +339,9 @@ class Peers:
             del self._waiting[link]
             _flush(link)
         self._is_flush_due = True
-        asyncio.get_running_loop().call_soon(self._flush_more)
+        asyncio.get_running_loop().call_soon(self._continue_flush)
 
-    def _flush_more(self) -> None:
+    def _continue_flush(self) -> None:
         self._is_flush_due = False
         self.flush()
 
@@ -377,7 +377,7 @@ class Peers:
         while not self._closed:
             down = asyncio.Event()
             try:
-                control, bulk = await self._open_both(link.broker_id, down)
+                control, bulk = await self._open_control_and_bulk(link.broker_id, down)
             except (StaleIncarnation, ForeignDataDir) as error:
                 link.first_attempt_done.set()
                 self._on_replaced(error)
@@ -420,7 +420,9 @@ class Peers:
             if not self._closed and not link.is_switching_to_tls:
                 self._on_down(link.broker_id)
 
-    async def _open_both(self, broker_id: int, down: asyncio.Event) -> tuple[RpcConnection, RpcConnection]:
+    async def _open_control_and_bulk(
+        self, broker_id: int, down: asyncio.Event
+    ) -> tuple[RpcConnection, RpcConnection]:
         control = await self._open(broker_id, "control", down)
         try:
             bulk = await self._open(broker_id, "bulk", down)

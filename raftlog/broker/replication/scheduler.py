@@ -52,8 +52,8 @@ class ReplicaScheduler:
         self._processed = processed
         self._clock_s = clock_s
         self._loop = asyncio.get_running_loop()
-        self._marked: deque[Replica[Any]] = deque()
-        self._answers: list[Callable[[], None]] = []
+        self._replicas_to_process: deque[Replica[Any]] = deque()
+        self._responses_to_send: list[Callable[[], None]] = []
         self._is_scheduled = False
         """True while :meth:`_run` is scheduled or running."""
         self._closed = False
@@ -65,7 +65,7 @@ class ReplicaScheduler:
         if not replica.is_marked:
             replica.is_marked = True
             self.marked += 1
-            self._marked.append(replica)
+            self._replicas_to_process.append(replica)
             if not self._is_scheduled:
                 self._is_scheduled = True
                 self._loop.call_soon(self._run)
@@ -74,7 +74,7 @@ class ReplicaScheduler:
         """Call ``send`` at the end of this event loop iteration, so that all parts of a response that are
         ready by then are sent together.
         """
-        self._answers.append(send)
+        self._responses_to_send.append(send)
         if not self._is_scheduled:
             self._is_scheduled = True
             self._loop.call_soon(self._run)
@@ -99,8 +99,8 @@ class ReplicaScheduler:
         end = self._clock_s() + _TIME_SLICE_S
         followers: dict[Replica[Any], None] = {}
         try:
-            while self._marked or followers or self._answers:
-                marked = self._take_marked()
+            while self._replicas_to_process or followers or self._responses_to_send:
+                marked = self._take_queued_batch()
                 persisting = [replica for replica in marked if _run_step(replica, replica.send_messages)]
                 peers.flush()
                 for replica in persisting:
@@ -115,9 +115,9 @@ class ReplicaScheduler:
                 self._store.start_write()
                 # Derive the count from the queue's length, so that it includes replicas whose batch was
                 # interrupted by an exception.
-                self.processed = self.marked - len(self._marked)
+                self.processed = self.marked - len(self._replicas_to_process)
                 is_slice_used_up = self._clock_s() >= end
-                if is_slice_used_up or not self._marked:
+                if is_slice_used_up or not self._replicas_to_process:
                     for replica in followers:
                         _run_step(replica, replica.apply_committed)
                         processed(replica)
@@ -125,16 +125,16 @@ class ReplicaScheduler:
                 if is_slice_used_up:
                     break
         finally:
-            self._is_scheduled = bool(self._marked or self._answers)
+            self._is_scheduled = bool(self._replicas_to_process or self._responses_to_send)
             if self._is_scheduled:
                 self._loop.call_soon(self._run)
         peers.flush()
 
-    def _take_marked(self) -> list[Replica[Any]]:
+    def _take_queued_batch(self) -> list[Replica[Any]]:
         """Remove and return the next batch of queued replicas. Thousands more may be queued, so the rest is
         not copied.
         """
-        marked = self._marked
+        marked = self._replicas_to_process
         if len(marked) > _BATCH_SIZE:
             return [marked.popleft() for _ in range(_BATCH_SIZE)]
         taken = list(marked)
@@ -142,7 +142,7 @@ class ReplicaScheduler:
         return taken
 
     def _send_answers(self) -> None:
-        answers, self._answers = self._answers, []
+        answers, self._responses_to_send = self._responses_to_send, []
         for send in answers:
             send()
 

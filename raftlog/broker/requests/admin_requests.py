@@ -13,7 +13,7 @@ from typing import Any
 from raftlog.broker.broker import Broker
 from raftlog.broker.metadata.internal_topics import check_reserved
 from raftlog.broker.metadata.metadata_service import TOPIC_PARTITIONS_MAX
-from raftlog.broker.metadata.topic_config import check_insync, plan_change
+from raftlog.broker.metadata.topic_config import check_min_insync_replicas, plan_change
 from raftlog.broker.requests.metadata_changes import propose_changes
 from raftlog.broker.requests.replies import answer
 from raftlog.config import TopicConfig
@@ -73,7 +73,9 @@ class AdminRequests:
         if request.replication_factor not in (UNCHANGED, topic.replication):
             _check_factor(staged, request.replication_factor)
             if request.replication_factor:
-                check_insync(TopicConfig.model_validate(topic.config), request.replication_factor)
+                check_min_insync_replicas(
+                    TopicConfig.model_validate(topic.config), request.replication_factor
+                )
             commands.append(SetReplication(topic.topic_id, request.replication_factor))
         return commands
 

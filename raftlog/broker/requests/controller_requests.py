@@ -31,7 +31,7 @@ from raftlog.record.frame import Buffer
 
 _ENTRIES_MAX: Final = 2000
 """The maximum number of metadata entries to send. Beyond that, restoring a snapshot is faster."""
-_SIZE_BITS: Final = 4
+_SIZE_SIGNIFICANT_BITS: Final = 4
 """The number of significant bits to which a partition's size is rounded before it is compared with the last
 report.
 
@@ -68,7 +68,7 @@ class ControllerRequests:
         ``raftlog status`` shows them.
         """
         self._free_bytes: int | None = None
-        self._measuring: asyncio.Task[None] | None = None
+        self._disk_measurement_task: asyncio.Task[None] | None = None
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
             ImageRequest: self._get_image,
             ReportRequest: self._get_report,
@@ -106,8 +106,8 @@ class ControllerRequests:
         self.nodes_without_brokers = request.nodes_without_brokers
         self._last_poll_at = asyncio.get_running_loop().time()
         broker = self._broker
-        if self._measuring is None or self._measuring.done():
-            self._measuring = broker.spawn(self._measure())
+        if self._disk_measurement_task is None or self._disk_measurement_task.done():
+            self._disk_measurement_task = broker.spawn(self._measure_free_space())
         own = broker.metadata.replica
         rows = [
             LedPartitionRow(
@@ -134,7 +134,7 @@ class ControllerRequests:
         )
         reply.ok(report)
 
-    async def _measure(self) -> None:
+    async def _measure_free_space(self) -> None:
         """Measure the free disk space in the background, for the next report.
 
         The current report does not wait for this, because a broker with a busy disk must not appear to be
@@ -150,5 +150,5 @@ def _digest(rows: list[LedPartitionRow]) -> bytes:
 
 
 def _rounded_size(size: int) -> int:
-    dropped = max(0, size.bit_length() - _SIZE_BITS)
+    dropped = max(0, size.bit_length() - _SIZE_SIGNIFICANT_BITS)
     return size >> dropped << dropped

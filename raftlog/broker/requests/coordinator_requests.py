@@ -131,9 +131,11 @@ class CoordinatorRequests:
     def _open_transactions(
         self, request: txn.OpenTransactionsRequest, payload: memoryview, reply: Reply
     ) -> None:
-        self._broker.spawn(answer_with(reply, partial(self._find_open, request)))
+        self._broker.spawn(answer_with(reply, partial(self._find_open_transactions, request)))
 
-    async def _find_open(self, request: txn.OpenTransactionsRequest) -> txn.OpenTransactionsResponse:
+    async def _find_open_transactions(
+        self, request: txn.OpenTransactionsRequest
+    ) -> txn.OpenTransactionsResponse:
         replica = self._broker.replicas.partition(request.topic_id, request.partition)
         await replica.confirm_leadership()
         machine = replica.machine

@@ -235,7 +235,7 @@ class RequestDispatcher:
         self._access_of(connection).check_topic_id(operation, topic_id)
         return self._broker.replicas.partition(topic_id, partition)
 
-    def _find_readable(
+    def _find_readable_replica(
         self, connection: ServerConnection, topic_id: bytes, partition: int
     ) -> PartitionReplica:
         """Return a partition's replica for a fetch, after checking that the user may read its topic.
@@ -353,7 +353,9 @@ class RequestDispatcher:
             self._fetches.fetch(request, reply, connection)
         else:
             note = partial(self._broker.access.note, connection.client)
-            self._fetches.fetch(request, reply, connection, partial(self._find_readable, connection), note)
+            self._fetches.fetch(
+                request, reply, connection, partial(self._find_readable_replica, connection), note
+            )
 
     def _list_offsets(
         self,

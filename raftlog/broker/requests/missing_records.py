@@ -25,16 +25,16 @@ async def read_skipping_lost(
     try:
         return await replica.read(offset, bytes_max)
     except DamagedData as error:
-        lost = _find_lost(replica, offset, error)
+        lost = _find_lost_range(replica, offset, error)
         if lost is None:
             raise  # the damage can be repaired from another replica
         following, why = lost
         if replica.settings.unclean_leader_election and following < end:
             return await read_skipping_lost(replica, following, bytes_max, end)
-        raise _missing(replica.log, offset, following, why) from None
+        raise _missing_records_error(replica.log, offset, following, why) from None
 
 
-def _find_lost(replica: PartitionReplica, offset: int, error: DamagedData) -> tuple[int, str] | None:
+def _find_lost_range(replica: PartitionReplica, offset: int, error: DamagedData) -> tuple[int, str] | None:
     """Check whether the record at ``offset`` is permanently lost.
 
     Returns:
@@ -50,7 +50,7 @@ def _find_lost(replica: PartitionReplica, offset: int, error: DamagedData) -> tu
     return None
 
 
-def _missing(log: ReplicaLog, offset: int, following: int, why: str) -> CorruptBatch:
+def _missing_records_error(log: ReplicaLog, offset: int, following: int, why: str) -> CorruptBatch:
     topic, partition = log.spec.topic, log.spec.partition
     upto = f" to {following - 1}" if following - offset > 1 else ""
     return CorruptBatch(

@@ -231,7 +231,7 @@ def _check_subscribed_topics(user: UserAccess, request: rpc.GroupHeartbeatReques
             user.check(READ, Resource.TOPIC, name)
 
 
-def _check_coordinator_topics(user: UserAccess, request: rpc.MetadataRequest) -> None:
+def _check_may_create_internal_topics(user: UserAccess, request: rpc.MetadataRequest) -> None:
     """Check that the user may trigger the creation of the internal topics that it asks for.
 
     Clients find coordinators by requesting an internal topic's metadata, and the first request creates the
@@ -263,7 +263,7 @@ def _check_partitions_exist(
             )
 
 
-def _own_password_or(other: PermissionCheck) -> PermissionCheck:
+def _allow_own_password_or(other: PermissionCheck) -> PermissionCheck:
     """Return a check that lets users set their own password, and applies the check ``other`` to all other
     changes of users.
     """
@@ -511,7 +511,7 @@ class Needs:
             coordinator must confirm them before the request is served.
     """
 
-    __slots__ = ("_change", "_needs", "_show", "claim")
+    __slots__ = ("_filter_response", "_permission_checks", "_rewrite_request", "claim")
 
     def __init__(
         self,
@@ -521,9 +521,9 @@ class Needs:
         claim: Callable[[Any], ProducerClaim | None] = lambda request: None,
     ) -> None:
         self.claim: Final = claim
-        self._needs = needs
-        self._change = change
-        self._show = show
+        self._permission_checks = needs
+        self._rewrite_request = change
+        self._filter_response = show
 
     def admit(self, user: UserAccess, request: Any, reply: Reply) -> tuple[Any, Reply]:
         """Check a request, and return the request to serve and the reply to send its response to.
@@ -532,7 +532,7 @@ class Needs:
             PermissionDenied: The request is denied.
             UnknownReplica: This broker does not know the topic.
         """
-        for check in self._needs:
+        for check in self._permission_checks:
             check(user, request)
         if hasattr(request, "partition"):
             topic = user.image.topic_by_id(request.topic_id)
@@ -540,15 +540,15 @@ class Needs:
                 raise _unknown_topic_error(
                     request.topic_id
                 )  # the handler's error would reveal the topic's name
-        if self._show is not None:
-            reply = _FilteredReply(reply, user, request, self._show)
-        return request if self._change is None else self._change(user, request), reply
+        if self._filter_response is not None:
+            reply = _FilteredReply(reply, user, request, self._filter_response)
+        return request if self._rewrite_request is None else self._rewrite_request(user, request), reply
 
 
 class _FilteredReply:
     """A reply that removes from the response whatever the user may not see."""
 
-    __slots__ = ("_reply", "_request", "_show", "_user")
+    __slots__ = ("_filter_response", "_reply", "_request", "_user")
 
     def __init__(
         self, reply: Reply, user: UserAccess, request: Any, show: Callable[[UserAccess, Any, Any], Any]
@@ -556,7 +556,7 @@ class _FilteredReply:
         self._reply = reply
         self._user = user
         self._request = request
-        self._show = show
+        self._filter_response = show
 
     @property
     def connection(self) -> ServerConnection | None:
@@ -567,7 +567,7 @@ class _FilteredReply:
         return self._reply.is_done
 
     def ok(self, response: rpc.Struct, payload: Sequence[Buffer] = ()) -> None:
-        self._reply.ok(self._show(self._user, self._request, response), payload)
+        self._reply.ok(self._filter_response(self._user, self._request, response), payload)
 
     def part(self, response: rpc.Struct, size: int) -> None:
         raise AssertionError("only Produce requests are answered in parts, and those are not filtered")
@@ -588,7 +588,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     rpc.InitProducerRequest: Needs(cluster_or(IDEMPOTENT_WRITE, anywhere(WRITE, Resource.TOPIC))),
     admin.DeleteRecordsRequest: Needs(partition(DELETE)),
     # Requests that list, create, change and delete topics.
-    rpc.MetadataRequest: Needs(_check_coordinator_topics, show=_filter_metadata),
+    rpc.MetadataRequest: Needs(_check_may_create_internal_topics, show=_filter_metadata),
     rpc.CreateTopicRequest: Needs(cluster_or(CREATE, topic(CREATE)), show=_filter_created_topic),
     rpc.DeleteTopicRequest: Needs(topic(DELETE)),
     admin.ConfigureTopicRequest: Needs(topic(ALTER_CONFIGS)),
@@ -649,7 +649,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     rpc.UpgradeRequest: Needs(cluster(ALTER)),
     security.DescribeSecurityRequest: Needs(cluster(DESCRIBE)),
     security.AlterSecurityRequest: Needs(cluster(ALTER)),
-    security.AlterUserRequest: Needs(_own_password_or(cluster(ALTER))),
+    security.AlterUserRequest: Needs(_allow_own_password_or(cluster(ALTER))),
     security.AlterAclsRequest: Needs(cluster(ALTER)),
     security.AlterQuotaRequest: Needs(cluster(ALTER_CONFIGS)),
     # Internal requests, which need the cluster secret.

@@ -59,20 +59,20 @@ class MultiBatchResponse:
         scheduler: Calls :meth:`send` at the end of each event loop iteration in which batches were resolved.
     """
 
-    __slots__ = ("_reply", "_resolved", "_scheduler", "_sizes", "_unanswered")
+    __slots__ = ("_reply", "_scheduler", "_sizes", "_unanswered_batches", "_unsent_results")
 
     def __init__(self, reply: Reply, sizes: list[int], scheduler: ReplicaScheduler) -> None:
         self._reply = reply
         self._sizes = sizes
         self._scheduler = scheduler
-        self._unanswered = dict.fromkeys(range(len(sizes)))
+        self._unanswered_batches = dict.fromkeys(range(len(sizes)))
         """The indexes of the batches whose results have not been sent yet, in order."""
-        self._resolved: dict[int, Produced] = {}
+        self._unsent_results: dict[int, Produced] = {}
         """The results that are known but have not been sent yet, by batch index."""
 
     def settle(self, number: int, produced: Any, error: RaftlogError | None) -> None:
         """Record the result or error of one batch. Respond at once if it was the last one outstanding."""
-        reply, resolved = self._reply, self._resolved
+        reply, resolved = self._reply, self._unsent_results
         if reply.is_done:
             return  # the whole request was answered with an internal error
         if error is not None:
@@ -80,16 +80,16 @@ class MultiBatchResponse:
         if not resolved:
             self._scheduler.settle(self.send)
         resolved[number] = produced
-        if len(resolved) == len(self._unanswered):
-            reply.ok(ProduceResponse([resolved[each] for each in self._unanswered]))
+        if len(resolved) == len(self._unanswered_batches):
+            reply.ok(ProduceResponse([resolved[each] for each in self._unanswered_batches]))
 
     def send(self) -> None:
         """Send a partial response with the results that are known but have not been sent yet."""
-        resolved = self._resolved
+        resolved = self._unsent_results
         if not resolved or self._reply.is_done:
             return
-        self._resolved = {}
+        self._unsent_results = {}
         for number in resolved:
-            del self._unanswered[number]
+            del self._unanswered_batches[number]
         size = sum(self._sizes[number] for number in resolved)
         self._reply.part(ProduceResponse(list(resolved.values()), list(resolved)), size)

@@ -97,9 +97,9 @@ class QueueRequests:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
-            TakeTasksRequest: self._take,
+            TakeTasksRequest: self._take_tasks,
             SettleTasksRequest: self._settle,
-            ReportTasksRequest: self._report,
+            ReportTasksRequest: self._report_tasks,
             TaskPermitsRequest: self._grant_permits,
             FindTaskRequest: self._find_task,
             DescribeQueuesRequest: self._describe,
@@ -125,13 +125,13 @@ class QueueRequests:
         if topic.internal:
             raise InvalidTopic(f"topic {topic.name!r} is internal and cannot be used as a queue")
 
-    def _rights(self, reply: Reply) -> QueueRights:
+    def _queue_rights(self, reply: Reply) -> QueueRights:
         connection = reply.connection
         return QueueRights(self._broker.access, None if connection is None else connection.client)
 
     # -- workers ---------------------------------------------------------------------------------------------
 
-    def _take(self, request: TakeTasksRequest, payload: memoryview, reply: Reply) -> None:
+    def _take_tasks(self, request: TakeTasksRequest, payload: memoryview, reply: Reply) -> None:
         self._check(request.topic_id, request.group_id, request.worker)
         if request.worker == NO_WORKER:
             raise ConfigError("a worker id must not be empty")
@@ -139,13 +139,13 @@ class QueueRequests:
         for rate in filter(None, (request.rate, request.key_rate)):
             _check_rate(rate)
         held = [(row.partition, _held_offsets(row), row.newest_term) for row in request.held]
-        possibly_truncated = [each for each in held if self._may_be_truncated(request.topic_id, *each)]
+        possibly_truncated = [each for each in held if self._tasks_may_be_truncated(request.topic_id, *each)]
         if possibly_truncated:
-            self._broker.spawn(self._take_after_check(request, reply, possibly_truncated))
+            self._broker.spawn(self._take_tasks_after_truncation_check(request, reply, possibly_truncated))
         else:
-            self._take_checked(request, reply, {})
+            self._take_verified_tasks(request, reply, {})
 
-    async def _take_after_check(
+    async def _take_tasks_after_truncation_check(
         self, request: TakeTasksRequest, reply: Reply, possibly_truncated: list[tuple[int, Runs, int]]
     ) -> None:
         lost: dict[int, Runs] = {}
@@ -153,11 +153,11 @@ class QueueRequests:
             for partition, tasks, term in possibly_truncated:
                 replica = self._broker.replicas.partition(request.topic_id, partition)
                 lost.setdefault(partition, Runs()).update(await _truncated_tasks(replica, tasks, term))
-            self._take_checked(request, reply, {each: tasks for each, tasks in lost.items() if tasks})
+            self._take_verified_tasks(request, reply, {each: tasks for each, tasks in lost.items() if tasks})
         except RaftlogError as error:
             reply.fail(error)
 
-    def _take_checked(self, request: TakeTasksRequest, reply: Reply, lost: dict[int, Runs]) -> None:
+    def _take_verified_tasks(self, request: TakeTasksRequest, reply: Reply, lost: dict[int, Runs]) -> None:
         connection, quotas = reply.connection, self._broker.server.quotas
         bytes_max = request.bytes_max
         if quotas.is_set and connection is not None:
@@ -165,9 +165,9 @@ class QueueRequests:
         if not 0 <= request.limit_ms <= _DELAY_MS_MAX:
             request = replace(request, limit_ms=min(max(request.limit_ms, 0), _DELAY_MS_MAX))
         queue = self._broker.queues.queue(request.topic_id, request.group_id)
-        queue.take(request, reply, bytes_max, lost, self._rights(reply))
+        queue.take(request, reply, bytes_max, lost, self._queue_rights(reply))
 
-    def _may_be_truncated(self, topic_id: bytes, partition: int, tasks: Runs, term: int) -> bool:
+    def _tasks_may_be_truncated(self, topic_id: bytes, partition: int, tasks: Runs, term: int) -> bool:
         """Return True if the records of these tasks may have been lost from the log since the worker received
         them.
         """
@@ -177,7 +177,7 @@ class QueueRequests:
         wanted = FetchPartition(topic_id, partition, tasks.end, term)
         return truncation_check.may_be_truncated(replica, wanted)
 
-    def _report(self, request: ReportTasksRequest, payload: memoryview, reply: Reply) -> None:
+    def _report_tasks(self, request: ReportTasksRequest, payload: memoryview, reply: Reply) -> None:
         self._check(request.topic_id, request.group_id, request.worker)
         if any(not 0 <= part <= 1 or len(note) > NOTE_CHARS_MAX for _, part, note in request.progress):
             raise ConfigError(
@@ -224,7 +224,7 @@ class QueueRequests:
         rows = request.partitions
         _check_no_duplicate_partitions(rows)
         answers = [SettledPartition()] * len(rows)
-        left, rights = len(rows), self._rights(reply)
+        left, rights = len(rows), self._queue_rights(reply)
 
         def answered(position: int, refused: Any, error: RaftlogError | None) -> None:
             nonlocal left
@@ -263,12 +263,14 @@ class QueueRequests:
         replica.check_leading().queues.queue(request.group_id)
         named = _unpack(row.done)
         named.update(Runs.of(sorted(offset for offset, _, _ in row.returned if 0 <= offset < OFFSET_MAX)))
-        if self._may_be_truncated(request.topic_id, row.partition, named, row.newest_term):
-            self._broker.spawn(self._settle_after_check(replica, request, row, named, answered))
+        if self._tasks_may_be_truncated(request.topic_id, row.partition, named, row.newest_term):
+            self._broker.spawn(
+                self._settle_tasks_after_truncation_check(replica, request, row, named, answered)
+            )
         else:
-            self._settle_checked(replica, request, row, Runs(), answered)
+            self._settle_verified_tasks(replica, request, row, Runs(), answered)
 
-    async def _settle_after_check(
+    async def _settle_tasks_after_truncation_check(
         self,
         replica: PartitionReplica,
         request: SettleTasksRequest,
@@ -278,11 +280,11 @@ class QueueRequests:
     ) -> None:
         try:
             lost = await _truncated_tasks(replica, named, row.newest_term)
-            self._settle_checked(replica, request, row, lost, answered)
+            self._settle_verified_tasks(replica, request, row, lost, answered)
         except RaftlogError as error:
             answered(None, error)
 
-    async def _settle_after_hold(
+    async def _settle_tasks_after_archive_snapshot(
         self,
         replica: PartitionReplica,
         request: SettleTasksRequest,
@@ -292,11 +294,11 @@ class QueueRequests:
     ) -> None:
         await self._broker.cut_participant.released()
         try:
-            self._settle_checked(replica, request, row, lost, answered)
+            self._settle_verified_tasks(replica, request, row, lost, answered)
         except RaftlogError as error:
             answered(None, error)
 
-    def _settle_checked(
+    def _settle_verified_tasks(
         self,
         replica: PartitionReplica,
         request: SettleTasksRequest,
@@ -311,7 +313,9 @@ class QueueRequests:
         had written before. Outcomes that are part of a transaction are recorded at once.
         """
         if request.producer is None and self._broker.cut_participant.is_held:
-            self._broker.spawn(self._settle_after_hold(replica, request, row, lost, answered))
+            self._broker.spawn(
+                self._settle_tasks_after_archive_snapshot(replica, request, row, lost, answered)
+            )
             return
         queue = self._broker.queues.deliveries(replica, request.group_id)
         if queue is None:
@@ -409,7 +413,7 @@ class QueueRequests:
                 if deliveries is None:
                     continue  # the queue is being deleted
                 await deliveries.scan_for_count()
-                oldest_ms = -1 if request.tasks else await _age_of_oldest(replica, queue)
+                oldest_ms = -1 if request.tasks else await _age_of_oldest_task(replica, queue)
                 rows.append(self._row(replica, group, queue, oldest_ms))
                 tasks += await self._task_rows(replica, deliveries, asked.get(replica.log.spec.partition, ()))
         return DescribeQueuesResponse(rows, tasks, await self._dead_letter_rows(request))
@@ -499,7 +503,7 @@ class QueueRequests:
         replica = self._broker.replicas.partition(request.topic_id, request.partition)
         staged, group = replica.check_leading(), request.group_id
         start = staged.next_offset if request.start == OFFSET_END else request.start
-        rights = self._rights(reply)
+        rights = self._queue_rights(reply)
         keeps = request.keeps and rights.may_keep(replica.log.spec.topic)
         command: Command
         if request.action == DELETE:
@@ -607,7 +611,7 @@ async def _truncated_tasks(replica: PartitionReplica, tasks: Runs, term: int) ->
     return Runs()
 
 
-async def _age_of_oldest(replica: PartitionReplica, queue: QueueState) -> int:
+async def _age_of_oldest_task(replica: PartitionReplica, queue: QueueState) -> int:
     """Return the milliseconds since the oldest unfinished task was written, or -1 if there is none."""
     end = replica.machine.last_stable_offset
     first = next((start for start, _ in queue.done.missing(queue.start, end)), None)

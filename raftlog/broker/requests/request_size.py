@@ -23,7 +23,7 @@ def check_size(request: Struct) -> None:
         if isinstance(value, _COLLECTIONS) and value:
             count += len(value)
             if isinstance(value, list):
-                count += _count_within(value)
+                count += _count_nested_items(value)
     if count > ITEMS_MAX:
         raise ConfigError(
             f"a request can name at most {ITEMS_MAX} items (such as partitions, names or tasks), got "
@@ -31,7 +31,7 @@ def check_size(request: Struct) -> None:
         )
 
 
-def _count_within(rows: Sequence[Any]) -> int:
+def _count_nested_items(rows: Sequence[Any]) -> int:
     if isinstance(rows[0], SettledTasks):
         return sum(row.count for row in rows)
     if isinstance(rows[0], HeldTasks):

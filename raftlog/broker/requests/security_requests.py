@@ -34,7 +34,7 @@ from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import ChangeAcls, Command, DropUser, PutUser, SetQuota, SetSecurity
 
 Change: TypeAlias = AlterSecurityRequest | AlterUserRequest | AlterAclsRequest | AlterQuotaRequest
-NAMED_MAX: Final = 20
+AUDIT_ITEMS_MAX: Final = 20
 """The maximum number of ACLs or settings that one line of the audit log lists."""
 COMPARISONS_MAX: Final = 1_000_000
 """The maximum for the number of ACL filters in a request multiplied by the number of stored ACLs.
@@ -154,7 +154,8 @@ class SecurityRequests:
 def describe_change(request: Change, response: Any) -> str:
     """Describe what a request has changed, for the audit log. Passwords are never included."""
     if isinstance(request, AlterSecurityRequest):
-        return f"the settings {_join_limited(f'{name}={value}' for name, value in request.config.items())}"
+        settings = (f"{name}={value}" for name, value in request.config.items())
+        return f"the settings {_join_truncated_list(settings)}"
     if isinstance(request, AlterUserRequest):
         end = "" if any(request.verifiers.values()) else ", which is removed"
         return f"the password of user {request.name!r}{end}"
@@ -163,18 +164,18 @@ def describe_change(request: Change, response: Any) -> str:
         owner = " and ".join(
             f"{kind} {name!r}" if name else f"each {kind}" for kind, name in names.items() if name is not None
         )
-        limits = _join_limited(f"{name}={limit}" for name, limit in request.limits.items())
+        limits = _join_truncated_list(f"{name}={limit}" for name, limit in request.limits.items())
         return f"the quota of {owner}: {limits}"
     removed = [f"removed '{describe_acl(acl)}'" for chosen in response.removed for acl in chosen]
     added = [f"added '{describe_acl(acl)}'" for acl in request.added]
-    return f"ACLs: {_join_limited(removed + added)}"
+    return f"ACLs: {_join_truncated_list(removed + added)}"
 
 
-def _join_limited(items: Iterable[str]) -> str:
-    """Join the first ``NAMED_MAX`` items, and say how many others there are."""
+def _join_truncated_list(items: Iterable[str]) -> str:
+    """Join the first ``AUDIT_ITEMS_MAX`` items, and say how many others there are."""
     named = list(items)
-    more = [f"and {len(named) - NAMED_MAX} others"] if len(named) > NAMED_MAX else []
-    return ", ".join(named[:NAMED_MAX] + more) or "none"
+    more = [f"and {len(named) - AUDIT_ITEMS_MAX} others"] if len(named) > AUDIT_ITEMS_MAX else []
+    return ", ".join(named[:AUDIT_ITEMS_MAX] + more) or "none"
 
 
 def _match_acls(acls: Mapping[Acl, None], filters: Sequence[AclFilter]) -> Iterator[list[Acl]]:

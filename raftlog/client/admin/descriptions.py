@@ -338,7 +338,11 @@ def _describe_partition(
         key=lambda broker: rows[broker].term,
         default=None,
     )
-    best = rows[leader] if leader is not None else max(rows.values(), key=_progress, default=None)
+    best = (
+        rows[leader]
+        if leader is not None
+        else max(rows.values(), key=_committed_offset_and_term, default=None)
+    )
     unwell = {broker for broker in replicas if broker not in rows or rows[broker].fault}
     if leader is not None:
         unwell |= set(rows[leader].lagging)
@@ -369,7 +373,7 @@ def _count_records(row: ReplicaRow) -> int:
     return records if records < GAP_OFFSETS // 2 else 0
 
 
-def _progress(row: ReplicaRow) -> tuple[int, int]:
+def _committed_offset_and_term(row: ReplicaRow) -> tuple[int, int]:
     return row.committed_offset, row.term
 
 

@@ -61,7 +61,7 @@ def _tables(described: msgspec.Struct) -> list[_Table]:
         if _is_list_of_structs(items):
             lists.append(_table_of_items(name, items))
         elif not _is_empty(value):
-            facts.append([name, _truncate(_text(name, value), _VALUE_CHARS_MAX)])
+            facts.append([name, _truncate(_format_value(name, value), _VALUE_CHARS_MAX)])
     return [_Table(type(described).__name__, [], facts), *lists]
 
 
@@ -81,14 +81,14 @@ def _table_of_items(title: str, items: Sequence[msgspec.Struct]) -> _Table:
         if not all(_is_empty(value := getattr(each, field.name)) or value == field.default for each in items)
     ]
     rows = [
-        [_truncate(_text(name, getattr(each, name)), CELL_CHARS_MAX) for name in columns]
+        [_truncate(_format_value(name, getattr(each, name)), CELL_CHARS_MAX) for name in columns]
         for each in items[:ROWS_MAX]
     ]
     more = f" (the first {ROWS_MAX} of {len(items)})" if len(items) > ROWS_MAX else ""
     return _Table(title + more, columns, rows)
 
 
-def _text(name: str, value: Any) -> str:
+def _format_value(name: str, value: Any) -> str:
     if _is_empty(value):
         return "-"
     if _is_list_of_structs(value):
@@ -96,11 +96,11 @@ def _text(name: str, value: Any) -> str:
     if isinstance(value, Mapping):
         return ", ".join(f"{key}={units.format_setting(str(key), each)}" for key, each in value.items())
     if hasattr(value, "model_dump"):  # a pydantic settings model
-        return _text(name, value.model_dump(exclude_unset=True))
+        return _format_value(name, value.model_dump(exclude_unset=True))
     if hasattr(value, "topic") and isinstance(value, tuple):
         return "{}[{}]".format(*value)
     if isinstance(value, list | tuple):
-        return ", ".join(_text("", each) if name != "headers" else repr(each) for each in value)
+        return ", ".join(_format_value("", each) if name != "headers" else repr(each) for each in value)
     if hasattr(value, "_name_"):  # a member of an enum
         return str(value.name).lower()
     if isinstance(value, int | float) and not isinstance(value, bool):

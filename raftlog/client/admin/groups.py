@@ -163,7 +163,7 @@ class GroupMethods(ClusterMethods):
         ]
         nothing_left = await asyncio.gather(*(self._has_no_readable_records(*each[1:]) for each in behind))
         read = {name for (name, *_), is_empty in zip(behind, nothing_left, strict=True) if is_empty}
-        return _described(row, members, describe_offsets(places, members, spans, read))
+        return _group_description(row, members, describe_offsets(places, members, spans, read))
 
     async def _is_fully_read(self, name: TopicPartition, start: int, end: int) -> bool:
         """Return whether the offsets from ``start`` to ``end`` hold no record that a consumer could read.
@@ -444,7 +444,9 @@ class GroupAdmin(GroupMethods, OfCluster):
         described = []
         for row, members, committed, spans in read_by:
             read = {name for name, span in spans.items() if answers.get((name, *span), False)}
-            described.append(_described(row, members, describe_offsets(committed, members, spans, read)))
+            described.append(
+                _group_description(row, members, describe_offsets(committed, members, spans, read))
+            )
         return sorted(described, key=lambda group: group.name)
 
     async def committed(
@@ -494,7 +496,7 @@ class GroupAdmin(GroupMethods, OfCluster):
         return await self._targets(topic, to)
 
 
-def _described(
+def _group_description(
     row: GroupRow, members: list[MemberDescription], offsets: list[GroupOffsetDescription]
 ) -> GroupDescription:
     return GroupDescription(row.group_id, row.state, row.epoch, row.assignor, members, offsets, row.protocol)

@@ -119,14 +119,14 @@ def judge(
     found = [
         *_metadata(cluster),
         *_power_loss_problems(topics, cluster.name),
-        *_damaged(cluster, all_topics),
-        *_unwritable(cluster, all_topics),
+        *_damaged_partition_problems(cluster, all_topics),
+        *_leaderless_problems(cluster, all_topics),
         *_disks(cluster, all_topics),
-        *_missing(all_topics, cluster.name),
+        *_missing_record_problems(all_topics, cluster.name),
         *_controller(cluster),
-        *_lost(cluster),
+        *_lost_broker_problems(cluster),
         *_drains(cluster, topics),
-        *_behind(all_topics, cluster),
+        *_lagging_replica_problems(all_topics, cluster),
         *_single_node_risks(cluster, all_topics),
         *certificates(cluster),
         *archive_problems(cluster),
@@ -256,10 +256,10 @@ def _power_loss_problems(topics: Sequence[TopicDescription], cluster: str) -> It
     yield Problem(
         "power",
         "failing",
-        f"{_listed(stuck)} cannot be written or read: {POWER_LOSS_CAUSE}",
+        f"{_format_names(stuck)} cannot be written or read: {POWER_LOSS_CAUSE}",
         f"{unclean_election_command(asked[0], _cluster_option(cluster))} lets "
         f"{'it' if len(stuck) == 1 else 'them'} continue with "
-        "the remaining records" + (f"; do the same for {_listed(asked[1:])}" if asked[1:] else "")
+        "the remaining records" + (f"; do the same for {_format_names(asked[1:])}" if asked[1:] else "")
         if asked
         else "wait half a minute; the topic settings let these partitions continue with the remaining "
         "records",
@@ -277,7 +277,9 @@ def _is_damaged(partition: PartitionDescription, cluster: ClusterDescription) ->
     return partition.leader is None and bool(faults) and faults.keys() >= replicas and not failed & replicas
 
 
-def _damaged(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> Iterator[Problem]:
+def _damaged_partition_problems(
+    cluster: ClusterDescription, topics: Sequence[TopicDescription]
+) -> Iterator[Problem]:
     """Report partitions in which no replica can run. Their data is kept on disk."""
     for topic in topics:
         for each in topic.partitions:
@@ -292,7 +294,7 @@ def _damaged(cluster: ClusterDescription, topics: Sequence[TopicDescription]) ->
                 )
 
 
-def _missing(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Problem]:
+def _missing_record_problems(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Problem]:
     """Report records that all replicas have lost. Topics whose settings accept data loss are skipped."""
     for topic in topics:
         for each in topic.partitions:
@@ -306,7 +308,7 @@ def _missing(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Probl
                 yield Problem(
                     "missing",
                     "attention",
-                    f"{topic.name}[{each.index}] has lost the records at offset {_listed(ranges)}, and "
+                    f"{topic.name}[{each.index}] has lost the records at offset {_format_names(ranges)}, and "
                     "no other replica has them",
                     f"{skip} reads the remaining records, and "
                     f"{unclean_election_command(topic.name, _cluster_option(cluster))} lets "
@@ -314,7 +316,9 @@ def _missing(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Probl
                 )
 
 
-def _unwritable(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> Iterator[Problem]:
+def _leaderless_problems(
+    cluster: ClusterDescription, topics: Sequence[TopicDescription]
+) -> Iterator[Problem]:
     """Report partitions that are leaderless for a reason other than a power failure or damage.
 
     Partitions whose leader has a full disk are reported by :func:`_disks` instead.
@@ -350,7 +354,7 @@ def _disks(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> I
             continue
         stuck = led.get(broker.id, [])
         severity: Severity = "failing" if stuck else "attention"
-        cannot = f", and {_listed(stuck)} cannot be written" if stuck else ""
+        cannot = f", and {_format_names(stuck)} cannot be written" if stuck else ""
         if broker.storage_fault.startswith("StorageFull"):
             # The broker periodically retries a failed write, so space may have been freed since the fault was
             # recorded.
@@ -482,10 +486,10 @@ def _archive_losses(cluster: ClusterDescription) -> Iterator[Problem]:
             "brokers re-upload the data that is still on disk; find out what deletes or changes objects "
             "in the archive"
         )
-        yield Problem("archive", "attention", f"the archive has lost {_listed(missing)}", do)
+        yield Problem("archive", "attention", f"the archive has lost {_format_names(missing)}", do)
     rewritten = sorted({what for each in cluster.brokers for what in each.archive_rewritten})
     if rewritten:
-        what = f"the archive had lost {_listed(rewritten)}, which brokers have uploaded again"
+        what = f"the archive had lost {_format_names(rewritten)}, which brokers have uploaded again"
         do = "find out what deletes or changes objects in the archive, such as a lifecycle rule"
         yield Problem("archive", "attention", what, do)
     why = next((each.archive_unremoved for each in cluster.brokers if each.archive_unremoved), "")
@@ -514,7 +518,7 @@ def _controller(cluster: ClusterDescription) -> Iterator[Problem]:
         )
 
 
-def _lost(cluster: ClusterDescription) -> Iterator[Problem]:
+def _lost_broker_problems(cluster: ClusterDescription) -> Iterator[Problem]:
     lost = _lost_brokers(cluster)
     if lost:
         do = (
@@ -583,12 +587,14 @@ def _single_node_risks(cluster: ClusterDescription, topics: Sequence[TopicDescri
         yield Problem(
             "placement",
             "attention",
-            f"losing {which} would leave {_listed(at_risk)} without a majority",
+            f"losing {which} would leave {_format_names(at_risk)} without a majority",
             "run brokers on at least three nodes; raftlog then spreads the replicas by itself",
         )
 
 
-def _behind(topics: Sequence[TopicDescription], cluster: ClusterDescription) -> Iterator[Problem]:
+def _lagging_replica_problems(
+    topics: Sequence[TopicDescription], cluster: ClusterDescription
+) -> Iterator[Problem]:
     behind = {
         f"{topic.name}[{each.index}]": each
         for topic in topics
@@ -720,7 +726,7 @@ def _is_or_are(count: int) -> str:
 
 
 def _brokers(ids: Sequence[int]) -> str:
-    return f"broker{'s' if len(ids) > 1 else ''} {_listed(map(str, ids))}"
+    return f"broker{'s' if len(ids) > 1 else ''} {_format_names(map(str, ids))}"
 
 
 def _count(number: int, what: str) -> str:
@@ -735,11 +741,11 @@ def _listed_partitions(names: Collection[str], cluster: ClusterDescription) -> s
     internal = {f"{topic.name}[{each.index}]" for topic in cluster.internal for each in topic.partitions}
     others = [name for name in names if name not in internal]
     if 0 < len(others) < len(names):
-        return f"{_listed(others)} (and {_count(len(names) - len(others), 'internal partition')})"
-    return _listed(names)
+        return f"{_format_names(others)} (and {_count(len(names) - len(others), 'internal partition')})"
+    return _format_names(names)
 
 
-def _listed(names: Iterable[str]) -> str:
+def _format_names(names: Iterable[str]) -> str:
     names = list(names)
     more = len(names) - _LISTED_NAMES_MAX
     return ", ".join(names[:_LISTED_NAMES_MAX]) + (f" and {more} more" if more > 0 else "")

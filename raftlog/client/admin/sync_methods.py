@@ -499,8 +499,8 @@ class BlockingMethods(ABC):
         return self._call(self._admin().alter_security(settings, timeout))
 
     def add_user(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Create a user who logs in with a password. Only a verifier is sent to the cluster, never the
-        password.
+        """Create a user who logs in with a password. Only a verifier (a salted hash of the password) is sent
+        to the cluster, never the password itself.
 
         Raises:
             UserExists: The user already exists. Use :meth:`set_password` to change the password.

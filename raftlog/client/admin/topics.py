@@ -121,7 +121,7 @@ class TopicMethods(ClusterMethods):
         factor = check_replication_factor(replication_factor)
         if isinstance(partitions, bool) or not isinstance(partitions, int) or partitions < 1:
             raise ConfigError(f"partitions must be a positive integer, got {partitions!r}")
-        settings = _checked(name, config).model_dump(exclude_unset=True)
+        settings = _validate_topic_config(name, config).model_dump(exclude_unset=True)
         request = CreateTopicRequest(validate_topic_name(name), partitions, factor, settings, exist_ok)
         deadline = asyncio.get_running_loop().time() + timeout
         attempts = UncertainAttempts()
@@ -343,7 +343,7 @@ class TopicMethods(ClusterMethods):
             raise ConfigError(f"config must be a non-empty mapping of the settings to change, got {config!r}")
         changes: dict[str, Any] = dict.fromkeys(TopicConfig.names_of(map(str, config)))
         given = {name: value for name, value in config.items() if value is not None}
-        changes |= _checked(name, given).model_dump(exclude_unset=True)
+        changes |= _validate_topic_config(name, given).model_dump(exclude_unset=True)
         request = ConfigureTopicRequest(validate_topic_name(name), changes)
         async with self._cluster.suggesting_topic(name):
             answer, _ = await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
@@ -491,9 +491,11 @@ class TopicMethods(ClusterMethods):
 
     async def describe_cluster(self) -> ClusterDescription:
         """Describe the cluster and the state of each broker. A broker that does not respond is "lost"."""
-        return (await self._survey(CALL_TIMEOUT_S))[0]
+        return (await self._describe_cluster_and_topics(CALL_TIMEOUT_S))[0]
 
-    async def _survey(self, timeout: float) -> tuple[ClusterDescription, list[TopicDescription]]:
+    async def _describe_cluster_and_topics(
+        self, timeout: float
+    ) -> tuple[ClusterDescription, list[TopicDescription]]:
         """Describe the cluster and all of its topics, using the status responses of all brokers."""
         answer = await self._cluster.metadata(None, timeout=timeout)
         statuses = await self._statuses(answer.brokers, None, answer.topics)
@@ -549,10 +551,10 @@ class Admin(TopicMethods, OfCluster):
 
     async def survey(self, timeout: float) -> tuple[ClusterDescription, list[TopicDescription]]:
         """Describe the cluster and all of its topics, using the status responses of all brokers."""
-        return await self._survey(timeout)
+        return await self._describe_cluster_and_topics(timeout)
 
 
-def _checked(topic: str, config: Mapping[str, Any] | TopicConfig | None) -> TopicConfig:
+def _validate_topic_config(topic: str, config: Mapping[str, Any] | TopicConfig | None) -> TopicConfig:
     """Validate a topic's settings, and log a warning if one of them looks like a mistake."""
     from raftlog.config import TopicConfig  # imported lazily, because it imports pydantic
 

@@ -10,7 +10,7 @@ import msgspec
 from raftlog.errors import ConfigError
 
 _OFFSET_MAX: Final = 2**63 - 1
-_FIELD: Final = re.compile(r" - at `\$\[(\d+)\].*")
+_FIELD_INDEX_PATTERN: Final = re.compile(r" - at `\$\[(\d+)\].*")
 
 
 def is_offset(given: object) -> TypeGuard[int]:
@@ -26,7 +26,7 @@ def check_request(request: msgspec.Struct) -> None:
     try:
         msgspec.msgpack.decode(msgspec.msgpack.encode(request), type=type(request))
     except msgspec.ValidationError as error:
-        raise ConfigError(_name_field(request, str(error))) from None
+        raise ConfigError(_add_field_name_to_error(request, str(error))) from None
     except OverflowError:
         raise ConfigError(
             "cannot send the request: one of its integer arguments does not fit in 64 bits"
@@ -39,9 +39,9 @@ def check_request(request: msgspec.Struct) -> None:
         raise ConfigError(f"an argument has a type that cannot be sent in a request: {error}") from None
 
 
-def _name_field(request: Any, error: str) -> str:
+def _add_field_name_to_error(request: Any, error: str) -> str:
     """Rewrite a msgspec error message so that it names the invalid field instead of giving its index."""
-    found = _FIELD.search(error)
+    found = _FIELD_INDEX_PATTERN.search(error)
     if found is None:
         return error
     name = type(request).__struct_fields__[int(found[1])]

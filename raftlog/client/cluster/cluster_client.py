@@ -117,7 +117,9 @@ class ClusterClient:
         self.client_id = client_id
         self.identities = identities or ProducerIdPool()
         self.cache = MetadataCache()
-        self.connections = Connections(runtime, bootstrap, client_id, refresh, self._wake_seek, role)
+        self.connections = Connections(
+            runtime, bootstrap, client_id, refresh, self._on_connections_changed, role
+        )
         self.metadata_view = PartitionView("metadata", b"", 0, PartitionRow(replicas=[]))
         """Represents the Raft group that stores the cluster's metadata as if it were a partition, so that the
         same code can find its leader.
@@ -145,7 +147,7 @@ class ClusterClient:
         """
         self.full_disk: Final = FullDiskTracker(runtime.wall_ms)
         self.leaderless = LeaderlessDiagnosis(bootstrap.name)
-        self._unanswered: set[int] = set()
+        self._brokers_awaiting_response: set[int] = set()
         """The ids of the brokers that were asked for partition leaders and have not responded yet. Used only
         in large clusters, to avoid asking the same broker again.
         """
@@ -153,7 +155,7 @@ class ClusterClient:
         self._seek_wakeup = asyncio.Event()
         self._reset_seek_backoff = False
         self._seek_task: asyncio.Task[None] | None = None
-        self._outdated: set[str] = set()
+        self._topics_to_refresh: set[str] = set()
         self._last_refreshes: dict[int, tuple[RpcConnection, list[str], int]] = {}
         """Remembers each broker's last metadata refresh, so that the next one can request only the changes.
 
@@ -330,10 +332,10 @@ class ClusterClient:
         briefly: bool = False,
     ) -> MetadataResponse:
         response, _ = await self.call(connection, MetadataRequest(topics, seen, briefly), timeout=timeout)
-        self._learn(response)
+        self._apply_metadata(response)
         return response
 
-    def _learn(self, response: MetadataResponse) -> None:
+    def _apply_metadata(self, response: MetadataResponse) -> None:
         self.connections.learn(response.brokers)
         self.metadata_view.replicas = sorted(self.connections.links)
         changed = self.cache.merge(response)
@@ -373,16 +375,16 @@ class ClusterClient:
 
     def _set_age_timer(self) -> None:
         delay = self.metadata_age_s * self.runtime.random.uniform(0.9, 1.1)
-        self._age_timer = asyncio.get_running_loop().call_later(delay, self._metadata_aged)
+        self._age_timer = asyncio.get_running_loop().call_later(delay, self._on_refresh_timer)
 
-    def _metadata_aged(self) -> None:
+    def _on_refresh_timer(self) -> None:
         """Refresh the metadata, because leaders and addresses change even if no request fails."""
         self._set_age_timer()
         self.refresh_soon(self.cache.topics)
 
     def refresh_soon(self, topics: Iterable[str]) -> None:
         """Refresh the metadata of these topics in the background, from a few random brokers."""
-        self._outdated.update(topics)
+        self._topics_to_refresh.update(topics)
         if not self._is_refreshing:
             self._is_refreshing = True
             self.spawn(self._refresh())
@@ -395,8 +397,8 @@ class ClusterClient:
         """
         loop = asyncio.get_running_loop()
         try:
-            while self._outdated:
-                names, self._outdated = sorted(self._outdated), set()
+            while self._topics_to_refresh:
+                names, self._topics_to_refresh = sorted(self._topics_to_refresh), set()
                 # Query several brokers: a single one may never respond, or may not know the new leader.
                 connections = self.connections.open_connections()
                 begin = loop.time()
@@ -551,7 +553,7 @@ class ClusterClient:
         self._seek_wakeup.set()
         if self._seek_task is None:
             self._seek_task = self.spawn(self._seek())
-            self._seek_task.add_done_callback(self._seek_ended)
+            self._seek_task.add_done_callback(self._on_leader_search_ended)
         return future
 
     def _leader_waiter_done(self, view: PartitionView, future: asyncio.Future[RpcConnection]) -> None:
@@ -588,7 +590,7 @@ class ClusterClient:
                     async with asyncio.timeout(BACKOFF.delay(attempt, self.runtime.random)):
                         await self._seek_wakeup.wait()
 
-    def _seek_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_leader_search_ended(self, task: asyncio.Task[None]) -> None:
         self._seek_task = None
         is_loop_stopping = task.cancelled() and not self._closed  # the event loop is shutting down
         if self._leader_waiters and (is_loop_stopping or (not task.cancelled() and task.exception() is None)):
@@ -596,7 +598,7 @@ class ClusterClient:
             # happens if producers are delivering records while the loop shuts down, or if a caller began to
             # wait just after the task had ended.
             self._seek_task = self.spawn(self._seek())
-            self._seek_task.add_done_callback(self._seek_ended)
+            self._seek_task.add_done_callback(self._on_leader_search_ended)
             return
         error = Closed("this client is closed") if task.cancelled() else task.exception()
         seekers, self._leader_waiters = self._leader_waiters, {}
@@ -605,7 +607,7 @@ class ClusterClient:
                 if not future.done():
                     future.set_exception(error or Closed("this client is closed"))
 
-    def _wake_seek(self) -> None:
+    def _on_connections_changed(self) -> None:
         """Check whether the leaders that callers are waiting for are now reachable. Called when a connection
         opens or closes.
         """
@@ -640,7 +642,7 @@ class ClusterClient:
             self.connections.dial(broker)
         asked = [connection for broker in hosts if (connection := self.connections.open(broker)) is not None]
         if len(asked) > _QUERY_ALL_HOSTS_MAX:
-            await self._ask_some({each.peer.broker_id: each for each in asked}, topics)
+            await self._ask_one_host_per_partition({each.peer.broker_id: each for each in asked}, topics)
             return
         if not asked:
             try:
@@ -654,7 +656,7 @@ class ClusterClient:
         waiting = [self.spawn(self._ask_ignoring_errors(connection, topics)) for connection in asked]
         await asyncio.wait(waiting, timeout=LOOKUP_ROUND_S)
 
-    async def _ask_some(self, hosts: dict[int, RpcConnection], topics: list[str]) -> None:
+    async def _ask_one_host_per_partition(self, hosts: dict[int, RpcConnection], topics: list[str]) -> None:
         """For each partition whose leader is unknown, ask just one of the brokers that host it. Used in large
         clusters.
 
@@ -663,19 +665,23 @@ class ClusterClient:
         """
         chosen: dict[int, asyncio.Task[None]] = {}
         for view in self._leader_waiters:
-            free = [each for each in view.replicas if each in hosts and each not in self._unanswered]
+            free = [
+                each
+                for each in view.replicas
+                if each in hosts and each not in self._brokers_awaiting_response
+            ]
             if free and chosen.keys().isdisjoint(view.replicas):
                 broker_id = self.runtime.random.choice(free)
-                self._unanswered.add(broker_id)
+                self._brokers_awaiting_response.add(broker_id)
                 chosen[broker_id] = self.spawn(
                     self._ask_ignoring_errors(hosts[broker_id], topics, briefly=bool(chosen))
                 )
-                chosen[broker_id].add_done_callback(partial(self._answered, broker_id))
+                chosen[broker_id].add_done_callback(partial(self._on_broker_responded, broker_id))
         if chosen:
             await asyncio.wait(chosen.values(), timeout=LOOKUP_ROUND_S)
 
-    def _answered(self, broker_id: int, _task: asyncio.Task[None]) -> None:
-        self._unanswered.discard(broker_id)
+    def _on_broker_responded(self, broker_id: int, _task: asyncio.Task[None]) -> None:
+        self._brokers_awaiting_response.discard(broker_id)
 
     async def _ask_ignoring_errors(
         self, connection: RpcConnection, topics: list[str], *, briefly: bool = False

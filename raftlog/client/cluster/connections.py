@@ -38,7 +38,7 @@ log = logging.getLogger("raftlog.client")
 
 DIAL_TIMEOUT_S: Final = 3.0
 CONCURRENT_DIALS_MAX: Final = 3
-_FORKED_DIALS_MAX: Final = 3
+_DIAL_ATTEMPTS_DURING_FORKS_MAX: Final = 3
 
 Address = tuple[str, int]
 
@@ -120,13 +120,13 @@ class Connections:
         self._runtime = runtime
         self._bootstrap = bootstrap
         self._refresh = refresh
-        self._changed = changed
+        self._on_change = changed
         self._dialer = Dialer(
             runtime, bootstrap.secret, uses_tls=bootstrap.uses_tls, credentials=bootstrap.credentials
         )
-        self._local = LocalIdentity(cluster_id=bootstrap.cluster_id, role=role, client_id=client_id)
+        self._local_identity = LocalIdentity(cluster_id=bootstrap.cluster_id, role=role, client_id=client_id)
         self._dials: dict[Address, asyncio.Task[RpcConnection]] = {}
-        self._search: asyncio.Task[RpcConnection] | None = None
+        self._broker_search: asyncio.Task[RpcConnection] | None = None
         self._closed = False
         self.links: dict[int, Link] = {}
 
@@ -203,7 +203,9 @@ class Connections:
             RaftlogError: Any error that :meth:`RpcConnection.open` raises.
         """
         dialer, address = self._dialer.over(DirectNetwork()), self.links[broker_id].address
-        connection = await dialer.open(*address, self._local, purpose="client", timeout=DIAL_TIMEOUT_S)
+        connection = await dialer.open(
+            *address, self._local_identity, purpose="client", timeout=DIAL_TIMEOUT_S
+        )
         if connection.peer.broker_id != broker_id or not connection.is_writable:
             connection.close()
             raise ConnectionLost(f"cannot connect to broker {broker_id}: it is not at {address} any more")
@@ -228,11 +230,11 @@ class Connections:
         """
         try:
             async with asyncio.timeout_at(deadline):
-                return await self._any(avoid)
+                return await self._any_connection(avoid)
         except TimeoutError as error:
             raise RequestTimeout(self._unreachable_message(self._addresses()), indeterminate=False) from error
 
-    async def _any(self, avoid: Collection[int]) -> RpcConnection:
+    async def _any_connection(self, avoid: Collection[int]) -> RpcConnection:
         if self._closed:
             raise Closed("this client is closed")
         opened = self.open_connections()
@@ -243,10 +245,10 @@ class Connections:
                 return await self._connect_to_first(others)
         if opened:
             return self._runtime.random.choice(preferred or opened)
-        if self._search is None or self._search.done():
-            self._search = asyncio.get_running_loop().create_task(self._find())
-            self._search.add_done_callback(ignore_exception)
-        search = self._search
+        if self._broker_search is None or self._broker_search.done():
+            self._broker_search = asyncio.get_running_loop().create_task(self._find())
+            self._broker_search.add_done_callback(ignore_exception)
+        search = self._broker_search
         try:
             # All callers share one task that looks for a reachable broker. It must continue even if this
             # caller times out.
@@ -324,7 +326,7 @@ class Connections:
         task = self._dials.get(address)
         if task is None:
             task = self._dials[address] = asyncio.get_running_loop().create_task(self._open(address))
-            task.add_done_callback(lambda done: self._dialed(address, done))
+            task.add_done_callback(lambda done: self._on_dial_finished(address, done))
         return task
 
     async def _open(self, address: Address) -> RpcConnection:
@@ -333,18 +335,22 @@ class Connections:
         A child that is forked during the attempt would keep the socket open. The number of attempts is
         limited, which is acceptable because the children of a process that forks constantly are short-lived.
         """
-        for tries_left in reversed(range(_FORKED_DIALS_MAX)):
+        for tries_left in reversed(range(_DIAL_ATTEMPTS_DURING_FORKS_MAX)):
             forks_before = forks.count
             connection = await self._dialer.open(
-                *address, self._local, purpose="client", timeout=DIAL_TIMEOUT_S, on_close=self._lost
+                *address,
+                self._local_identity,
+                purpose="client",
+                timeout=DIAL_TIMEOUT_S,
+                on_close=self._on_connection_lost,
             )
             forks.keep_from_children(connection._transport)
             if forks.count == forks_before or not tries_left:
                 break
             connection.close()
-        return self._adopt(connection, address)
+        return self._register_connection(connection, address)
 
-    def _dialed(self, address: Address, task: asyncio.Task[RpcConnection]) -> None:
+    def _on_dial_finished(self, address: Address, task: asyncio.Task[RpcConnection]) -> None:
         """Forget a finished connection attempt.
 
         A failure does not call the ``changed`` callback. The cluster client would react to it by reconnecting
@@ -354,7 +360,7 @@ class Connections:
         if not task.cancelled() and (error := task.exception()) is not None:
             log.debug("cannot reach %s:%d: %s", *address, error)
 
-    def _adopt(self, connection: RpcConnection, address: Address) -> RpcConnection:
+    def _register_connection(self, connection: RpcConnection, address: Address) -> RpcConnection:
         """Store a new connection under the broker id that the peer has sent in the handshake."""
         if self._closed:
             connection.close()
@@ -370,23 +376,23 @@ class Connections:
             link.address, link.incarnation = peer.address or address, peer.incarnation
         if present is not None:
             present.close()
-        self._changed()
+        self._on_change()
         return connection
 
-    def _lost(self, connection: RpcConnection, error: Exception | None) -> None:
+    def _on_connection_lost(self, connection: RpcConnection, error: Exception | None) -> None:
         link = self.links.get(connection.peer.broker_id)
         if link is not None and link.connection is connection:
             link.connection = None
             if not self._closed:
                 log.debug("connection to broker %d ended: %s", link.broker_id, error)
-        self._changed()
+        self._on_change()
 
     async def close(self) -> None:
         """Close all connections. Requests in flight fail with ConnectionLost."""
         self._closed = True
         tasks = list(self._dials.values())
-        if self._search is not None:
-            tasks.append(self._search)
+        if self._broker_search is not None:
+            tasks.append(self._broker_search)
         for task in tasks:
             task.cancel()
         for connection in self.open_connections():

@@ -37,14 +37,14 @@ class ExitTimeBudget:
 
     def __init__(self) -> None:
         self._left = PATIENCE_S
-        self._began = 0.0
+        self._wait_started_at = 0.0
 
     def left(self) -> float:
         """Return the remaining budget in seconds."""
         return max(self._left, 0.0)
 
     def __enter__(self) -> None:
-        self._began = time.monotonic()
+        self._wait_started_at = time.monotonic()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -52,7 +52,7 @@ class ExitTimeBudget:
         if not isinstance(error, (DeliveryFailed, RequestTimeout, Closed)):
             return False
         is_first = self._left > 0
-        self._left -= max(time.monotonic() - self._began, 0.001)
+        self._left -= max(time.monotonic() - self._wait_started_at, 0.001)
         if is_first:
             log.warning("at exit, records were dropped: %s", error)
         return True

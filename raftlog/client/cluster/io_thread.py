@@ -165,9 +165,9 @@ class _Call(Generic[T]):
     def start(self) -> None:
         """Start the coroutine. Runs on the loop."""
         self._task = asyncio.get_running_loop().create_task(self._work)
-        self._task.add_done_callback(self._end)
+        self._task.add_done_callback(self._on_task_done)
 
-    def _end(self, task: asyncio.Task[T]) -> None:
+    def _on_task_done(self, task: asyncio.Task[T]) -> None:
         if not task.cancelled():
             task.exception()  # so that asyncio does not log it as never retrieved
         self.ended.release()
@@ -209,7 +209,7 @@ _threads: dict[int, IoThread] = {}
 """Holds this process's I/O thread, if it has one. The key is the process id, so that a forked child does not
 use its parent's thread.
 """
-_inherited: list[IoThread] = []
+_inherited_threads: list[IoThread] = []
 """The I/O threads inherited from parent processes. They are never freed, because freeing their loops would
 unregister the parent's sockets from the shared epoll instance.
 """
@@ -260,7 +260,7 @@ def _new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asy
 
 
 def _after_fork_in_child() -> None:
-    _inherited.extend(_threads.values())
+    _inherited_threads.extend(_threads.values())
     _threads.clear()
 
 

@@ -50,7 +50,7 @@ POWER_LOSS_CAUSE = "most of its replicas lost power together and may lack their 
 RECOVER_ADVICE: Final = "or see `raftlog recover --help` if their disks are lost for good"
 
 
-def _without_voters(statuses: Sequence[BrokerStatusResponse]) -> str:
+def _explain_lost_quorum(statuses: Sequence[BrokerStatusResponse]) -> str:
     """Return a message that explains that the metadata group has lost its majority of voters.
 
     Return an empty string if enough voters have responded.
@@ -84,7 +84,7 @@ class LeaderlessDiagnosis:
 
     def __init__(self, cluster: str) -> None:
         self._cluster = None if cluster in ("", "default") else cluster
-        self._since: dict[PartitionView, float] = {}
+        self._leaderless_since: dict[PartitionView, float] = {}
         self._asked_at = 0.0
         self._reasons: dict[PartitionView, str] = {}
 
@@ -103,9 +103,9 @@ class LeaderlessDiagnosis:
             hosts: Connections to the brokers that hold these partitions.
         """
         now = asyncio.get_running_loop().time()
-        self._since = {view: self._since.get(view, now) for view in views}
-        self._reasons = {view: why for view, why in self._reasons.items() if view in self._since}
-        old = [view for view, since in self._since.items() if now - since >= DIAGNOSE_AFTER_S]
+        self._leaderless_since = {view: self._leaderless_since.get(view, now) for view in views}
+        self._reasons = {view: why for view, why in self._reasons.items() if view in self._leaderless_since}
+        old = [view for view, since in self._leaderless_since.items() if now - since >= DIAGNOSE_AFTER_S]
         if not old or not hosts or now < self._asked_at + _DIAGNOSE_INTERVAL_S:
             return
         self._asked_at = now
@@ -126,7 +126,7 @@ class LeaderlessDiagnosis:
         for view in old:
             why = ""
             if not view.topic_id:
-                why = _without_voters(statuses)
+                why = _explain_lost_quorum(statuses)
             elif lost_power(view.replicas, faults.get((view.topic, view.index), {})):
                 why = (
                     f"{POWER_LOSS_CAUSE}; {unclean_election_command(view.topic, self._cluster)} lets it "

@@ -41,11 +41,11 @@ should never attach.
 """
 
 _clients: weakref.WeakSet[ProcessClient] = weakref.WeakSet()
-_leaving: set[ProcessClient] = set()
+_closing_clients: set[ProcessClient] = set()
 """Clients whose Log was garbage-collected. They are kept alive here until they have delivered their
 records.
 """
-_inherited: list[ProcessClient] = []
+_inherited_clients: list[ProcessClient] = []
 """The clients that a forked child has inherited from its parent. The child never uses them.
 
 They are kept alive, because freeing them would unregister the parent's sockets from the shared epoll
@@ -81,7 +81,7 @@ class ProcessClient:
         self.pid = os.getpid()
         self._bootstrap = bootstrap
         self.io: IoThread = io_thread()
-        self.cluster: ClusterClient = self.io.call(_make(bootstrap))
+        self.cluster: ClusterClient = self.io.call(_create_cluster_client(bootstrap))
         self.handles: weakref.WeakSet[Closable] = weakref.WeakSet()
         """The handles that have to be closed before the connections."""
         _clients.add(self)
@@ -109,14 +109,14 @@ class ProcessClient:
 
     def close_soon(self) -> None:
         """Deliver buffered records and disconnect in the background, after the Log was garbage-collected."""
-        _leaving.add(self)
+        _closing_clients.add(self)
         self.io.spawn(self._leave(self.cluster))
 
     async def _leave(self, cluster: ClusterClient) -> None:
         try:
             await cluster.close()
         finally:
-            _leaving.discard(self)
+            _closing_clients.discard(self)
 
     def end(self) -> None:
         """Deliver buffered records, leave groups and disconnect at process exit.
@@ -132,10 +132,10 @@ class ProcessClient:
                 self.io.call(producer.end(ending.patience.left()))
         with contextlib.suppress(RaftlogError, TimeoutError):
             self.io.call(self.cluster.close(), CLOSE_TIMEOUT_S)
-        self.cluster = self.io.call(_make(self._bootstrap))
+        self.cluster = self.io.call(_create_cluster_client(self._bootstrap))
 
 
-async def _make(bootstrap: Bootstrap) -> ClusterClient:
+async def _create_cluster_client(bootstrap: Bootstrap) -> ClusterClient:
     return process_client(bootstrap)  # on the I/O thread's loop
 
 
@@ -200,9 +200,9 @@ def is_attached() -> bool:
 
 
 def _after_fork_in_child() -> None:
-    _inherited.extend({*_clients, *_leaving})
+    _inherited_clients.extend({*_clients, *_closing_clients})
     _clients.clear()
-    _leaving.clear()
+    _closing_clients.clear()
 
 
 if hasattr(os, "register_at_fork"):
@@ -213,7 +213,7 @@ def _at_exit() -> None:
     """Deliver buffered records and disconnect all clients at process exit. See the ``ending`` module."""
     ending.flush_logging()
     ending.has_begun = True
-    clients = [client for client in {*_clients, *_leaving} if client.pid == os.getpid()]
+    clients = [client for client in {*_clients, *_closing_clients} if client.pid == os.getpid()]
     for client in clients:
         client.end()
     if clients:

@@ -55,7 +55,7 @@ class ChosenNetwork:
         self._cluster = cluster
         self._streams = streams
         self._tunnels = tunnels
-        self._choice: asyncio.Task[None] | None = None
+        self._transport_choice_task: asyncio.Task[None] | None = None
 
     async def listen(
         self, protocol_factory: _Factory, host: str, port: int, tls: ServerTls | None = None
@@ -83,7 +83,7 @@ class ChosenNetwork:
                     protocol_factory, host, port, timeout=min(timeout, PORT_PROBE_TIMEOUT_S), tls=tls
                 )
             except ConnectionLost:
-                await self._choose()
+                await self._choose_transport()
             else:
                 self._select_transport("streams", f"{host}:{port} answers")
                 return made
@@ -91,12 +91,12 @@ class ChosenNetwork:
             return await self._tunnels.connect(protocol_factory, host, port, timeout=timeout)
         return await self._streams.connect(protocol_factory, host, port, timeout=timeout, tls=tls)
 
-    async def _choose(self) -> None:
-        if self._choice is None or self._choice.done():
-            self._choice = asyncio.get_running_loop().create_task(self._probe_transports())
-            self._choice.add_done_callback(ignore_exception)
+    async def _choose_transport(self) -> None:
+        if self._transport_choice_task is None or self._transport_choice_task.done():
+            self._transport_choice_task = asyncio.get_running_loop().create_task(self._probe_transports())
+            self._transport_choice_task.add_done_callback(ignore_exception)
         # All callers share the task that chooses the transport, so one caller's timeout must not cancel it.
-        await asyncio.shield(self._choice)
+        await asyncio.shield(self._transport_choice_task)
 
     async def _probe_transports(self) -> None:
         addresses = await self._tunnels.addresses()

@@ -26,23 +26,23 @@ once, either immediately or later, and from any thread.
 class Waiters:
     """A set of one-shot callbacks that wait for an event. Thread-safe."""
 
-    __slots__ = ("_waiting",)
+    __slots__ = ("_waiting_calls",)
 
     def __init__(self) -> None:
-        self._waiting: dict[Call, Call] = {}
+        self._waiting_calls: dict[Call, Call] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._waiting)
+        return bool(self._waiting_calls)
 
     def add(self, callback: Call) -> Call:
         """Register a callback, and return a function that unregisters it."""
-        self._waiting[callback] = callback
-        return partial(self._waiting.pop, callback, None)
+        self._waiting_calls[callback] = callback
+        return partial(self._waiting_calls.pop, callback, None)
 
     def wake(self) -> None:
         """Call and remove all currently registered callbacks."""
-        for each in list(self._waiting):
-            callback = self._waiting.pop(each, None)  # None if another thread removed it first
+        for each in list(self._waiting_calls):
+            callback = self._waiting_calls.pop(each, None)  # None if another thread removed it first
             if callback is not None:
                 callback()
 
@@ -94,16 +94,16 @@ def _resolve(future: asyncio.Future[None]) -> None:
 class Deadline:
     """The point in time at which a timeout expires."""
 
-    __slots__ = ("_at", "_clock")
+    __slots__ = ("_clock", "_expires_at")
 
     def __init__(self, timeout: float | None, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._at = None if timeout is None else clock() + timeout
+        self._expires_at = None if timeout is None else clock() + timeout
 
     def left(self) -> float | None:
         """Return the remaining seconds (at least 0), or None if there is no limit."""
-        return None if self._at is None else max(self._at - self._clock(), 0.0)
+        return None if self._expires_at is None else max(self._expires_at - self._clock(), 0.0)
 
     def over(self) -> bool:
         """Return whether the timeout has expired."""
-        return self._at is not None and self._clock() >= self._at
+        return self._expires_at is not None and self._clock() >= self._expires_at

@@ -61,7 +61,9 @@ class AioWork:
     async def run(self, stop_timeout: float | None) -> int:
         """Process tasks until the queue is stopped. See :meth:`raftlog.aio.Queue.work`."""
         with stopped_by_signals(self._queue):
-            self._workers = [self._loop.create_task(self._work(not each)) for each in range(self._count)]
+            self._workers = [
+                self._loop.create_task(self._run_worker(not each)) for each in range(self._count)
+            ]
             try:
                 await self._wait(self._running.is_stopped, None)
                 cut_off = await self._stop(stop_timeout, FLUSH_GRACE_S)
@@ -91,7 +93,7 @@ class AioWork:
         while not condition() and await wait_until(partial(self._running.when, condition), deadline.left()):
             pass
 
-    async def _work(self, is_first: bool) -> None:
+    async def _run_worker(self, is_first: bool) -> None:
         running = self._running
         try:
             while not running.is_stopped():
@@ -121,13 +123,13 @@ class AioWork:
                 if not running.admit(task):
                     return
                 try:
-                    await self._do(task)
+                    await self._run_task(task)
                 finally:
                     running.leave(task)
         finally:
             running.receivers.discard(receiver)
 
-    async def _do(self, task: Task) -> None:
+    async def _run_task(self, task: Task) -> None:
         running = self._running
         if running.must_run_alone(task):
             await self._wait(running.is_alone, RUN_ALONE_WAIT_S)

@@ -125,9 +125,9 @@ class QueuePartition:
 
     async def rows(self, offsets: Sequence[int]) -> dict[int, TaskRow]:
         """Return the states of these tasks by offset, or an empty dict if the queue does not exist."""
-        return {row.offset: row for row in (await self._ask(offsets)).tasks}
+        return {row.offset: row for row in (await self._describe_offsets(offsets)).tasks}
 
-    async def _ask(self, offsets: Sequence[int]) -> DescribeQueuesResponse:
+    async def _describe_offsets(self, offsets: Sequence[int]) -> DescribeQueuesResponse:
         view = self.view
         request = DescribeQueuesRequest([view.topic_id], [self._group], [(view.index, at) for at in offsets])
         while True:
@@ -150,7 +150,7 @@ class QueuePartition:
             await finder.find(self.view, OFFSET_EARLIEST),
             await finder.find(self.view, OFFSET_LATEST),
         )
-        offset = max(start, first, *(row.start for row in (await self._ask([0])).queues))
+        offset = max(start, first, *(row.start for row in (await self._describe_offsets([0])).queues))
         while offset < end:
             try:
                 records, next_offset = await _read(self._cluster, self.view, offset, _READ_BYTES)

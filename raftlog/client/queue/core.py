@@ -145,8 +145,8 @@ class QueueCore:
         A thread sets this value only after it has scheduled the call. If the thread is interrupted between
         the two steps, the next thread schedules the call again.
         """
-        self._dropped: deque[HeldTask] = deque()
-        self._opening: asyncio.Task[TopicView] | None = None
+        self._dropped_tasks: deque[HeldTask] = deque()
+        self._open_task: asyncio.Task[TopicView] | None = None
         self._view: TopicView | None = None
         self._opened_partitions = 0
         """The number of partitions in which the queue has been opened."""
@@ -157,17 +157,17 @@ class QueueCore:
         self._writers: list[ProducerCore] = []
         self._results: Results | None = None
         self._state_queries = TaskStateQueries(cluster, config.group)
-        self._progressed: set[Task] = set()
+        self._tasks_with_new_progress: set[Task] = set()
         """Tasks with a progress update that the event loop has not processed yet."""
         self._ids: TaskIds
         self._result_topic: ResultTopic
         self._dead_letters: DeadLetterTopics
-        self._unwritten: dict[Task, int] = {}
+        self._unwritten_result_sizes: dict[Task, int] = {}
         """Maps each task whose result is still being written to the size of that result in bytes."""
         self._unwritten_bytes = 0
         self._background_tasks: set[asyncio.Task[None]] = set()
         """Background asyncio tasks that prepare dead letters and results."""
-        self._tracebacks = itertools.count(1)
+        self._traceback_counter = itertools.count(1)
         self._has_warned = False
         self._permission_error: PermissionDenied | None = None
         """The PermissionDenied error that prevented a task's outcome from being written. The next
@@ -175,7 +175,7 @@ class QueueCore:
         """
         self.is_stopped = False
         """True once :meth:`stop` has been called. The process then starts no new tasks."""
-        self._awaiting_worker: set[asyncio.Timeout] = set()
+        self._worker_wait_timeouts: set[asyncio.Timeout] = set()
         self._is_closed = False
         self._is_inherited = False
         """True in a forked child process, where this object still belongs to the parent."""
@@ -191,10 +191,10 @@ class QueueCore:
         """
         if self._is_closed:
             raise Closed("the queue is closed")
-        if self._opening is None or (self._opening.done() and not self.is_open):
-            self._opening = asyncio.get_running_loop().create_task(self._open())
-            self._opening.add_done_callback(ignore_exception)
-        opening = self._opening
+        if self._open_task is None or (self._open_task.done() and not self.is_open):
+            self._open_task = asyncio.get_running_loop().create_task(self._open())
+            self._open_task.add_done_callback(ignore_exception)
+        opening = self._open_task
         if not opening.done():
             # Unlike a plain await, this does not cancel the shared task if this caller times out.
             await asyncio.wait([opening])
@@ -305,11 +305,11 @@ class QueueCore:
             async with asyncio.timeout(
                 None if timeout is None else max(timeout, MIN_OPEN_TIMEOUT_S)
             ) as waiting:
-                self._awaiting_worker.add(waiting)
+                self._worker_wait_timeouts.add(waiting)
                 try:
                     worker = await self.worker()
                 finally:
-                    self._awaiting_worker.discard(waiting)
+                    self._worker_wait_timeouts.discard(waiting)
                 return None if self.is_stopped else worker
         return None
 
@@ -320,7 +320,7 @@ class QueueCore:
             self._call_soon(self._stop)
 
     def _stop(self) -> None:
-        for waiting in self._awaiting_worker:
+        for waiting in self._worker_wait_timeouts:
             if not waiting.expired():
                 waiting.reschedule(asyncio.get_running_loop().time())
         if self._worker is not None and not self._is_closed:
@@ -337,7 +337,7 @@ class QueueCore:
     def _discard_old_worker(self) -> None:
         """Discard the previous worker and its tasks, if any, because the topic was deleted and recreated."""
         worker, finisher, self._finisher = self._worker, self._finisher, None
-        self._unwritten.clear()
+        self._unwritten_result_sizes.clear()
         self._unwritten_bytes = 0
         if worker is not None:
             worker.lose_all()
@@ -474,12 +474,12 @@ class QueueCore:
         """
         delay = None if delay is None else _seconds(delay)
         if not counts:
-            self._add_outcome(task, partial(self._return, 0, delay or 0.0))
+            self._add_outcome(task, partial(self._release_task, 0, delay or 0.0))
         elif task.failed >= self.config.retries:
             self.fail(task, "the task has no retries left")
         else:
             pause = min(self.config.retry_delay * 2**task.failed, DELAY_MAX_S) if delay is None else delay
-            self._add_outcome(task, partial(self._return, 1, pause))
+            self._add_outcome(task, partial(self._release_task, 1, pause))
 
     def fail(self, task: Task, why: str | BaseException, dead_letters: str | None = None) -> None:
         """Fail a task permanently and move it to a dead-letter topic."""
@@ -490,7 +490,7 @@ class QueueCore:
 
     def raised(self, task: Task, error: Exception) -> None:
         """Log an exception raised while processing a task, then retry or dead-letter the task."""
-        has_traceback = next(self._tracebacks) <= _TRACEBACKS_MAX
+        has_traceback = next(self._traceback_counter) <= _TRACEBACKS_MAX
         log.warning("%r failed: %s", task, format_error(error), exc_info=error if has_traceback else None)
         if task.failed >= self.config.retries:
             self.fail(task, error)
@@ -499,12 +499,12 @@ class QueueCore:
 
     def progressed(self, task: Task) -> None:
         """Schedule a report of the task's latest progress to its partition leader."""
-        if not (self._is_inherited or self._is_closed or task in self._progressed):
-            self._progressed.add(task)
+        if not (self._is_inherited or self._is_closed or task in self._tasks_with_new_progress):
+            self._tasks_with_new_progress.add(task)
             self._call_soon(self._report_progress, task)
 
     def _report_progress(self, task: Task) -> None:
-        self._progressed.discard(task)
+        self._tasks_with_new_progress.discard(task)
         if self._worker is not None and not (task.is_lost or task.is_over or self._is_closed):
             self._worker.reports.progress(task)
 
@@ -513,7 +513,7 @@ class QueueCore:
         any point in any thread.
         """
         if not self._is_inherited:
-            self._dropped.append(task)
+            self._dropped_tasks.append(task)
             self._call_soon(self.collect)
 
     def prepare(self, task: Task) -> bool:
@@ -578,8 +578,8 @@ class QueueCore:
         for partition, tasks in done.items():
             newest = max(tasks, key=_offset_of)
             self._acknowledgements.done(partition, Runs.of(map(_offset_of, tasks)), newest._term)
-        while self._dropped:
-            self._retry_dropped(self._dropped.popleft())
+        while self._dropped_tasks:
+            self._retry_dropped(self._dropped_tasks.popleft())
 
     def _retry_dropped(self, task: HeldTask) -> None:
         """Retry a task that user code dropped without settling it, by mistake or because it was
@@ -597,13 +597,13 @@ class QueueCore:
         delay = min(self.config.retry_delay * 2**task.failed, DELAY_MAX_S)
         self._acknowledgements.returned(task, task.failed + 1, int(delay * 1000))
 
-    def _return(self, failures: int, delay: float, task: Task) -> None:
+    def _release_task(self, failures: int, delay: float, task: Task) -> None:
         if task.is_lost:
             return
         self._acknowledgements.returned(task._held, task.failed + failures, int(delay * 1000))
 
     def _finish_with_result(self, value: bytes, task: Task) -> None:
-        self._unwritten[task] = len(value)
+        self._unwritten_result_sizes[task] = len(value)
         self._add_unwritten_bytes(len(value))
         if self._result_topic.is_known:
             self._send_result(task, value)
@@ -613,7 +613,7 @@ class QueueCore:
     def _send_result(self, task: Task, value: bytes) -> None:
         assert self._worker is not None, "a task cannot exist without a worker"
         if self._worker.takes_results and len(value) <= SMALL_RESULT_BYTES and not task.is_lost:
-            self._acknowledgements.done_with(task, value)
+            self._acknowledgements.done_with_result(task, value)
         else:
             self.result_rejected(task, value)
 
@@ -621,7 +621,7 @@ class QueueCore:
         """Subtract a task's result from the bytes that are waiting to be written, because the partition
         leader has responded to it.
         """
-        self._add_unwritten_bytes(-self._unwritten.pop(task, 0))
+        self._add_unwritten_bytes(-self._unwritten_result_sizes.pop(task, 0))
 
     def result_rejected(self, task: Task, value: bytes) -> None:
         """Write a task's result in a transaction. This is the fallback when the task's leader cannot accept
@@ -647,7 +647,7 @@ class QueueCore:
             await self._result_topic.create()
         except RaftlogError as error:
             log.error("the result of %r cannot be written: %s", task, error)
-            self._add_unwritten_bytes(-self._unwritten.pop(task, 0))
+            self._add_unwritten_bytes(-self._unwritten_result_sizes.pop(task, 0))
             self._return_unsettled(task, error)
             return
         self._send_result(task, value)
@@ -723,7 +723,7 @@ class QueueCore:
         # Write nothing in that case: if the topic was recreated meanwhile, the offset now refers to a
         # different task.
         if task.is_lost:
-            self._add_unwritten_bytes(-self._unwritten.pop(task, 0))
+            self._add_unwritten_bytes(-self._unwritten_result_sizes.pop(task, 0))
             return
         if self._finisher is None:
             assert self._worker is not None, "a task cannot exist without a worker"
@@ -736,7 +736,7 @@ class QueueCore:
 
     def _on_transaction_ended(self, task: Task, error: RaftlogError | None) -> None:
         assert self._worker is not None, "a task cannot exist without a worker"
-        self._add_unwritten_bytes(-self._unwritten.pop(task, 0))
+        self._add_unwritten_bytes(-self._unwritten_result_sizes.pop(task, 0))
         tasks = Runs.of((task.offset,))
         if error is None:
             self._worker.forget(task.partition, tasks)
@@ -752,7 +752,7 @@ class QueueCore:
         """Return a task to the queue because its outcome cannot be written. Retrying does not fix a missing
         permission, so the next flush raises that error.
         """
-        self._return(1, self.config.retry_delay, task)
+        self._release_task(1, self.config.retry_delay, task)
         if isinstance(error, PermissionDenied):
             self._permission_error = error
 
@@ -1010,8 +1010,8 @@ class QueueCore:
         if self._is_closed:
             return
         self._is_closed = True
-        if self._opening is not None:
-            self._opening.cancel()
+        if self._open_task is not None:
+            self._open_task.cancel()
         if self._worker is not None:
             try:
                 async with asyncio.timeout(CLOSE_TIMEOUT_S):

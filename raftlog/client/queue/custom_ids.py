@@ -25,7 +25,7 @@ from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.task_records import CALLER_ID_EPOCH, ID_HEADER, Headers
 
 ID_CHARS_MAX: Final = 200
-_MADE_BY_PUT: Final = re.compile(r"[0-9]{1,9}-[0-9]{1,18}-[0-9]{13}")
+_GENERATED_ID_PATTERN: Final = re.compile(r"[0-9]{1,9}-[0-9]{1,18}-[0-9]{13}")
 
 
 def is_valid_custom_id(given: Any) -> bool:
@@ -34,7 +34,7 @@ def is_valid_custom_id(given: Any) -> bool:
         isinstance(given, str)
         and 0 < len(given) <= ID_CHARS_MAX
         and given.isprintable()
-        and not _MADE_BY_PUT.fullmatch(given)
+        and not _GENERATED_ID_PATTERN.fullmatch(given)
     )
 
 
@@ -77,14 +77,14 @@ async def put_once(
             hint="let workers catch up, or add partitions",
         )
     request = ProduceRequest([ProducePartition(topic.topic_id, view.index)], counted=True)
-    payload = batch.finish().seal(_digest(task_id), CALLER_ID_EPOCH, 0)
+    payload = batch.finish().seal(_hash_task_id(task_id), CALLER_ID_EPOCH, 0)
     await cluster.call_leader(view, request, payload, timeout=CALL_TIMEOUT_S)
 
 
 async def _ask_all(
     cluster: ClusterClient, topic: TopicView, task_id: str, *, confirms: bool
 ) -> list[FindTaskResponse]:
-    digest = _digest(task_id)
+    digest = _hash_task_id(task_id)
     asked = [
         cluster.call_leader(
             each, FindTaskRequest(topic.topic_id, each.index, digest, confirms), timeout=CALL_TIMEOUT_S
@@ -99,5 +99,5 @@ async def _ask_all(
     return answers
 
 
-def _digest(task_id: str) -> int:
+def _hash_task_id(task_id: str) -> int:
     return int.from_bytes(hashlib.sha256(task_id.encode()).digest()[:8]) >> 1

@@ -183,7 +183,7 @@ class Acknowledgements:
         self._queue = queue
         self._linger_s = linger_s
         self._loop = asyncio.get_running_loop()
-        self._ended: dict[int, _PendingOutcomes] = {}
+        self._outcomes_by_partition: dict[int, _PendingOutcomes] = {}
         self._in_flight: set[int] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._is_urgent = False
@@ -195,14 +195,14 @@ class Acknowledgements:
 
     def done(self, partition: int, tasks: Runs, newest_term: int) -> None:
         """Queue an acknowledgement for these finished tasks."""
-        ended = self._ended.setdefault(partition, _PendingOutcomes())
+        ended = self._outcomes_by_partition.setdefault(partition, _PendingOutcomes())
         ended.done.update(tasks)
         ended.note(tasks.end - 1, newest_term)
         self.send_soon()
 
-    def done_with(self, task: Task, result: bytes) -> None:
+    def done_with_result(self, task: Task, result: bytes) -> None:
         """Queue an acknowledgement for a finished task, together with its small result."""
-        ended = self._ended.setdefault(task.partition, _PendingOutcomes())
+        ended = self._outcomes_by_partition.setdefault(task.partition, _PendingOutcomes())
         ended.results[task] = result
         ended.note(task.offset, task._term)
         self.send_soon()
@@ -211,7 +211,7 @@ class Acknowledgements:
         """Return a task to the queue, for redelivery after ``delay_ms``. ``failed`` is its total number of
         failed attempts.
         """
-        ended = self._ended.setdefault(task.partition, _PendingOutcomes())
+        ended = self._outcomes_by_partition.setdefault(task.partition, _PendingOutcomes())
         ended.returned[task.offset] = failed, delay_ms
         held_entry = self._worker.held.get(task.partition, {}).get(task.offset)
         ended.held_entry[task.offset] = self._worker.pending_returns[task.partition, task.offset] = held_entry
@@ -236,7 +236,7 @@ class Acknowledgements:
 
         A waiting receiver produces no further outcomes, so there is no point in batching any longer.
         """
-        if self._ended:
+        if self._outcomes_by_partition:
             self.send_soon()
 
     def send(self) -> None:
@@ -246,13 +246,13 @@ class Acknowledgements:
             self._timer.cancel()
             self._timer = None
         due: dict[RpcConnection, dict[int, _PendingOutcomes]] = {}
-        for partition in [each for each in self._ended if each not in self._in_flight]:
+        for partition in [each for each in self._outcomes_by_partition if each not in self._in_flight]:
             view = self._topic.partitions[partition]
             connection = self._cluster.route(view)
-            ended = self._ended.pop(partition)
+            ended = self._outcomes_by_partition.pop(partition)
             rest = ended.split(partial(self._term_of, partition))
             if rest is not None:
-                self._ended[partition] = rest
+                self._outcomes_by_partition[partition] = rest
             self._in_flight.add(partition)
             if connection is None:
                 found = self._cluster.seek_leader(view)
@@ -379,9 +379,9 @@ class Acknowledgements:
         elif not error.retriable:
             self._give_up(partition, ended, error)
             return False
-        later = self._ended.get(partition)
+        later = self._outcomes_by_partition.get(partition)
         if later is None:
-            self._ended[partition] = ended
+            self._outcomes_by_partition[partition] = ended
         else:
             later.merge(ended)
         return True
@@ -397,7 +397,7 @@ class Acknowledgements:
 
     def _on_request_done(self, partitions: Iterable[int]) -> None:
         self._in_flight.difference_update(partitions)
-        if self._ended:
+        if self._outcomes_by_partition:
             self.send_soon()
         elif not self._in_flight:
             idle, self._flush_waiters = self._flush_waiters, []
@@ -407,9 +407,9 @@ class Acknowledgements:
 
     async def flush(self) -> None:
         """Wait until the leaders have responded to all outcomes queued so far."""
-        if self._ended:
+        if self._outcomes_by_partition:
             self.send()
-        if self._ended or self._in_flight:
+        if self._outcomes_by_partition or self._in_flight:
             idle: asyncio.Future[None] = self._loop.create_future()
             self._flush_waiters.append(idle)
             await idle
@@ -457,25 +457,25 @@ class TransactionalFinisher:
         self._owner = owner
         self._name = name
         self._producer: Producer | None = None
-        self._waiting: list[TaskCompletion] = []
-        self._running: asyncio.Task[None] | None = None
+        self._waiting_completions: list[TaskCompletion] = []
+        self._run_task: asyncio.Task[None] | None = None
         self._is_stopped = False
 
     def add(self, written: TaskCompletion) -> None:
         """Queue tasks and their outputs for the next transaction."""
-        self._waiting.append(written)
+        self._waiting_completions.append(written)
         self._start()
 
     def _start(self) -> None:
-        if self._running is None or self._running.done():
-            self._running = None if self._is_stopped else self._cluster.spawn(self._run())
-            if self._running is not None:
-                self._cluster.restart_if_cancelled(self._running, self._start)
+        if self._run_task is None or self._run_task.done():
+            self._run_task = None if self._is_stopped else self._cluster.spawn(self._run())
+            if self._run_task is not None:
+                self._cluster.restart_if_cancelled(self._run_task, self._start)
 
     async def flush(self) -> None:
         """Wait until everything added so far is committed or rejected."""
-        while self._running is not None:
-            await asyncio.wait([self._running])
+        while self._run_task is not None:
+            await asyncio.wait([self._run_task])
 
     async def close(self) -> None:
         """Close the transactional producer."""
@@ -492,24 +492,24 @@ class TransactionalFinisher:
     async def stop(self) -> None:
         """Shut down immediately, abandoning anything that is not committed yet."""
         self._is_stopped = True
-        if self._running is not None:
-            self._running.cancel()
+        if self._run_task is not None:
+            self._run_task.cancel()
         await self.close()
 
     async def _run(self) -> None:
         failures = 0
         try:
-            while self._waiting:
+            while self._waiting_completions:
                 batch = self._next_batch()
                 try:
                     await self._write(batch)
                 # The event loop is shutting down. Keep the batch, so that it is written when this coroutine
                 # is restarted.
                 except asyncio.CancelledError:
-                    self._waiting = batch + self._waiting
+                    self._waiting_completions = batch + self._waiting_completions
                     raise
                 except RaftlogError as error:
-                    self._waiting = batch + self._waiting
+                    self._waiting_completions = batch + self._waiting_completions
                     if error.fatal:
                         await self.close()
                     elif not (error.retriable or error.abortable):
@@ -523,20 +523,23 @@ class TransactionalFinisher:
                 else:
                     failures = 0
         finally:
-            self._running = None
+            self._run_task = None
 
     def _give_up(self, error: RaftlogError) -> None:
-        waiting, self._waiting = self._waiting, []
+        waiting, self._waiting_completions = self._waiting_completions, []
         for each in waiting:
             each.ended(error)
 
     def _next_batch(self) -> list[TaskCompletion]:
         size = count = 0
-        for each in self._waiting:
+        for each in self._waiting_completions:
             if count and (size + each.size > _BYTES_MAX or count >= _TASKS_MAX):
                 break
             size, count = size + each.size, count + 1
-        batch, self._waiting = self._waiting[:count], self._waiting[count:]
+        batch, self._waiting_completions = (
+            self._waiting_completions[:count],
+            self._waiting_completions[count:],
+        )
         return batch
 
     async def _write(self, batch: list[TaskCompletion]) -> None:

@@ -44,7 +44,7 @@ class TaskChunk:
     resets ``at`` and tries again.
     """
 
-    __slots__ = ("_mark", "at", "needs_confirmation", "tasks")
+    __slots__ = ("_mark_started", "at", "needs_confirmation", "tasks")
 
     def __init__(self, tasks: list[Task], mark: Mark | None = None) -> None:
         self.tasks = tasks
@@ -55,13 +55,13 @@ class TaskChunk:
         The remaining tasks may have been redelivered to other workers. None of them may start until the
         leaders confirm that this worker still holds them.
         """
-        self._mark = mark
+        self._mark_started = mark
 
     def announce_start(self, task: Task) -> bool:
         """Notify the task's leader that the task is starting, unless the event loop already has. Return False
         if the task must not start.
         """
-        if self._mark is None or self._mark(task):
+        if self._mark_started is None or self._mark_started(task):
             return True
         self.needs_confirmation = True
         return False

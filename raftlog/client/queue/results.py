@@ -174,14 +174,14 @@ class _Reader:
     def __init__(self, cluster: ClusterClient, topic: ResultTopic, partition: int) -> None:
         self._cluster = cluster
         self._topic = topic
-        self._place = TopicPartition(topic.name, partition)
-        config = ConsumerConfig(assign=(self._place,), prefetch_bytes=_PREFETCH_BYTES)
+        self._topic_partition = TopicPartition(topic.name, partition)
+        config = ConsumerConfig(assign=(self._topic_partition,), prefetch_bytes=_PREFETCH_BYTES)
         self._consumer = Consumer(cluster, (), config)
         self._cache: OrderedDict[bytes, Result] = OrderedDict()
         self._bytes = 0
         self._offsets: OrderedDict[bytes, int] = OrderedDict()
         """The offset of each result by key, including results that were evicted from memory."""
-        self._covered_from_ms: int | None = None
+        self._earliest_read_ms: int | None = None
         """The earliest timestamp from which this reader reads the result topic. To find an older result, it
         has to seek back.
         """
@@ -191,8 +191,8 @@ class _Reader:
         """The read position. All results between the last seek and this offset have been processed."""
         self._offset_waiters: list[tuple[int, asyncio.Future[None]]] = []
         """Pairs of an offset and a future that completes once the reader has reached that offset."""
-        self._waiting: dict[bytes, list[asyncio.Future[Result]]] = {}
-        self._running: asyncio.Task[None] | None = None
+        self._waiters_by_key: dict[bytes, list[asyncio.Future[Result]]] = {}
+        self._run_task: asyncio.Task[None] | None = None
         self._poll_s = _POLL_S
         self._has_evicted_offsets = False
 
@@ -205,11 +205,11 @@ class _Reader:
         elif key in self._offsets:
             self._cluster.spawn(self._fetch(self._offsets[key], found))
         else:
-            self._waiting.setdefault(key, []).append(found)
-            self._begin(task.time_ms - _CLOCK_SKEW_MARGINS_MS[0])
+            self._waiters_by_key.setdefault(key, []).append(found)
+            self._read_results_from(task.time_ms - _CLOCK_SKEW_MARGINS_MS[0])
         return found
 
-    def _begin(self, begin_ms: int, *, again: bool = False) -> None:
+    def _read_results_from(self, begin_ms: int, *, again: bool = False) -> None:
         """Make sure that all task results from timestamp ``begin_ms`` on will be read, and start reading if
         necessary.
 
@@ -217,13 +217,13 @@ class _Reader:
         ``again`` forces the seek.
         """
         begin_ms = max(begin_ms, 0)
-        if again or self._covered_from_ms is None or begin_ms < self._covered_from_ms:
+        if again or self._earliest_read_ms is None or begin_ms < self._earliest_read_ms:
             self._seek_to_ms = begin_ms if self._seek_to_ms is None else min(begin_ms, self._seek_to_ms)
-            self._covered_from_ms = (
-                begin_ms if self._covered_from_ms is None else min(begin_ms, self._covered_from_ms)
+            self._earliest_read_ms = (
+                begin_ms if self._earliest_read_ms is None else min(begin_ms, self._earliest_read_ms)
             )
-        if self._running is None:
-            self._running = self._cluster.spawn(self._read())
+        if self._run_task is None:
+            self._run_task = self._cluster.spawn(self._read())
 
     async def _fetch(self, offset: int, found: asyncio.Future[Result]) -> None:
         """Reread a result that was evicted from memory, and complete ``found`` with it."""
@@ -234,7 +234,7 @@ class _Reader:
             for header, at in iter_frames(frames):
                 if header.kind == FrameKind.BATCH:
                     batch = frames[at + FRAME_HEADER_BYTES : at + header.length]
-                    for record in decode_batch(batch, *self._place):
+                    for record in decode_batch(batch, *self._topic_partition):
                         if record.offset == offset:
                             result = self._topic.read(record) or result
         except RaftlogError as error:
@@ -246,30 +246,32 @@ class _Reader:
 
     async def _view(self) -> PartitionView:
         topic = await self._cluster.topic(self._topic.name, timeout=CALL_TIMEOUT_S)
-        return partition_of(topic, self._place.partition)
+        return partition_of(topic, self._topic_partition.partition)
 
     async def _read(self) -> None:
         try:
-            while self._waiting:
+            while self._waiters_by_key:
                 begin, self._seek_to_ms = self._seek_to_ms, None
                 if begin is not None:
                     self._position = -1
-                    await self._consumer.seek_to_time(begin, self._place)
+                    await self._consumer.seek_to_time(begin, self._topic_partition)
                 poll_s, self._poll_s = self._poll_s, min(1.1 * self._poll_s, _POLL_S_MAX)
                 for record in await self._consumer.poll(poll_s):
-                    self._note(record)
-                self._position = await self._consumer.position(self._place)
+                    self._cache_result(record)
+                self._position = await self._consumer.position(self._topic_partition)
                 self._wake_offset_waiters()
-                for key in [key for key, futures in self._waiting.items() if all(map(_is_done, futures))]:
-                    del self._waiting[key]
+                for key in [
+                    key for key, futures in self._waiters_by_key.items() if all(map(_is_done, futures))
+                ]:
+                    del self._waiters_by_key[key]
         except RaftlogError as error:
-            waiting, self._waiting = self._waiting, {}
+            waiting, self._waiters_by_key = self._waiters_by_key, {}
             for futures in waiting.values():
                 for each in futures:
                     if not each.done():
                         each.set_exception(error)
         finally:
-            self._running = None
+            self._run_task = None
 
     def _wake_offset_waiters(self) -> None:
         """Complete the futures that are waiting for an offset that the reader has now reached."""
@@ -286,9 +288,9 @@ class _Reader:
         await self._read_to_end(found)
         for margin_ms in _CLOCK_SKEW_MARGINS_MS:
             again, self._has_evicted_offsets = self._has_evicted_offsets, False
-            if found.done() or (not again and self._covered_from_ms == 0):
+            if found.done() or (not again and self._earliest_read_ms == 0):
                 return
-            self._begin(task.time_ms - margin_ms, again=again)
+            self._read_results_from(task.time_ms - margin_ms, again=again)
             await self._read_to_end(found)
 
     async def may_have_expired(self, task: TaskId) -> bool:
@@ -316,7 +318,7 @@ class _Reader:
         finally:
             passed.cancel()
 
-    def _note(self, record: Record) -> None:
+    def _cache_result(self, record: Record) -> None:
         result = self._topic.read(record)
         if result is None or record.key is None:
             return
@@ -332,13 +334,13 @@ class _Reader:
         if len(self._offsets) > _CACHED_OFFSETS_MAX:
             self._offsets.popitem(last=False)
             self._has_evicted_offsets = True
-        for each in self._waiting.pop(record.key, ()):
+        for each in self._waiters_by_key.pop(record.key, ()):
             if not each.done():
                 each.set_result(result)
 
     async def close(self) -> None:
-        if self._running is not None:
-            self._running.cancel()
+        if self._run_task is not None:
+            self._run_task.cancel()
         await self._consumer.close()
 
 
@@ -381,7 +383,7 @@ class Results:
         pause, began = 0.0 if self._queries_state_first or has_ended else _STATE_POLL_FIRST_S, clock()
         was_open = False
         try:
-            while not await _within(found, pause):
+            while not await _completes_within(found, pause):
                 if has_ended or await self._state_of(task) == FINISHED:
                     await reader.search(task, found)
                     if not found.done() and await self._topic.has_moved(task, partition):
@@ -408,7 +410,7 @@ class Results:
             await reader.close()
 
 
-async def _within(future: asyncio.Future[Any], seconds: float) -> bool:
+async def _completes_within(future: asyncio.Future[Any], seconds: float) -> bool:
     await asyncio.wait([future], timeout=seconds)
     return future.done()
 

@@ -111,7 +111,7 @@ class RunningTasks:
         self._failed: FailureHandler = failed or core.raised
         self._lock = threading.Lock()
         self._tasks: set[Task] = set()
-        self._alone: Task | None = None
+        self._task_running_alone: Task | None = None
 
     # -- conditions to wait for ------------------------------------------------------------------------------
 
@@ -134,7 +134,7 @@ class RunningTasks:
         Threads wait while a task that may crash the process runs alone. The wait also ends when the queue is
         stopped.
         """
-        return self._alone is None or self._core.is_stopped
+        return self._task_running_alone is None or self._core.is_stopped
 
     def is_alone(self) -> bool:
         """Return whether a task that must run alone can stop waiting for the other tasks.
@@ -154,11 +154,11 @@ class RunningTasks:
         return False.
         """
         with self._lock:
-            is_admitted = self._alone is None and not self._core.is_stopped
+            is_admitted = self._task_running_alone is None and not self._core.is_stopped
             if is_admitted:
                 self._tasks.add(task)
                 if task.is_suspect and task.failed >= RUN_ALONE_AFTER_FAILURES:
-                    self._alone = task
+                    self._task_running_alone = task
                     self.has_paused = True
                     self._call_soon(_end_iterators, list(self.receivers))
         if not is_admitted:
@@ -170,16 +170,16 @@ class RunningTasks:
 
         Such a task waits until all other tasks have ended and their outcomes are committed.
         """
-        return task is self._alone
+        return task is self._task_running_alone
 
     def leave(self, task: Task) -> None:
         """Unregister a running task. If it was not settled, release it without counting an attempt."""
         _release(task)
         with self._lock:
             self._tasks.discard(task)
-            has_waiters = self._alone is not None or self._core.is_stopped
-            if task is self._alone:
-                self._alone = None
+            has_waiters = self._task_running_alone is not None or self._core.is_stopped
+            if task is self._task_running_alone:
+                self._task_running_alone = None
         if has_waiters:
             self._changed.wake()
 
@@ -190,11 +190,11 @@ class RunningTasks:
         try:
             result = fn(task)
         except BaseException as error:  # noqa: BLE001  even sys.exit is a failure of the task
-            self._raised(task, error)
+            self._on_function_raised(task, error)
             return None
         if inspect.isawaitable(result):
             return result
-        self._returned(task, result)
+        self._on_function_returned(task, result)
         return None
 
     async def watch(self, task: Task, work: Awaitable[Any]) -> None:
@@ -216,16 +216,16 @@ class RunningTasks:
         except BaseException as error:  # re-raised below unless it is a failure of the task
             if is_exit_request(error) and not isinstance(error, SystemExit):
                 raise
-            self._raised(task, error)
+            self._on_function_raised(task, error)
         else:
-            self._returned(task, result)
+            self._on_function_returned(task, result)
 
-    def _returned(self, task: Task, result: Any) -> None:
+    def _on_function_returned(self, task: Task, result: Any) -> None:
         with suppress(Closed), task:  # if the queue is closed, the task has already been released
             if result is not None:
                 task.result = result
 
-    def _raised(self, task: Task, error: BaseException) -> None:
+    def _on_function_raised(self, task: Task, error: BaseException) -> None:
         """Handle an exception from the task's function.
 
         A signal that stops the worker often also kills its child processes or the services that it depends

@@ -70,7 +70,7 @@ class MarkSender:
         self._is_held = is_held
         self._clock_s = cluster.runtime.clock_s
         self._loop = asyncio.get_running_loop()
-        self._begun: deque[Task] = deque()
+        self._started_tasks: deque[Task] = deque()
         self._dials: dict[int, asyncio.Task[None]] = {}
         self._connection_by_broker: dict[int, RpcConnection] = {}
         self._connection_by_partition: dict[int, RpcConnection] = {}
@@ -139,7 +139,7 @@ class MarkSender:
                 connection.send_directly(self._message(0, NO_TASK, tasks))
         if own is None:
             return True
-        self._begun.append(task)
+        self._started_tasks.append(task)
         return own.send_directly(self._message(task.partition, task.offset, done.get(own, ())))
 
     def _report_running(self) -> None:
@@ -149,7 +149,7 @@ class MarkSender:
         Also remove from :attr:`done` the tasks whose outcome is already committed, because the leaders need
         no notification about them.
         """
-        running = [task for task in _drain(self._begun) if not (task.is_over or task.is_lost)]
+        running = [task for task in _drain(self._started_tasks) if not (task.is_over or task.is_lost)]
         self._report(running)
         self.done.extend([task for task in _drain(self.done) if self._is_held(task)])
         self._timer = self._loop.call_later(_REPORT_INTERVAL_S, self._report_running)
@@ -159,7 +159,7 @@ class MarkSender:
         if self._timer is not None:
             self._timer.cancel()
         self._timer, self.is_used = None, False
-        self._begun.clear()
+        self._started_tasks.clear()
         self.done.clear()
 
     def close(self) -> None:

@@ -75,7 +75,7 @@ class WorkThreads:
         self._queue = queue
         self._fn = fn
         self._count = count
-        self._outlasts_errors = retries_on_error
+        self._retries_on_error = retries_on_error
         self._running = RunningTasks(queue._core, queue._io.call_soon, queue._changed, failed)
         self._coroutines = _Coroutines()
         self._error: Exception | None = None
@@ -102,7 +102,7 @@ class WorkThreads:
         """Start the threads, and return without waiting for them."""
         for number in range(self._count):
             name = f"raftlog-task-{number}"
-            threading.Thread(target=self._work, args=(not number,), name=name, daemon=True).start()
+            threading.Thread(target=self._run_worker, args=(not number,), name=name, daemon=True).start()
 
     def stop(self, timeout: float | None, delay: float = 0.0, flush_grace_s: float = FLUSH_GRACE_S) -> int:
         """Stop the queue, and wait up to ``timeout`` seconds for the running tasks.
@@ -131,7 +131,7 @@ class WorkThreads:
         while not condition() and not deadline.over():
             block_until(partial(self._running.when, condition), deadline.left())
 
-    def _work(self, is_first: bool) -> None:
+    def _run_worker(self, is_first: bool) -> None:
         running, pause = self._running, 1.0
         try:
             while not running.is_stopped():
@@ -142,7 +142,7 @@ class WorkThreads:
                 except Closed:
                     return
                 except RaftlogError as error:
-                    if not self._outlasts_errors:
+                    if not self._retries_on_error:
                         raise
                     if monotonic() - began > PAUSE_S_MAX:
                         pause = 1.0
@@ -174,13 +174,13 @@ class WorkThreads:
                 if not running.admit(task):
                     return
                 try:
-                    self._do(task)
+                    self._run_task(task)
                 finally:
                     running.leave(task)
         finally:
             running.receivers.discard(receiver)
 
-    def _do(self, task: Task) -> None:
+    def _run_task(self, task: Task) -> None:
         running = self._running
         if running.must_run_alone(task):
             self._wait(running.is_alone, RUN_ALONE_WAIT_S)
@@ -198,7 +198,7 @@ class _Coroutines:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._started: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
+        self._loop_and_thread: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
         self._is_cancelled = False
 
     def run(self, make: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -206,25 +206,28 @@ class _Coroutines:
         with self._lock:
             if self._is_cancelled:
                 return
-            if self._started is None:
+            if self._loop_and_thread is None:
                 loop = asyncio.new_event_loop()
-                self._started = loop, threading.Thread(None, _run, "raftlog-async", (loop,), daemon=True)
-                self._started[1].start()
-            running = asyncio.run_coroutine_threadsafe(make(), self._started[0])
+                self._loop_and_thread = (
+                    loop,
+                    threading.Thread(None, _run, "raftlog-async", (loop,), daemon=True),
+                )
+                self._loop_and_thread[1].start()
+            running = asyncio.run_coroutine_threadsafe(make(), self._loop_and_thread[0])
         with suppress(concurrent.futures.CancelledError):
             running.result()
 
     def cancel(self) -> None:
         """Cancel the running coroutines and shut down the event loop."""
         with self._lock:
-            if self._started is not None and not self._is_cancelled:
-                self._started[0].call_soon_threadsafe(self._started[0].stop)
+            if self._loop_and_thread is not None and not self._is_cancelled:
+                self._loop_and_thread[0].call_soon_threadsafe(self._loop_and_thread[0].stop)
             self._is_cancelled = True
 
     def join(self, timeout: float) -> None:
         """Wait up to ``timeout`` seconds for the event loop's thread to exit."""
-        if self._started is not None:
-            self._started[1].join(timeout)
+        if self._loop_and_thread is not None:
+            self._loop_and_thread[1].join(timeout)
 
 
 def _run(loop: asyncio.AbstractEventLoop) -> None:

@@ -100,7 +100,7 @@ class TaskAdmin:
         self._dead_letters = DeadLetterAdmin(cluster, topic, source)
 
     @asynccontextmanager
-    async def _opened(self) -> AsyncIterator[tuple[_InspectionQueue, list[QueuePartition]]]:
+    async def _open_inspection_queue(self) -> AsyncIterator[tuple[_InspectionQueue, list[QueuePartition]]]:
         cluster, group = self._cluster, self._config.group
         view = await current_topic(cluster, self._topic)
         partitions = [QueuePartition(cluster, each, group) for each in view.partitions]
@@ -123,20 +123,22 @@ class TaskAdmin:
                 hint="tasks that failed permanently are listed as dead letters",
             )
         found: list[TaskDetails] = []
-        async with self._opened() as (queue, partitions):
+        async with self._open_inspection_queue() as (queue, partitions):
             last = TaskId(0, -1, 0) if after is None else await queue.locate(after)
             for index, partition in enumerate(partitions[last.partition :], last.partition):
                 async with aclosing(
                     partition.pages(last.offset + 1 if index == last.partition else 0)
                 ) as pages:
                     async for page in pages:
-                        tasks = (self._unfinished(record, row) for record, row in page.unfinished)
+                        tasks = (
+                            self._describe_unfinished_task(record, row) for record, row in page.unfinished
+                        )
                         found += [each for each in tasks if state in (None, each.state)]
                         if len(found) >= limit:
                             return found[:limit]
         return found
 
-    def _unfinished(self, record: Record, row: TaskRow | None) -> TaskDetails:
+    def _describe_unfinished_task(self, record: Record, row: TaskRow | None) -> TaskDetails:
         """Describe an unfinished task. The task's due-time header is checked too. The leader reports a
         delayed task as waiting until it has read that task's record.
         """
@@ -153,7 +155,7 @@ class TaskAdmin:
 
     async def one(self, task_id: str) -> TaskDetails:
         """Return the details of one task. See :meth:`raftlog.Log.describe_task`."""
-        async with self._opened() as (queue, partitions):
+        async with self._open_inspection_queue() as (queue, partitions):
             return await self._describe(queue, partitions, task_id)
 
     async def _describe(
@@ -168,7 +170,7 @@ class TaskAdmin:
         if row is None or row.state != FINISHED:
             if record is None:
                 raise unknown_task(task, self._topic)
-            return self._unfinished(record, row)
+            return self._describe_unfinished_task(record, row)
         details = TaskDetails(task_id, FINISHED)
         if await queue.has_results():
             status = await queue.inspect(task_id)
@@ -206,7 +208,7 @@ class TaskAdmin:
         """Cancel an unfinished task, or remove a failed task's dead letter. See
         :meth:`raftlog.Log.remove_task`.
         """
-        async with self._opened() as (queue, partitions):
+        async with self._open_inspection_queue() as (queue, partitions):
             task = await self._describe(queue, partitions, task_id)
             if task.state in _UNFINISHED:
                 await partitions[(await queue.locate(task_id)).partition].open()

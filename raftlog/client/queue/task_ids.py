@@ -32,7 +32,7 @@ class TaskIds:
         self._finder = OffsetFinder(cluster, READ_UNCOMMITTED)
         self._topic = topic
         self._since_ms = since_ms
-        self._reading = asyncio.Lock()
+        self._read_lock = asyncio.Lock()
         """Lets only one id check at a time read a record from the topic. Thousands of checks may run
         concurrently, and after the first read, most of them no longer need one.
         """
@@ -48,7 +48,7 @@ class TaskIds:
             # Ids from put_many contain the client's time, so they cannot be compared with the broker's
             # timestamps.
             return
-        async with self._reading:
+        async with self._read_lock:
             if task.time_ms >= self._since_ms:
                 return
             time_ms = await self._time_of(task)

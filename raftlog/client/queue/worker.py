@@ -80,7 +80,7 @@ wants to prefetch.
 
 The factor applies only while the brokers have enough tasks for all workers. Otherwise it is 1.
 """
-_UNSETTLED_WARN: Final = 10_000
+_UNSETTLED_TASKS_WARNING_THRESHOLD: Final = 10_000
 _start_deadline: Final = attrgetter("_start_deadline")
 
 
@@ -177,8 +177,8 @@ class Worker:
         it holds these tasks, because it would never release them again.
         """
         self.call_soon = call_soon
-        self._has_rate = bool(config.rate_limit or config.key_rate_limit)
-        self.chunk_max: Final = CHUNK_MAX if config.retries and not self._has_rate else 1
+        self._has_rate_limit = bool(config.rate_limit or config.key_rate_limit)
+        self.chunk_max: Final = CHUNK_MAX if config.retries and not self._has_rate_limit else 1
         """The maximum number of tasks that a receiver gets at once (a chunk).
 
         The limit is 1 in two cases. If the queue has no retries, a crash could use up the only attempt of
@@ -198,7 +198,7 @@ class Worker:
         self.reports: Final = TaskReporter(cluster, topic, config.group, self.id, self._limit_ms)
         self.marks: Final = MarkSender(cluster, topic, config.group, self.id, self._report, self._is_held)
         self._clock_s = cluster.runtime.clock_s
-        self._unconfirmed: set[Task] = set()
+        self._unconfirmed_tasks: set[Task] = set()
         """Tasks that may already have been redelivered. They are withheld from receivers until their leader
         confirms that this worker still holds them.
         """
@@ -207,10 +207,10 @@ class Worker:
         tasks again.
         """
         self._expects_priorities = config.order == "priority"
-        self._returns = returns
+        self._unstarted_task_handler = returns
         self._owner = owner
         self._loop = asyncio.get_running_loop()
-        self._ready: deque[Task] = deque()
+        self._fetched_tasks: deque[Task] = deque()
         """Fetched tasks that have not been handed to a receiver yet."""
         self._receivers: dict[ref[TaskReceiver], None] = {}
         """Every receiver that has asked for tasks. This is not a WeakSet, because a thread that drops its
@@ -218,7 +218,7 @@ class Worker:
         """
         self._waiting: dict[TaskReceiver, None] = {}
         self._links: dict[RpcConnection, _BrokerLink] = {}
-        self._seeking: set[PartitionView] = set()
+        self._partitions_awaiting_leader: set[PartitionView] = set()
         self._failed_held_count = 0
         """The number of tasks that this worker holds and that have failed before. While there are any,
         nothing is prefetched.
@@ -336,7 +336,7 @@ class Worker:
     def _hand_out(self) -> None:
         if self._is_full:
             return
-        ready = self._ready
+        ready = self._fetched_tasks
         for receiver in list(self._waiting):
             if not ready:
                 return
@@ -347,19 +347,19 @@ class Worker:
                 if not task.is_lost:
                     tasks.append(task)
             if tasks and min(map(_start_deadline, tasks)) < self._clock_s():
-                if self._unconfirmed:
+                if self._unconfirmed_tasks:
                     ready.extendleft(reversed(tasks))
                     return
                 self._requeue_front([task for task in tasks if task._start_deadline == math.inf])
-                self._unconfirmed.update(task for task in tasks if task._start_deadline < math.inf)
+                self._unconfirmed_tasks.update(task for task in tasks if task._start_deadline < math.inf)
                 self.reports.begin(tasks, self._on_leases_confirmed)
             elif tasks:
                 del self._waiting[receiver]
-                self._give(receiver, tasks)
+                self._hand_to_receiver(receiver, tasks)
                 if self._stuck_timer is None and (len(tasks) > 1 or ready):
                     self._stuck_timer = self._loop.call_later(STUCK_CHECK_INTERVAL_S, self._check_for_stuck)
 
-    def _give(self, receiver: TaskReceiver, tasks: list[Task]) -> None:
+    def _hand_to_receiver(self, receiver: TaskReceiver, tasks: list[Task]) -> None:
         """Hand a list of tasks (a chunk) to a receiver, and report the first task to its leader as started.
 
         If this process has dedicated connections for start notifications, the receiver's thread reports each
@@ -398,7 +398,7 @@ class Worker:
 
         ``refused`` holds the offsets of the tasks that it no longer holds, or is None if the request failed.
         """
-        self._unconfirmed.difference_update(tasks)
+        self._unconfirmed_tasks.difference_update(tasks)
         if self._is_closed:
             return
         if refused is not None:
@@ -406,7 +406,7 @@ class Worker:
         else:
             for task in tasks:
                 if not task.is_lost:
-                    self._returns.release_unstarted(task, 0)
+                    self._unstarted_task_handler.release_unstarted(task, 0)
         self._requeue_front(tasks)
         self._hand_out()
         self._give_back_surplus()
@@ -428,12 +428,14 @@ class Worker:
         self._hand_out()
         self._give_back_surplus()
         self.update()
-        if self._stuck_timer is None and (waits or self._ready):
+        if self._stuck_timer is None and (waits or self._fetched_tasks):
             self._stuck_timer = self._loop.call_later(STUCK_CHECK_INTERVAL_S, self._check_for_stuck)
 
     def _requeue_front(self, tasks: list[Task]) -> None:
         """Put these tasks at the front of the ready queue, so that they are handed out next."""
-        self._ready.extendleft(reversed([task for task in tasks if not task.is_lost and not task.is_over]))
+        self._fetched_tasks.extendleft(
+            reversed([task for task in tasks if not task.is_lost and not task.is_over])
+        )
 
     def _wanted_count(self) -> int:
         """Return how many more tasks this process wants. A negative number means that it has a surplus.
@@ -441,9 +443,11 @@ class Worker:
         Nothing is prefetched while the worker holds a task that may have crashed its previous worker.
         """
         if self._is_full or self._is_stopped:
-            return -len(self._ready)
+            return -len(self._fetched_tasks)
         wanted = sum(receiver.wanted for receiver in self._waiting)
-        return max(wanted - len(self._unconfirmed), 0) + self._prefetch_target() - len(self._ready)
+        return (
+            max(wanted - len(self._unconfirmed_tasks), 0) + self._prefetch_target() - len(self._fetched_tasks)
+        )
 
     def _prefetch_target(self) -> int:
         if self._failed_held_count or self._is_full or self._is_stopped:
@@ -462,13 +466,13 @@ class Worker:
 
         While the brokers still have tasks for other workers, only a large surplus is worth releasing.
         """
-        if not self._ready:
+        if not self._fetched_tasks:
             return
         surplus = -self._wanted_count()
         is_wanted = not any(link.has_more for link in self._links.values())
         if surplus > self._prefetch_target() * (1 if is_wanted else _SURPLUS_FACTOR):
             for _ in range(surplus):
-                self._returns.release_unstarted(self._ready.pop(), 0)
+                self._unstarted_task_handler.release_unstarted(self._fetched_tasks.pop(), 0)
 
     # -- leaders ---------------------------------------------------------------------------------------------
 
@@ -492,7 +496,7 @@ class Worker:
         ahead = self._prefetch_target()
         wants = any(receiver.allowed for receiver in self._waiting) or room > ahead // 2
         now = self._loop.time()
-        asked = self._choose(now) if wants and room > 0 else []
+        asked = self._choose_brokers_to_ask(now) if wants and room > 0 else []
         for link in list(self._links.values()):
             unclaimed = [
                 each
@@ -520,7 +524,7 @@ class Worker:
             connection = self._cluster.route(view)
             if connection is None:
                 if self._waiting or self.held.get(view.index):
-                    self._seek(view)
+                    self._find_leader(view)
                 continue
             if connection not in self._links:
                 self._links[connection] = _BrokerLink(connection)
@@ -530,7 +534,7 @@ class Worker:
             if not link.partitions:
                 self._drop(link)
 
-    def _choose(self, now: float) -> list[_BrokerLink]:
+    def _choose_brokers_to_ask(self, now: float) -> list[_BrokerLink]:
         """Choose the brokers to ask for tasks.
 
         If any broker has reported more tasks, ask one broker at a time, in round-robin order. Otherwise ask
@@ -553,13 +557,13 @@ class Worker:
     def _has_tasks_of(self, link: _BrokerLink) -> bool:
         return any(self.held.get(partition) for partition in link.partitions)
 
-    def _seek(self, view: PartitionView) -> None:
-        if view not in self._seeking:
-            self._seeking.add(view)
+    def _find_leader(self, view: PartitionView) -> None:
+        if view not in self._partitions_awaiting_leader:
+            self._partitions_awaiting_leader.add(view)
             self._cluster.seek_leader(view).add_done_callback(partial(self._on_leader_found, view))
 
     def _on_leader_found(self, view: PartitionView, future: asyncio.Future[RpcConnection]) -> None:
-        self._seeking.discard(view)
+        self._partitions_awaiting_leader.discard(view)
         error = None if future.cancelled() else future.exception()
         if isinstance(error, RaftlogError) and not self._is_closed:
             self.fail(error)
@@ -666,7 +670,7 @@ class Worker:
                 return
             self._failures = 0
             for worker in response.gone:
-                self._returns.worker_lost(worker)
+                self._unstarted_task_handler.worker_lost(worker)
             self.takes_results = response.takes_results
             is_new = response.waited_ms >= 0
             self._process_response(
@@ -675,7 +679,7 @@ class Worker:
                 payload,
                 asked_at + response.waited_ms / 1000 + SAFE_START_WINDOW_S if is_new else math.inf,
             )
-            if not is_new and (self._has_rate or self._config.order == "priority"):
+            if not is_new and (self._has_rate_limit or self._config.order == "priority"):
                 self.fail(
                     NeedsUpgrade(
                         f"broker {link.connection.peer.broker_id} does not support priorities or rate limits"
@@ -779,15 +783,15 @@ class Worker:
                 self._failed_held_count += times > 0
                 wait_ms = self._read_headers(task) - now_ms if record.headers else 0
                 if wait_ms > 0:
-                    self._returns.release_unstarted(task, wait_ms)
+                    self._unstarted_task_handler.release_unstarted(task, wait_ms)
                 elif times > self._config.retries:
                     self.reports.begin([task], self._on_start_reported)
-                    self._returns.attempts_exhausted(task)
+                    self._unstarted_task_handler.attempts_exhausted(task)
                 else:
-                    self._ready.append(task)
+                    self._fetched_tasks.append(task)
         if len(taken) < mine.size:
-            self._returns.records_removed(row.partition, mine.without(Runs.of(taken)), term)
-        if len(found) > _UNSETTLED_WARN and not self._has_warned:
+            self._unstarted_task_handler.records_removed(row.partition, mine.without(Runs.of(taken)), term)
+        if len(found) > _UNSETTLED_TASKS_WARNING_THRESHOLD and not self._has_warned:
             self._has_warned = True
             log.warning(
                 "%d tasks of %s have not been settled: wrap the work in `with task:`",

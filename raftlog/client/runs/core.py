@@ -79,14 +79,14 @@ class RunCore:
         self._cluster = cluster
         self._serde = serde
         self._store = RunStore(cluster, name, kept_ms)
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
         """Allows one write at a time, because steps may finish on several threads but a producer has only one
         open transaction.
         """
         self._pending_results: OrderedDict[str, StoredResult] = OrderedDict()
         """Results of finished steps that are waiting to be committed."""
         self._started_steps: set[str] = set()
-        self._renewals: asyncio.Task[None] | None = None
+        self._renewal_task: asyncio.Task[None] | None = None
         self._is_closed = False
 
     @property
@@ -102,10 +102,10 @@ class RunCore:
         Raises:
             PermissionDenied, ConfigError, ProducerFenced, ConnectionLost, RequestTimeout.
         """
-        if self._renewals is not None:
+        if self._renewal_task is not None:
             return
-        async with self._writing:
-            if self._renewals is None:
+        async with self._write_lock:
+            if self._renewal_task is None:
                 try:
                     await self._write({}, "it was not opened", CALL_TIMEOUT_S, renew=True)
                 except PermissionDenied as error:
@@ -114,14 +114,14 @@ class RunCore:
                         f"{self._store.topic_name!r}, and write on its transactional id"
                     )
                     raise PermissionDenied(error.message, **error.details | {"hint": hint}) from error
-                self._renewals = self._cluster.spawn(self._keep_renewing())
+                self._renewal_task = self._cluster.spawn(self._keep_renewing())
 
     async def _keep_renewing(self) -> None:
         """Rewrite the results periodically, so that retention does not delete them during a long step."""
         store = self._store
         while True:
             await asyncio.sleep(max(store.renewal_in_s, store.renewal_s / 10))
-            async with self._writing:
+            async with self._write_lock:
                 try:
                     if store.renewal_in_s <= 0:
                         await store.write({}, STORE_TIMEOUT_S)
@@ -197,7 +197,7 @@ class RunCore:
         """
         self._pending_results[step] = kept
         try:
-            async with self._writing:
+            async with self._write_lock:
                 if step not in self._pending_results:
                     return
                 waiting = islice(self._pending_results.items(), _RESULTS_PER_TRANSACTION_MAX)
@@ -229,7 +229,7 @@ class RunCore:
             RaftlogError: the same errors as :meth:`keep`.
         """
         names = [check_name(each, "a step") for each in steps]
-        async with self._writing:
+        async with self._write_lock:
             for each in names:
                 if each not in self.kept and (remark := did_you_mean(each, self.kept)):
                     log.warning("run %r has no result of step %r to forget%s", self.name, each, remark)
@@ -252,9 +252,9 @@ class RunCore:
 
     async def close(self) -> None:
         """Close the run, after waiting for any write in progress."""
-        if self._renewals is not None:
-            self._renewals.cancel()
-        async with self._writing:
+        if self._renewal_task is not None:
+            self._renewal_task.cancel()
+        async with self._write_lock:
             self._is_closed = True
             await self._store.close()
 

@@ -80,7 +80,7 @@ class RunStore:
         """The steps whose results were imported from the topic that earlier releases shared between all runs,
         and have yet to be deleted there.
         """
-        self._sweep: asyncio.Task[None] | None = None
+        self._expired_topic_cleanup: asyncio.Task[None] | None = None
 
     @property
     def renewal_s(self) -> float:
@@ -195,8 +195,8 @@ class RunStore:
         is_shared = shared_topic.TOPIC in names
         self.kept = await shared_topic.results_of(cluster, self._head.run) if is_shared else {}
         self._migrated_steps = [*self.kept]
-        if self._sweep is None:
-            self._sweep = cluster.spawn(topics.sweep(cluster, names - {self.topic_name}))
+        if self._expired_topic_cleanup is None:
+            self._expired_topic_cleanup = cluster.spawn(topics.sweep(cluster, names - {self.topic_name}))
 
     async def _renew(self, changes: Changes, deadline: Deadline) -> None:
         assert self._producer is not None, "the run must be taken over first"
@@ -230,8 +230,8 @@ class RunStore:
         try:
             if self._has_head and not self.kept:
                 await self._end_and_delete()
-            if self._sweep is not None:
-                await asyncio.wait([self._sweep])
+            if self._expired_topic_cleanup is not None:
+                await asyncio.wait([self._expired_topic_cleanup])
         finally:
             await self._close_producer()
 

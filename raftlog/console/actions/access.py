@@ -74,7 +74,9 @@ class SetPassword(_WithPassword, frozen=True):
         mine = ["this console logs in with the old password, so restart it afterwards"]
         command = site.shell.command("raftlog users passwd", [self.user])
         return Plan(
-            command, "The command prompts for the password.", mine if _is_me(found, self.user) else []
+            command,
+            "The command prompts for the password.",
+            mine if _is_current_user(found, self.user) else [],
         )
 
     async def run(self, site: Site) -> str:
@@ -93,7 +95,7 @@ class RemoveUser(Action, frozen=True):
         says = "This user will no longer be able to log in with a password."
         if left:
             says += f" The {format_count(left, 'permission')} for this user name will be kept."
-        is_me = _is_me(found, self.user)
+        is_me = _is_current_user(found, self.user)
         warnings = ["the console itself is logged in as this user"] if is_me else []
         command = site.shell.command("raftlog users remove", [self.user])
         return Plan(command, says, warnings, destroys=True, asks=self.user if is_me else "")
@@ -110,7 +112,7 @@ async def _require_user(site: Site, user: str) -> SecurityDescription:
     return found
 
 
-def _is_me(found: SecurityDescription, user: str) -> bool:
+def _is_current_user(found: SecurityDescription, user: str) -> bool:
     return found.me.principal == f"User:{user}"
 
 

@@ -296,7 +296,7 @@ class DeltaLog:
             except Exception as error:  # noqa: BLE001 - deltalake has no class for what it refuses
                 raise ConfigError(
                     f"cannot write the rows: {self} cannot have the columns of these rows "
-                    f"({_listed(schema)}), because Delta rejected the schema: {redact_error(error)}",
+                    f"({_format_columns(schema)}), because Delta rejected the schema: {redact_error(error)}",
                     hint="cast or rename them: in Delta, column names are case-insensitive, there are no "
                     "time-of-day or duration types, and a column's type cannot change",
                 ) from None
@@ -312,7 +312,7 @@ class DeltaLog:
         )
 
 
-def _listed(schema: pa.Schema) -> str:
+def _format_columns(schema: pa.Schema) -> str:
     return ", ".join(f"{each.name}: {each.type}" for each in schema)
 
 
@@ -340,8 +340,10 @@ def _merge(table: DeltaTable, changes: Changes, properties: CommitProperties) ->
     for rows, is_deleted in ((changes.rows, False), (changes.deleted, True)):
         whole = with_columns(rows, columns, columns.names).select(columns.names).cast(columns)
         parts.append(whole.append_column(_DELETED, pa.repeat(is_deleted, len(rows))))
-    names = [_quoted(name) for name in columns.names]
-    same_key = " AND ".join(f"old.{name} = new.{name}" for name in map(_quoted, changes.deleted.column_names))
+    names = [_quote_identifier(name) for name in columns.names]
+    same_key = " AND ".join(
+        f"old.{name} = new.{name}" for name in map(_quote_identifier, changes.deleted.column_names)
+    )
     values = {name: f"new.{name}" for name in names}
     (
         table.merge(
@@ -354,7 +356,7 @@ def _merge(table: DeltaTable, changes: Changes, properties: CommitProperties) ->
     )
 
 
-def _quoted(name: str) -> str:
+def _quote_identifier(name: str) -> str:
     return "`" + name.replace("`", "``") + "`"
 
 

@@ -169,50 +169,52 @@ def additional_fields(schema: pa.Schema, target: pa.Schema, integers: bool = Fal
             fields.append(pa.field(field.name, kind))
             continue
         present = target.field(field.name)
-        if not _covers(present.type, kind, integers):
-            fields.append(pa.field(field.name, _wider(present.type, kind, integers), present.nullable))
+        if not _type_covers(present.type, kind, integers):
+            fields.append(pa.field(field.name, _widened_type(present.type, kind, integers), present.nullable))
     return fields
 
 
-def _wider(present: Kind, kind: Kind, integers: bool) -> Kind:
+def _widened_type(present: Kind, kind: Kind, integers: bool) -> Kind:
     """Return the type to which a table's column must be widened, so that it can hold values of type ``kind``.
 
     Nested parts keep the table's type (``present``) where that is sufficient. Their values are cast instead.
     """
-    if _covers(present, kind, integers):
+    if _type_covers(present, kind, integers):
         return _storable_type(present)
     if kinds.is_struct(kind):
         parts = {part.name: part.type for part in present}
         return pa.struct(
-            part.with_type(_wider(parts[part.name], part.type, integers)) if part.name in parts else part
+            part.with_type(_widened_type(parts[part.name], part.type, integers))
+            if part.name in parts
+            else part
             for part in kind
         )
     if kinds.is_map(kind):
-        return pa.map_(kind.key_type, _wider(present.item_type, kind.item_type, integers))
-    return pa.list_(_wider(present.value_type, kind.value_type, integers)) if _is_list(kind) else kind
+        return pa.map_(kind.key_type, _widened_type(present.item_type, kind.item_type, integers))
+    return pa.list_(_widened_type(present.value_type, kind.value_type, integers)) if _is_list(kind) else kind
 
 
 def extended(target: pa.Schema, schema: pa.Schema) -> pa.Schema:
     """Return ``target`` plus the columns and nested fields that only ``schema`` has. Existing types are
     kept.
     """
-    return pa.schema(list(_extended(pa.struct(list(target)), pa.struct(list(schema)))))
+    return pa.schema(list(_extended_type(pa.struct(list(target)), pa.struct(list(schema)))))
 
 
-def _extended(present: Kind, kind: Kind) -> Kind:
+def _extended_type(present: Kind, kind: Kind) -> Kind:
     if kinds.is_null(present):
         return present if _storable_type(kind) is None else _drop_null_parts(kind)
     if kinds.is_struct(present) and kinds.is_struct(kind):
         parts = {part.name: part.type for part in present}
         new = [part for part in kind if part.name in parts or _storable_type(part.type) is not None]
         return pa.struct(
-            parts | {part.name: _extended(parts.get(part.name, pa.null()), part.type) for part in new}
+            parts | {part.name: _extended_type(parts.get(part.name, pa.null()), part.type) for part in new}
         )
     if _is_list(present) and _is_list(kind):
-        element = _extended(present.value_type, kind.value_type)
+        element = _extended_type(present.value_type, kind.value_type)
         return present if element == present.value_type else pa.list_(element)
     if kinds.is_map(present) and kinds.is_map(kind):
-        item = _extended(present.item_type, kind.item_type)
+        item = _extended_type(present.item_type, kind.item_type)
         return present if item == present.item_type else pa.map_(present.key_type, item)
     return present
 
@@ -258,7 +260,7 @@ def _storable_type(kind: Kind) -> Kind | None:
     return kind
 
 
-def _covers(present: Kind, kind: Kind, integers: bool) -> bool:
+def _type_covers(present: Kind, kind: Kind, integers: bool) -> bool:
     """Return whether the table's type ``present`` has every nested part of ``kind``, with enough numeric
     precision.
 
@@ -266,11 +268,13 @@ def _covers(present: Kind, kind: Kind, integers: bool) -> bool:
     """
     if kinds.is_struct(present) and kinds.is_struct(kind):
         parts = {part.name: part.type for part in present}
-        return all(part.name in parts and _covers(parts[part.name], part.type, integers) for part in kind)
+        return all(
+            part.name in parts and _type_covers(parts[part.name], part.type, integers) for part in kind
+        )
     if _is_list(present) and _is_list(kind):
-        return _covers(present.value_type, kind.value_type, integers)
+        return _type_covers(present.value_type, kind.value_type, integers)
     if kinds.is_map(present) and kinds.is_map(kind):
-        return _covers(present.item_type, kind.item_type, integers)
+        return _type_covers(present.item_type, kind.item_type, integers)
     checks = (kinds.is_floating, kinds.is_integer) if integers else (kinds.is_floating,)
     if any(check(present) and check(kind) for check in checks):
         return bool(present.bit_width >= kind.bit_width)

@@ -228,9 +228,9 @@ class IcebergTable:
         def attempt() -> None:
             nonlocal in_doubt
             table = self._load()
-            if self._has_any(table.metadata, tried, step):
+            if self._was_any_attempt_committed(table.metadata, tried, step):
                 return None
-            self._check_same(table.metadata, written)
+            self._check_table_unchanged(table.metadata, written)
             positions = None
             if step is not None:
                 stored = self._offset_store(step).positions(table)
@@ -241,7 +241,7 @@ class IcebergTable:
             except _CatalogError as unanswered:
                 error = unanswered.error
             refused = isinstance(error, PERMANENT_ERRORS)
-            if refused and self._has_any(self._load().metadata, tried, step):
+            if refused and self._was_any_attempt_committed(self._load().metadata, tried, step):
                 return None  # The commit succeeded although the catalog reported an error.
             in_doubt = in_doubt or not (refused or isinstance(error, exceptions.CommitFailedException))
             raise error
@@ -262,7 +262,9 @@ class IcebergTable:
     def _offset_store(self, step: Step) -> OffsetStore:
         return OffsetStore(step.pipeline, self.branch, str(self))
 
-    def _has_any(self, metadata: TableMetadata, tried: Sequence[int], step: Step | None) -> bool:
+    def _was_any_attempt_committed(
+        self, metadata: TableMetadata, tried: Sequence[int], step: Step | None
+    ) -> bool:
         """Return whether any of the ``tried`` snapshots was committed, even if it has expired since."""
         if any(metadata.snapshot_by_id(each) is not None for each in tried):
             return True
@@ -313,7 +315,7 @@ class IcebergTable:
             txn.set_properties(unset)
         txn.commit_transaction()
 
-    def _check_same(self, metadata: TableMetadata, written: Written) -> None:
+    def _check_table_unchanged(self, metadata: TableMetadata, written: Written) -> None:
         """Raise TransactionAborted if the table changed in a way that invalidates the written files.
 
         Data files refer to columns and partition specs by ids, which are valid only in the table that they

@@ -45,7 +45,7 @@ def _with_nulls(made: pa.Array | None, given: pa.Array | None) -> pa.Array | Non
     return made.take(pa.array(np.arange(len(given)), mask=given.is_null().to_numpy(zero_copy_only=False)))
 
 
-def _projected(batch: pa.RecordBatch, given: Schema, wanted: Schema, **options: Any) -> pa.Table:
+def _project_batch(batch: pa.RecordBatch, given: Schema, wanted: Schema, **options: Any) -> pa.Table:
     projection = _Projection(given, downcast_ns_timestamp_to_us=True, **options)
     rows = visit_with_partner(wanted, batch, projection, arrow.ArrowAccessor(given))
     return pa.Table.from_batches([pa.RecordBatch.from_struct_array(rows)])
@@ -67,7 +67,8 @@ def write_data_files(rows: pa.Table, metadata: TableMetadata, io: FileIO) -> lis
         path = locations.new_data_location(f"{uuid4()}.{model.file_extension()}", key)
         output = io.new_output(path)
         parts = [
-            _projected(each, given, stored, include_field_ids=True, format_model=model) for each in batches
+            _project_batch(each, given, stored, include_field_ids=True, format_model=model)
+            for each in batches
         ]
         with model.create_writer(output, stored, properties) as writer:
             writer.write(pa.concat_tables(parts))
@@ -81,10 +82,14 @@ def write_data_files(rows: pa.Table, metadata: TableMetadata, io: FileIO) -> lis
             **writer.result().to_serialized_dict(),
         )
 
-    return list(ExecutorFactory.get_or_create().map(write, _portions(rows, metadata))) if len(rows) else []
+    return (
+        list(ExecutorFactory.get_or_create().map(write, _split_rows_into_files(rows, metadata)))
+        if len(rows)
+        else []
+    )
 
 
-def _portions(
+def _split_rows_into_files(
     rows: pa.Table, metadata: TableMetadata
 ) -> Iterator[tuple[PartitionKey | None, list[pa.RecordBatch]]]:
     """Yield the partition key and the rows of each file to write."""
@@ -114,7 +119,9 @@ def read_data_file(table: Table, task: FileScanTask, schema: Schema) -> pa.Table
         task.file, schema, table.schema(), table.specs().get(task.file.spec_id), stored.field_ids
     )
     parts = [
-        _projected(each, stored, schema, projected_missing_fields=constants, allow_timestamp_tz_mismatch=True)
+        _project_batch(
+            each, stored, schema, projected_missing_fields=constants, allow_timestamp_tz_mismatch=True
+        )
         for each in rows.to_batches()
     ]
     rows = pa.concat_tables(parts, promote_options="permissive") if parts else schema.as_arrow().empty_table()

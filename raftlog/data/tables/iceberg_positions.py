@@ -203,8 +203,8 @@ class _History:
     """
 
     def __init__(self, table: Table, includes_expired: bool) -> None:
-        self._known = {each.snapshot_id: each for each in table.metadata.snapshots}
-        self._earlier = _metadata_files(table) if includes_expired else iter(())
+        self._snapshots_by_id = {each.snapshot_id: each for each in table.metadata.snapshots}
+        self._earlier_metadata = _metadata_files(table) if includes_expired else iter(())
         self.reached_root = False
         """True if ``walk_from`` reached the table's first snapshot. False if it has not, for example because
         older snapshots have expired.
@@ -219,16 +219,16 @@ class _History:
     def _parent_of(self, child: int) -> Snapshot | None:
         # pyiceberg clears a snapshot's parent id when the parent expires, so a snapshot without a parent may
         # once have had one.
-        while (parent := self._known[child].parent_snapshot_id) not in self._known:
-            metadata = next(self._earlier, None)
+        while (parent := self._snapshots_by_id[child].parent_snapshot_id) not in self._snapshots_by_id:
+            metadata = next(self._earlier_metadata, None)
             if metadata is None:
                 return None
             if metadata.snapshot_by_id(child) is None and parent is None:
                 self.reached_root = True
                 return None
-            self._known |= {each.snapshot_id: each for each in metadata.snapshots}
+            self._snapshots_by_id |= {each.snapshot_id: each for each in metadata.snapshots}
         assert parent is not None
-        return self._known[parent]
+        return self._snapshots_by_id[parent]
 
 
 def _metadata_files(table: Table) -> Iterator[TableMetadata]:

@@ -45,7 +45,7 @@ class Removal:
         added: list[DataFile] = []
         if head is None:
             return removed, added
-        for task in table.scan(self._bounds(), snapshot_id=head.snapshot_id).plan_files():
+        for task in table.scan(self._key_range_filter(), snapshot_id=head.snapshot_id).plan_files():
             name = (task.file.file_path, *sorted(each.file_path for each in task.delete_files))
             if name not in self._rewritten_files:
                 self._rewritten_files[name] = self._rewrite(table, task)
@@ -54,7 +54,7 @@ class Removal:
                 added += rest
         return removed, added
 
-    def _bounds(self) -> Any:
+    def _key_range_filter(self) -> Any:
         """Return a min/max filter on the key columns, which lets the scan skip most files that have none of
         the keys.
         """

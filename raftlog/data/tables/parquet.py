@@ -91,7 +91,7 @@ class ParquetFolder:
         Raises:
             ConnectionLost: The store does not respond.
         """
-        return self._with_retries(lambda: self._newest(_folder_of(step)))[1]
+        return self._with_retries(lambda: self._read_newest_manifest(_folder_of(step)))[1]
 
     def columns(self, pipeline: str | None) -> pa.Schema | None:
         """Return the schema of the files that the pipeline has written so far.
@@ -107,7 +107,7 @@ class ParquetFolder:
             names = self._list(f"{MANIFESTS}/{_folder_name(pipeline)}") or self._list(MANIFESTS)
             if not names:
                 return None
-            folder, number = _split(names[-1])[0], int(Path(names[-1]).stem)
+            folder, number = _split_manifest_path(names[-1])[0], int(Path(names[-1]).stem)
             if (columns := self._read(folder, number, number)[0].columns) is not None:
                 return pa.ipc.read_schema(pa.py_buffer(columns))
             # Older releases did not store the schema in the manifest, so read it from the last file.
@@ -137,7 +137,7 @@ class ParquetFolder:
 
         def attempt() -> None:
             nonlocal in_doubt
-            newest, stored = self._newest(folder)
+            newest, stored = self._read_newest_manifest(folder)
             if tried and any(each.mark == mark for each in self._read(folder, tried[0], newest)):
                 return
             if step is not None:
@@ -182,7 +182,9 @@ class ParquetFolder:
             ConnectionLost: The store does not respond.
         """
         names = self._with_retries(lambda: self._list(MANIFESTS))
-        newest = {folder: int(Path(name).stem) for folder, name in (_split(each) for each in names)}
+        newest = {
+            folder: int(Path(name).stem) for folder, name in (_split_manifest_path(each) for each in names)
+        }
         found = self._with_retries(
             lambda: [self._files_of(folder, number) for folder, number in newest.items()]
         )
@@ -200,7 +202,7 @@ class ParquetFolder:
                 "the pipeline again"
             ) from gave_up
 
-    def _newest(self, folder: str) -> tuple[int, Positions]:
+    def _read_newest_manifest(self, folder: str) -> tuple[int, Positions]:
         """Return the number of the newest manifest (0 if there is none), and the offsets that it records."""
         names = self._list(f"{MANIFESTS}/{folder}")
         if not names:
@@ -250,7 +252,7 @@ def _manifest(folder: str, number: int) -> str:
     return f"{MANIFESTS}/{folder}/{number:020}.json"
 
 
-def _split(name: str) -> tuple[str, str]:
+def _split_manifest_path(name: str) -> tuple[str, str]:
     """Split a manifest's path into its pipeline folder and its file name."""
     _, folder, rest = name.split("/")
     return folder, rest

@@ -128,10 +128,10 @@ class _Sink(Datasink[_Result]):
         origin, keyed = self._origin, self._keyed
         if not origin.is_direct or origin.schema is None or (keyed is not None and keyed.is_debezium):
             return []
-        rows, added = self._named(origin.schema.empty_table())
+        rows, added = self._rename_for_table(origin.schema.empty_table())
         return lacking(rows if keyed is None else keyed.stored(rows, added), self._columns)
 
-    def _named(self, rows: pa.Table) -> tuple[pa.Table, list[str]]:
+    def _rename_for_table(self, rows: pa.Table) -> tuple[pa.Table, list[str]]:
         """Return the rows with the table's column names, and the names of the helper columns that are not to
         be stored.
         """
@@ -152,7 +152,7 @@ class _Sink(Datasink[_Result]):
             InvalidRecord: See :func:`fit`.
         """
         result, files, columns = _Result(), self._files, self._columns
-        for rows, added in map(self._named, tables_of(blocks)):
+        for rows, added in map(self._rename_for_table, tables_of(blocks)):
             kept = rows
             if self._keyed is not None:
                 rows, deletes = self._keyed.split(rows, added, columns)
@@ -233,7 +233,7 @@ class TasksTarget(Generic[W]):
             if predicted_missing_columns := sink.predicted_missing_columns():
                 self._add(pa.schema(predicted_missing_columns), added)
                 continue
-            with all_or_nothing(ds.context), _in_order(ds, self._keyed is not None):
+            with all_or_nothing(ds.context), _preserve_row_order(ds, self._keyed is not None):
                 ds.write_datasink(sink, **self._options)
             result = sink.result
             if result.lacking:
@@ -305,7 +305,7 @@ def schema_for(fields: Sequence[pa.Field]) -> pa.Schema:
 
 
 @contextlib.contextmanager
-def _in_order(ds: ray.data.Dataset, is_needed: bool) -> Iterator[None]:
+def _preserve_row_order(ds: ray.data.Dataset, is_needed: bool) -> Iterator[None]:
     """If ``is_needed`` is set, make Ray return task results in row order for the duration of the block."""
     options = ds.context.execution_options
     before = options.preserve_order

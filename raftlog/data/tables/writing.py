@@ -137,40 +137,42 @@ class _Write:
         note: ReadNote,
     ) -> None:
         offsets.starts = {name: start for name, start in offsets.starts.items() if name in offsets}
-        self._log, self._target, self._group, self._given = log, target, group, offsets
+        self._log, self._target, self._group, self._dataset_offsets = log, target, group, offsets
         self._table = digest_of(str(target))
-        self._movable = [
+        self._movable_sources = [
             each for each in sources if each.group == group and each.offsets.items() <= offsets.items()
         ]
         for name in offsets:
             if name.topic not in offsets.topic_ids:
                 offsets.topic_ids[name.topic] = _topic_id(log, name.topic)
         self._batches = open_batches(group, offsets)
-        self._starts_at_group_offsets = bool(self._movable or self._batches or note.group == group)
+        self._starts_at_group_offsets = bool(self._movable_sources or self._batches or note.group == group)
         """True if the Dataset starts at the group's committed offsets, rather than at an explicit
         ``start``.
         """
-        self._siblings = (
+        self._sibling_table_starts = (
             tables_written_from_read(group, note.id)
             if self._starts_at_group_offsets and not self._batches
             else {}
         )
-        self._followed = read_group_tables(log, group, list(offsets))
+        self._group_progress = read_group_tables(log, group, list(offsets))
         stored = target.positions(self._step_of(offsets)).offsets
-        self._stored = {name: stored[place] for name in offsets if (place := self._place(name)) in stored}
-        self._required_starts = self._origins() | self._stored or self._starts_from_siblings()
+        self._table_offsets = {
+            name: stored[place] for name in offsets if (place := self._place(name)) in stored
+        }
+        self._required_starts = self._origins() | self._table_offsets or self._starts_from_siblings()
         """For each partition, the offset of the next record that the table needs. Partitions for which it is
         unknown are omitted.
         """
-        self._skipped_from = self._skip_removed_records()
+        self._offsets_before_skip = self._skip_removed_records()
 
     def run(self, ds: ray.data.Dataset) -> None:
         """Perform the write. See :func:`write_table`."""
-        given, begins = self._given, self._required_starts
+        given, begins = self._dataset_offsets, self._required_starts
         if self._batches and self._has_nothing_for_table():
             self._report_to_streams(begins)
             return
-        offsets = self._move()
+        offsets = self._move_start_to_table_offsets()
         step = self._step_of(offsets)
         try:
             step.check(Positions({self._place(name): at for name, at in begins.items()}), str(self._target))
@@ -180,7 +182,11 @@ class _Write:
             behind = {name: min(at, given.starts.get(name, at)) for name, at in begins.items()}
             self._report_to_streams(begins)
             self._commit_group(behind if self._batches else begins, begins)
-            if self._movable or self._batches or not (self._starts_at_group_offsets and self._others()):
+            if (
+                self._movable_sources
+                or self._batches
+                or not (self._starts_at_group_offsets and self._other_tables())
+            ):
                 raise
             raise StaleOffsets(
                 stale.message,
@@ -189,10 +195,10 @@ class _Write:
                 "resumes from its own offsets",
             ) from None
         self._warn_of_late_start()
-        step = replace(step, starts={**step.starts, **self._skipped_from})
+        step = replace(step, starts={**step.starts, **self._offsets_before_skip})
         if step.starts != step.ends:
             written = self._target.write(ds)
-            if self._batches and given.starts.keys() - self._followed.keys():
+            if self._batches and given.starts.keys() - self._group_progress.keys():
                 # Commit the start offsets first. Otherwise, after a crash, the next run might resolve
                 # "latest" to a later offset.
                 self._commit_group(given.starts, offsets.starts)
@@ -202,7 +208,7 @@ class _Write:
             if written == Unmade(has_rows=False):
                 self._required_starts = dict(offsets)
         self._report_to_streams(offsets)
-        self._siblings[self._table] = given.starts | self._origins()
+        self._sibling_table_starts[self._table] = given.starts | self._origins()
         self._commit_group(given.starts if self._batches and not self._is_only_table() else offsets, offsets)
 
     # -- where to begin --------------------------------------------------------------------------------------
@@ -216,9 +222,9 @@ class _Write:
         """
         return {
             name: each.tables[self._table].origin
-            for name, each in self._followed.items()
+            for name, each in self._group_progress.items()
             if self._table in each.tables
-            and (self._starts_at_group_offsets or self._given.starts.get(name) == each.offset)
+            and (self._starts_at_group_offsets or self._dataset_offsets.starts.get(name) == each.offset)
         }
 
     def _starts_from_siblings(self) -> dict[TopicPartition, int]:
@@ -232,12 +238,14 @@ class _Write:
         per day. The new table may be their successor, so it starts after the records that they contain.
         """
         begins = {}
-        for name, start in self._given.starts.items() if self._siblings else ():
-            tables = self._followed.get(name, GroupProgress(start)).tables
-            others = [each.position for table, each in tables.items() if table not in self._siblings]
-            origins = [each.get(name, start) for each in self._siblings.values()]
+        for name, start in self._dataset_offsets.starts.items() if self._sibling_table_starts else ():
+            tables = self._group_progress.get(name, GroupProgress(start)).tables
+            others = [
+                each.position for table, each in tables.items() if table not in self._sibling_table_starts
+            ]
+            origins = [each.get(name, start) for each in self._sibling_table_starts.values()]
             begins[name] = min(start, max(origins + others))
-        return {} if begins == self._given.starts else begins
+        return {} if begins == self._dataset_offsets.starts else begins
 
     def _skip_removed_records(self) -> dict[Place, int]:
         """Skip the records that the table needs next but the topic has already deleted.
@@ -249,7 +257,7 @@ class _Write:
             OffsetOutOfRange: Records are missing, and the group was not reset to the earliest remaining
                 offset.
         """
-        starts = self._given.starts
+        starts = self._dataset_offsets.starts
         behind = {name: at for name, at in self._required_starts.items() if at < starts.get(name, at)}
         if not behind:
             return {}
@@ -258,7 +266,7 @@ class _Write:
         firsts = offsets_of_spans(left).starts
         passed = {}
         for name, at in behind.items():
-            first, followed = firsts[name], self._followed.get(name)
+            first, followed = firsts[name], self._group_progress.get(name)
             if at >= first:
                 continue
             gone = f"{self._target} lacks records {at} to {first - 1} of {name.topic}[{name.partition}]"
@@ -282,22 +290,22 @@ class _Write:
         A batch can be skipped if it starts at different offsets than the table needs, and contains no record
         that the table lacks.
         """
-        given, begins = self._given, self._required_starts
+        given, begins = self._dataset_offsets, self._required_starts
         if all(given.starts.get(name) == at for name, at in begins.items()):
             return False
         return all(
             given.starts.get(name) == end or begins.get(name, -1) >= end for name, end in given.items()
         )
 
-    def _move(self) -> Offsets:
+    def _move_start_to_table_offsets(self) -> Offsets:
         """Move the Dataset's start to the table's stored offsets, and return the offsets that the Dataset now
         reads.
 
         Only a Dataset that was read for the consumer group is moved. A warning is logged if the table
         contains records that the topic has since lost.
         """
-        offsets = self._given
-        for source in self._movable:
+        offsets = self._dataset_offsets
+        for source in self._movable_sources:
             read = source.offsets.starts
             if starts := {name: at for name, at in self._required_starts.items() if read.get(name, at) != at}:
                 logger.info(
@@ -323,10 +331,10 @@ class _Write:
 
     def _warn_of_late_start(self) -> None:
         """Warn if a new table starts after records that the group has already written to other tables."""
-        starts = self._given.starts
+        starts = self._dataset_offsets.starts
         if not self._required_starts and any(
             extent.origin < each.offset == starts.get(name)
-            for name, each in self._followed.items()
+            for name, each in self._group_progress.items()
             for extent in each.tables.values()
         ):
             logger.warning(
@@ -338,20 +346,20 @@ class _Write:
 
     # -- group offsets ---------------------------------------------------------------------------------------
 
-    def _others(self) -> set[str]:
+    def _other_tables(self) -> set[str]:
         """Return the name hashes of the other tables that the consumer group's pipeline has written to."""
-        return {table for each in self._followed.values() for table in each.tables} - {self._table}
+        return {table for each in self._group_progress.values() for table in each.tables} - {self._table}
 
     def _is_only_table(self) -> bool:
         """Return whether the stream's previous micro-batch was written only to this table."""
-        known = [self._followed.get(name) for name in self._given]
-        return self._required_starts == self._given.starts and all(
+        known = [self._group_progress.get(name) for name in self._dataset_offsets]
+        return self._required_starts == self._dataset_offsets.starts and all(
             each is not None and each.tables.keys() == {self._table} for each in known
         )
 
     def _report_to_streams(self, positions: Mapping[TopicPartition, int]) -> None:
         for batch in self._batches:
-            batch.reached[self._table] = {**self._given.starts, **positions}
+            batch.reached[self._table] = {**self._dataset_offsets.starts, **positions}
 
     def _commit_group(
         self, offsets: Mapping[TopicPartition, int], positions: Mapping[TopicPartition, int]
@@ -359,9 +367,9 @@ class _Write:
         """Commit ``offsets`` for the group, and record the table's ``positions`` in the offset metadata."""
         rows = {}
         for name, offset in offsets.items():
-            followed = self._followed.get(name, GroupProgress(offset))
-            if name not in self._stored:
-                origin = self._required_starts.get(name, self._given.starts.get(name, 0))
+            followed = self._group_progress.get(name, GroupProgress(offset))
+            if name not in self._table_offsets:
+                origin = self._required_starts.get(name, self._dataset_offsets.starts.get(name, 0))
             else:
                 origin = followed.tables.get(self._table, TableRange(0, 0)).origin
             rows[name] = followed.with_table(
@@ -381,7 +389,7 @@ class _Write:
         )
 
     def _place(self, name: TopicPartition) -> Place:
-        return Place(self._given.topic_ids[name.topic].hex(), name.partition)
+        return Place(self._dataset_offsets.topic_ids[name.topic].hex(), name.partition)
 
 
 def _topic_id(log: Log, topic: str) -> bytes:

@@ -56,12 +56,12 @@ class JournalFiles:
         self._config = config
         self._first_sequence = sequence
         self._files = [JournalFile(s, b, None, needed) for s, b, needed in old]
-        self._spare: int | None = None
+        self._spare_sequence: int | None = None
         """The sequence number of an obsolete journal file that is kept to be reused as the next one, or None
         if there is none.
         """
-        self._names = asyncio.Lock()
-        self._checkpointed = {replica_id: log.flushed_index for replica_id, log in logs.items()}
+        self._file_names_lock = asyncio.Lock()
+        self._checkpoint_indexes = {replica_id: log.flushed_index for replica_id, log in logs.items()}
 
     def __len__(self) -> int:
         return len(self._files)
@@ -82,10 +82,10 @@ class JournalFiles:
         """
         sequence = self.sequence + 1 if self._files else self._first_sequence
         path = journal_path(sequence)
-        async with self._names:
-            if self._spare is not None:
-                await self._disk.rename(journal_path(self._spare), path)
-                self._spare = None
+        async with self._file_names_lock:
+            if self._spare_sequence is not None:
+                await self._disk.rename(journal_path(self._spare_sequence), path)
+                self._spare_sequence = None
         try:
             file = await self._disk.open(path, create=True, allocate=self._config.journal_bytes)
         # Continue without preallocation. Some records may still fit, including those that free space.
@@ -119,7 +119,7 @@ class JournalFiles:
         """Record that a checkpoint at ``index`` is durable, so the journal no longer needs the replica's
         entries up to that index.
         """
-        self._checkpointed[replica_id] = max(index, self._checkpointed.get(replica_id, 0))
+        self._checkpoint_indexes[replica_id] = max(index, self._checkpoint_indexes.get(replica_id, 0))
 
     def forget(self, replica_id: int) -> None:
         """Record that this replica no longer needs any journal file."""
@@ -138,17 +138,17 @@ class JournalFiles:
         never leaves a gap in the sequence numbers.
         """
         while self.can_release():
-            async with self._names:
+            async with self._file_names_lock:
                 if not self.can_release():
                     return  # A concurrent caller released the file while we waited for the lock.
-                if self._spare is not None:
-                    await self._disk.remove(journal_path(self._spare))
+                if self._spare_sequence is not None:
+                    await self._disk.remove(journal_path(self._spare_sequence))
                 file = self._files.pop(0)
                 if file.file is not None:
                     file.file.close()
-                self._spare = file.sequence
+                self._spare_sequence = file.sequence
 
     def _is_unneeded(self, file: JournalFile) -> bool:
         return all(
-            self._checkpointed.get(replica_id, 0) >= index for replica_id, index in file.needed.items()
+            self._checkpoint_indexes.get(replica_id, 0) >= index for replica_id, index in file.needed.items()
         )

@@ -256,7 +256,10 @@ def record_begins(data: Buffer, at: int, position: int) -> bool:
     return found == position
 
 
-_LENGTHS: Final = {RecordKind.SYNC_MARK: SYNC_MARK_BYTES, RecordKind.HARD_STATE: HARD_STATE_BYTES}
+_RECORD_BYTES_BY_KIND: Final = {
+    RecordKind.SYNC_MARK: SYNC_MARK_BYTES,
+    RecordKind.HARD_STATE: HARD_STATE_BYTES,
+}
 _ZEROS: Final = bytes(256 * 1024)
 
 
@@ -276,7 +279,7 @@ def find_records(data: bytes, start: int, wanted: RecordKind) -> Iterator[tuple[
 
     Yields (file position, record). The caller must check whether the record's journal position is plausible.
     """
-    length = _LENGTHS[wanted]
+    length = _RECORD_BYTES_BY_KIND[wanted]
     pattern = _U32.pack(length)
     end = _end_of_content(data, start)
     at = data.find(pattern, start, end)

@@ -101,15 +101,15 @@ class Journal:
         self._config = config
         self._disk_id = disk_id
         self._logs = logs
-        self._unrecovered = unrecovered
+        self._unrecovered_replicas = unrecovered
         self._files = JournalFiles(disk, config, logs, sequence, old)
         for replica_id, damaged in unrecovered.items():
             self._files.on_checkpoint(replica_id, damaged.checkpoint.index)
         self._position = base
         """The journal position at which the next write starts."""
-        self._synced = base
+        self._synced_position = base
         """Everything below this position is durable."""
-        self._unsynced = UnsyncedWrites()
+        self._unsynced_writes = UnsyncedWrites()
         self._sync_timer: asyncio.TimerHandle | None = None
         self._sync_at = 0.0
         """The loop time at which the sync timer fires. It is stored separately because uvloop's timer handle
@@ -118,12 +118,12 @@ class Journal:
         self._on_fault = on_fault
         self._on_durable = on_durable
         self._on_roll = on_roll
-        self._current: JournalFile | None = None
+        self._current_file: JournalFile | None = None
         self._queue: list[_PendingAppend] = []
-        self._running: list[_PendingAppend] = []
+        self._appends_in_flight: list[_PendingAppend] = []
         self._due_checkpoints: dict[int, ReplicaLog] = {}
         self._resets: dict[int, ReplicaLog] = {}
-        self._copies: dict[int, tuple[ReplicaLog, int]] = {}
+        self._logs_to_copy: dict[int, tuple[ReplicaLog, int]] = {}
         self._waiters: list[asyncio.Future[None]] = []
         self._running_waiters: list[asyncio.Future[None]] = []
         self._loop = asyncio.get_running_loop()
@@ -132,10 +132,10 @@ class Journal:
         stopped.
         """
         self._advance_scheduled = False
-        """True if a call of :meth:`_advance` is already scheduled on the event loop."""
+        """True if a call of :meth:`_start_next_write` is already scheduled on the event loop."""
         self._mark_timer: asyncio.TimerHandle | None = None
         self._sync_mark_due = False
-        self._last_sync_is_marked = True
+        self._has_mark_after_last_sync = True
         self._last_write = 0.0
         self._closing = False
         self._stopped: asyncio.Future[None] = self._loop.create_future()
@@ -152,7 +152,7 @@ class Journal:
         """Store the journal's written and synced positions in shared memory, so that the next startup can
         detect lost writes. Call this before acknowledging a write.
         """
-        self._disk.remember(Confirmed(self._position, self._synced).encode())
+        self._disk.remember(Confirmed(self._position, self._synced_position).encode())
 
     def start(self) -> None:
         """Start writing to a new file, on the running event loop."""
@@ -183,7 +183,7 @@ class Journal:
     def start_write(self) -> None:
         """Start writing the queued appends. If a write is in flight, they go into the next one."""
         if self._queue and not self._busy:
-            self._advance()
+            self._start_next_write()
 
     def checkpoint_due(self, log: ReplicaLog) -> None:
         """Schedule a checkpoint record for a replica that has flushed more entries to its segments. The
@@ -231,7 +231,7 @@ class Journal:
         self._files.forget(replica_id)
         self._due_checkpoints.pop(replica_id, None)
         self._resets.pop(replica_id, None)
-        self._copies.pop(replica_id, None)
+        self._logs_to_copy.pop(replica_id, None)
 
     def copy_from_oldest_file(self) -> None:
         """If there are too many journal files, make the oldest one removable.
@@ -243,15 +243,15 @@ class Journal:
         for replica_id in self._files.oldest.needed:
             log = self._logs.get(replica_id)
             if log is not None and log.flushed_index >= log.flushable_index:
-                self._copies[replica_id] = (log, log.flushed_index + 1)
+                self._logs_to_copy[replica_id] = (log, log.flushed_index + 1)
                 self._due_checkpoints[replica_id] = log
-        if self._copies:
+        if self._logs_to_copy:
             self._schedule_advance()
 
     @property
     def oldest_pending_since(self) -> float | None:
         """The loop time at which the oldest unconfirmed append was submitted, or None if there is none."""
-        for items in (self._running, self._queue):
+        for items in (self._appends_in_flight, self._queue):
             if items:
                 return items[0].since
         return None
@@ -295,14 +295,14 @@ class Journal:
     # -- one write after another -----------------------------------------------------------------------------
 
     def _schedule_advance(self) -> None:
-        """Schedule a call of :meth:`_advance` on the event loop, unless one is scheduled or a write is in
-        flight.
+        """Schedule a call of :meth:`_start_next_write` on the event loop, unless one is scheduled or a write
+        is in flight.
         """
         if not self._busy and not self._advance_scheduled:
             self._advance_scheduled = True
-            self._loop.call_soon(self._advance)
+            self._loop.call_soon(self._start_next_write)
 
-    def _advance(self) -> None:
+    def _start_next_write(self) -> None:
         """Start the next write, if there is anything to write."""
         self._advance_scheduled = False
         if self._busy or self._stopped.done() or self.failed is not None:
@@ -310,12 +310,12 @@ class Journal:
         if not (self._queue or self._has_due_work() or self._sync_mark_due):
             if not self._closing:
                 return
-            if self._unsynced.due is None:
+            if self._unsynced_writes.due is None:
                 self._stopped.set_result(None)
                 return
             self._sync_mark_due = True  # Force one final sync before stopping.
         self._busy = True
-        file = self._current
+        file = self._current_file
         if file is None or self._is_full(file):
             self._start_task(self._roll)
         else:
@@ -327,16 +327,16 @@ class Journal:
         All queued appends are taken at once, without yielding to the event loop. The journal's content after
         this write therefore matches the in-memory logs at this moment.
         """
-        self._running, self._queue = self._queue, self._running
+        self._appends_in_flight, self._queue = self._queue, self._appends_in_flight
         at = FILE_HEADER_BYTES + self._position - file.base
         now = self._loop.time()
-        write = self._build(self._running, first=bool(header), now=now)
+        write = self._build_write(self._appends_in_flight, first=bool(header), now=now)
         if header:
             write.buffers.insert(0, header)
             at = 0
         assert file.file is not None
         part = Write(file.file, at, write.buffers)
-        if (write.sync and self._unsynced.due is not None) or not write.segments_are_open:
+        if (write.sync and self._unsynced_writes.due is not None) or not write.segments_are_open:
             self._start_task(partial(self._write_in_steps, file, part, write, now))
         else:
             parts = [part, *write.direct_writes()]
@@ -378,10 +378,10 @@ class Journal:
         """Start a new journal file. Earlier writes are synced first, because the new file's header promises
         that everything below its base is durable.
         """
-        if self._unsynced.due is not None:
+        if self._unsynced_writes.due is not None:
             await self._retry_with_unsynced(self._disk.commit)
-            self._synced = self._position
-            self._unsynced.clear()
+            self._synced_position = self._position
+            self._unsynced_writes.clear()
         file = await self._retry(lambda: self._files.create(self._position))
         if self.failed is not None:
             # The store failed while the file was being created. Write nothing, because the file's checkpoints
@@ -389,10 +389,10 @@ class Journal:
             return
         self._write(file, header=encode_file_header(FileHeader(self._disk_id, file.sequence, file.base)))
 
-    def _build(self, items: list[_PendingAppend], *, first: bool, now: float) -> JournalWrite:
+    def _build_write(self, items: list[_PendingAppend], *, first: bool, now: float) -> JournalWrite:
         self.write_count += 1
         write = JournalWrite(self._position)
-        write.add(encode_sync_mark(write.position, self._synced))
+        write.add(encode_sync_mark(write.position, self._synced_position))
         # RESET records come before the checkpoints, which describe the logs after the reset.
         write.resets, self._resets = list(self._resets.values()), {}
         for log in write.resets:
@@ -400,13 +400,13 @@ class Journal:
         if first:
             for log in self._logs.values():
                 write.add_checkpoint(log)
-            for damaged in self._unrecovered.values():
+            for damaged in self._unrecovered_replicas.values():
                 write.add_unrecovered(damaged)
         for item in items:
             write.add_append(item.log, item.append, item.direct)
-        for log, index in self._copies.values():
+        for log, index in self._logs_to_copy.values():
             write.add_copy(log, index)
-        self._copies.clear()
+        self._logs_to_copy.clear()
         self._running_waiters, self._waiters = self._waiters, []
         if (
             first
@@ -415,7 +415,7 @@ class Journal:
             or write.resets
             or (self._due_checkpoints and len(self._files) > 1)
             or not write.interval_ms
-            or (self._unsynced.due is not None and now >= self._unsynced.due)
+            or (self._unsynced_writes.due is not None and now >= self._unsynced_writes.due)
         ):
             write.sync = True
         if write.sync:  # Checkpoints need a sync, so they wait for a write that is synced anyway.
@@ -424,9 +424,9 @@ class Journal:
                 write.add_checkpoint(log)
         self._sync_mark_due = False
         is_empty = write.position == self._position + SYNC_MARK_BYTES
-        self._last_sync_is_marked = self._synced == self._position and is_empty
+        self._has_mark_after_last_sync = self._synced_position == self._position and is_empty
         if write.sync and not is_empty:
-            write.finish(self._synced)
+            write.finish(self._synced_position)
         return write
 
     def _finish(self, file: JournalFile, write: JournalWrite) -> None:
@@ -437,10 +437,10 @@ class Journal:
         for segment, _, _ in write.direct:
             segment.header_written = True
         if write.sync:
-            self._synced = write.position
+            self._synced_position = write.position
         self.note_confirmed()
-        if file is not self._current:
-            self._current = file
+        if file is not self._current_file:
+            self._current_file = file
             self._files.add(file)
             self._on_roll()
         for log in write.resets:
@@ -448,12 +448,12 @@ class Journal:
         for replica_id, first, last in write.entries:
             # Release the earlier files only now that the write is complete. Until then, they held the only
             # copy of these entries.
-            if replica_id in self._logs or replica_id in self._unrecovered:
+            if replica_id in self._logs or replica_id in self._unrecovered_replicas:
                 self._files.mark_needed(file, replica_id, first, last)
         for log, index in write.checkpoints:
             self._files.on_checkpoint(log.spec.replica_id, index)
-        items, self._running = self._running, []
-        counts = self._unsynced.appends
+        items, self._appends_in_flight = self._appends_in_flight, []
+        counts = self._unsynced_writes.appends
         for item in items:
             self.pending_bytes -= item.size
             replica_id = item.log.spec.replica_id
@@ -465,7 +465,7 @@ class Journal:
                 if found is not None:
                     found.on_durable(count)
             counts.clear()
-            self._unsynced.clear()
+            self._unsynced_writes.clear()
             self._on_durable()
         waiters, self._running_waiters = self._running_waiters, []
         for waiter in waiters:
@@ -482,10 +482,10 @@ class Journal:
             return
         error = self.failed = cause if isinstance(cause, RaftlogError) else StorageFailed(repr(cause))
         self._cancel_timers()
-        self._disk.remember(Confirmed(WRITES_UNTRUSTED, self._synced).encode())
+        self._disk.remember(Confirmed(WRITES_UNTRUSTED, self._synced_position).encode())
         self._on_fault(error)
-        items = self._running + self._queue
-        self._running, self._queue = [], []
+        items = self._appends_in_flight + self._queue
+        self._appends_in_flight, self._queue = [], []
         self.pending_bytes = 0
         waiters = self._running_waiters + self._waiters
         self._running_waiters, self._waiters = [], []
@@ -535,9 +535,9 @@ class Journal:
         The sync is due within the flush interval. It is due immediately if too much unsynced data has
         accumulated.
         """
-        self._unsynced.add(parts, now + write.interval_ms / 1000)
-        if self._unsynced.size >= self._config.unflushed_bytes_max // 2:
-            self._unsynced.due = now
+        self._unsynced_writes.add(parts, now + write.interval_ms / 1000)
+        if self._unsynced_writes.size >= self._config.unflushed_bytes_max // 2:
+            self._unsynced_writes.due = now
         self._schedule_sync()
 
     def _is_full(self, file: JournalFile) -> bool:
@@ -550,7 +550,7 @@ class Journal:
         """Call ``attempt`` with the files that have unsynced writes, so that it can sync them too. Retry for
         as long as the device is full.
         """
-        await self._retry(lambda: attempt(self._unsynced.files()))
+        await self._retry(lambda: attempt(self._unsynced_writes.files()))
 
     async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call ``attempt``, and retry with backoff for as long as the device is full."""
@@ -578,11 +578,11 @@ class Journal:
     # -- waking ----------------------------------------------------------------------------------------------
 
     def _has_due_work(self) -> bool:
-        return bool(self._waiters or self._copies or (self._due_checkpoints and len(self._files) > 1))
+        return bool(self._waiters or self._logs_to_copy or (self._due_checkpoints and len(self._files) > 1))
 
     def _schedule_sync(self) -> None:
         """Set a timer for the deferred sync, in case no other write triggers a sync first."""
-        due = self._unsynced.due
+        due = self._unsynced_writes.due
         assert due is not None
         if self._sync_timer is None or self._sync_at > due:
             if self._sync_timer is not None:
@@ -592,9 +592,9 @@ class Journal:
 
     def _on_sync_timer(self) -> None:
         self._sync_timer = None
-        if self._unsynced.due is None:
+        if self._unsynced_writes.due is None:
             return
-        if self._loop.time() < self._unsynced.due:
+        if self._loop.time() < self._unsynced_writes.due:
             # The sync for which this timer was set has already happened. Set the timer for the next one.
             self._schedule_sync()
             return
@@ -612,7 +612,12 @@ class Journal:
         """
         loop = self._loop
         due = self._last_write + self._config.idle_sync_mark_seconds
-        if not self._last_sync_is_marked and not self._queue and not self._running and loop.time() >= due:
+        if (
+            not self._has_mark_after_last_sync
+            and not self._queue
+            and not self._appends_in_flight
+            and loop.time() >= due
+        ):
             self._sync_mark_due = True
             self._schedule_advance()
         at = due if due > loop.time() else loop.time() + self._config.idle_sync_mark_seconds

@@ -88,12 +88,12 @@ class ReplicaReplay:
     predecessor, the later record wins, because it truncated the other.
     """
 
-    __slots__ = ("_checkpoint", "_hard_state", "_runs")
+    __slots__ = ("_checkpoint", "_entry_chains", "_hard_state")
 
     def __init__(self) -> None:
         self._hard_state = HardState()
         self._checkpoint: Checkpoint | None = None
-        self._runs: list[list[JournaledEntry]] = [[]]
+        self._entry_chains: list[list[JournaledEntry]] = [[]]
         """The entries replayed so far, as lists of entries that continue one another, oldest list first. Only
         the newest list can be empty, for example after a checkpoint has covered all of its entries.
         """
@@ -106,11 +106,11 @@ class ReplicaReplay:
         elif kind == RecordKind.CHECKPOINT:
             checkpoint = self._checkpoint = decode_checkpoint(record.body)
             self._hard_state = checkpoint.hard_state
-            self._drop(checkpoint.index)
+            self._drop_entries_up_to(checkpoint.index)
         elif kind == RecordKind.RESET:
             checkpoint = self._checkpoint = decode_checkpoint(record.body)
             self._hard_state = checkpoint.hard_state
-            self._runs = [[]]
+            self._entry_chains = [[]]
         elif kind == RecordKind.ENTRY:
             header = FrameHeader(record.body)
             self._add_entry(JournaledEntry(record.position, sequence, header, record.body, None))
@@ -125,7 +125,7 @@ class ReplicaReplay:
             # This record is a copy of an entry that the checkpoint already covers. Such entries are committed
             # and never replaced.
             return
-        run = self._runs[-1]
+        run = self._entry_chains[-1]
         if run:
             last = run[-1].header
             if header.index == last.index + 1 and header.prev_crc == last.crc:
@@ -138,25 +138,25 @@ class ReplicaReplay:
                 run[at] = entry
                 return
             run = []
-            self._runs.append(run)
+            self._entry_chains.append(run)
         run.append(entry)
 
-    def _drop(self, index: int) -> None:
+    def _drop_entries_up_to(self, index: int) -> None:
         """Discard the replayed entries up to ``index``, which the journal no longer has to provide."""
-        for run in self._runs:
+        for run in self._entry_chains:
             covered = index + 1 - run[0].header.index if run else 0
             if covered > 0:
                 del run[:covered]
-        *older, newest = self._runs
+        *older, newest = self._entry_chains
         if older:
-            self._runs = [run for run in older if run] + [newest]
+            self._entry_chains = [run for run in older if run] + [newest]
 
     def result(self) -> ReplayedReplica:
         """Return the replica's state after all records have been replayed."""
         return ReplayedReplica(self._hard_state, self._checkpoint, self._entries())
 
     def _entries(self) -> list[JournaledEntry]:
-        runs, checkpoint = self._runs, self._checkpoint
+        runs, checkpoint = self._entry_chains, self._checkpoint
         if checkpoint is None or len(runs) < 2:
             return runs[-1]
         following = {(each.header.index, each.header.prev_crc): each for run in runs for each in run}
@@ -181,16 +181,16 @@ class ReferencedFrames:
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self._found: dict[tuple[int, FrameLocation, int], bytes | None] = {}
+        self._frame_cache: dict[tuple[int, FrameLocation, int], bytes | None] = {}
 
     async def read(self, replica_id: int, entry: JournaledEntry) -> bytes | None:
         """Return the entry's bytes from its segment, or None if its location does not hold that entry."""
         assert entry.location is not None
         header = entry.header
         key = (replica_id, entry.location, header.crc)
-        if key not in self._found:
-            self._found[key] = await self._read(replica_id, entry.location, header)
-        return self._found[key]
+        if key not in self._frame_cache:
+            self._frame_cache[key] = await self._read(replica_id, entry.location, header)
+        return self._frame_cache[key]
 
     async def _read(self, replica_id: int, place: FrameLocation, header: FrameHeader) -> bytes | None:
         path = segment_path(replica_id, place.base_index, place.base_offset)

@@ -211,7 +211,7 @@ async def recover_replica(
     start = await _first_conf(disk, spec, segments[0].base_index - 1, snapshots)
     recovered = RecoveredLogState(
         hard_state=_consistent_hard_state(replayed.hard_state, flushed, last_index, tail),
-        confs=_confs(segments, tail, start),
+        confs=_collect_configurations(segments, tail, start),
         first_index=segments[0].base_index,
         prev_term=segments[0].prev_term,
         prev_crc=segments[0].prev_crc,
@@ -329,7 +329,7 @@ async def _first_conf(
     return oldest.index, oldest.conf
 
 
-def _confs(
+def _collect_configurations(
     segments: list[Segment], tail: list[Entry], start: tuple[int, ConfState]
 ) -> tuple[tuple[int, ConfState], ...]:
     later = [conf for segment in segments for conf in segment.confs]

@@ -198,12 +198,12 @@ async def _load(
                     spec, *name, previous.last_term, previous.last_crc, config.index_interval_bytes
                 )
             raise BrokenLog.at(fresh, "the header is corrupt", anchors)
-        segment = _empty(header, spec, config.index_interval_bytes)
+        segment = _empty_segment(header, spec, config.index_interval_bytes)
         if summary is not None:
             await _restore(disk, segment, summary)
         size = await disk.file_size(path)
         if size < segment.end_position:  # The file is shorter than its index file says.
-            segment = _empty(header, spec, config.index_interval_bytes)
+            segment = _empty_segment(header, spec, config.index_interval_bytes)
             await scan_frames(file, segment, summary.last_index if summary is not None else 0)
             raise BrokenLog.at(segment, "the file is too short", anchors)
         await scan_frames(file, segment, checkpoint.index)
@@ -234,7 +234,7 @@ async def _checked_header(
     return header if header == expected else None
 
 
-def _empty(header: SegmentHeader, spec: ReplicaSpec, interval: int) -> Segment:
+def _empty_segment(header: SegmentHeader, spec: ReplicaSpec, interval: int) -> Segment:
     segment = Segment(
         spec, header.base_index, header.base_offset, header.prev_term, header.prev_crc, interval
     )

@@ -136,7 +136,7 @@ async def frames_after(
     between ``lowest`` and ``highest``.
     """
     end = start
-    async for position, data in _windows(file, start):
+    async for position, data in _read_overlapping_chunks(file, start):
         for match in _ANY_FRAME.finditer(data):
             at = position + match.start()
             if at < end:
@@ -201,7 +201,7 @@ async def _find_run(file: DiskFile, index: int, prev_crc: int, bytes_max: int) -
             re.escape(index.to_bytes(8, "big")),
         )
     )
-    async for position, data in _windows(file, SEGMENT_HEADER_BYTES):
+    async for position, data in _read_overlapping_chunks(file, SEGMENT_HEADER_BYTES):
         for match in exact.finditer(data):
             at = position + match.start()
             if await _is_valid_frame(file, at, data[match.start() :], frame_length(data, match.start())):
@@ -210,7 +210,7 @@ async def _find_run(file: DiskFile, index: int, prev_crc: int, bytes_max: int) -
     return b""
 
 
-async def _windows(file: DiskFile, position: int) -> AsyncIterator[tuple[int, bytes]]:
+async def _read_overlapping_chunks(file: DiskFile, position: int) -> AsyncIterator[tuple[int, bytes]]:
     """Yield (position, bytes) windows of a file. The windows overlap, so each frame header is complete in at
     least one of them.
     """

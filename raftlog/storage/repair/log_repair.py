@@ -23,7 +23,7 @@ from raftlog.storage.segments.damage import Anchor, BrokenLog
 from raftlog.storage.segments.segment import Segment, batch_fields, replica_folder
 from raftlog.util.ensure import ensure
 
-_RUN_BYTES: Final = 4 << 20
+_WRITE_CHUNK_BYTES: Final = 4 << 20
 """The number of bytes to write and sync at a time."""
 
 
@@ -46,7 +46,7 @@ class LogRepair:
         self.index = segment.last_index + 1
         self.prev_crc = segment.last_crc
         self.last_index: Final = max(index for index, _ in anchors)
-        self._first = (self.index, self.prev_crc)
+        self._first_index_and_prev_crc = (self.index, self.prev_crc)
         self._disk = disk
         self._segment = segment
         self._anchors = anchors
@@ -64,7 +64,7 @@ class LogRepair:
         """
         if self._proven_size:
             return True
-        index, crc = self._first
+        index, crc = self._first_index_and_prev_crc
         return not self._segment.header_written and (index - 1, crc) in self._anchors
 
     @property
@@ -103,7 +103,7 @@ class LogRepair:
     def discard_frames(self) -> None:
         """Discard the entries received so far, because they do not lead to an entry with a known CRC."""
         ensure(not self.is_proven)
-        self.index, self.prev_crc = self._first
+        self.index, self.prev_crc = self._first_index_and_prev_crc
         self._size = 0
 
     async def apply(self) -> None:
@@ -155,37 +155,40 @@ class _Writer:
         self._has_rolled = False
         self._end_offset = segment.end_offset
         self._position = segment.end_position
-        self._run: list[Buffer] = []
-        self._run_bytes = 0
+        self._buffered_frames: list[Buffer] = []
+        self._buffered_bytes = 0
 
     async def add(self, frame: memoryview) -> None:
         """Add the next encoded entry."""
         header = FrameHeader(frame)
-        self._run.append(bytes(frame))
-        self._run_bytes += header.length
+        self._buffered_frames.append(bytes(frame))
+        self._buffered_bytes += header.length
         if header.kind == FrameKind.BATCH:
             self._end_offset = batch_fields(frame)[0]
         spec = self._segment.spec
-        if header.kind == FrameKind.SEGMENT_END or self._position + self._run_bytes >= spec.segment_bytes:
+        if (
+            header.kind == FrameKind.SEGMENT_END
+            or self._position + self._buffered_bytes >= spec.segment_bytes
+        ):
             await self.flush()
             self._segment = Segment(spec, header.index + 1, self._end_offset, header.term, header.crc, 1)
             self._position = self._segment.end_position
             self._header_due = self._has_rolled = True
-        elif self._run_bytes >= _RUN_BYTES:
+        elif self._buffered_bytes >= _WRITE_CHUNK_BYTES:
             await self.flush()
 
     async def flush(self) -> None:
         """Write and sync the buffered entries, and their segment's header if it is missing."""
-        if not self._run and (self._has_rolled or not self._header_due):
+        if not self._buffered_frames and (self._has_rolled or not self._header_due):
             return
         file = await self._disk.open(self._segment.path, create=True)
         try:
-            writes = [Write(file, self._position, self._run)] if self._run else []
+            writes = [Write(file, self._position, self._buffered_frames)] if self._buffered_frames else []
             if self._header_due:
                 writes.append(Write(file, 0, (self._segment.header.encode(),)))
             await self._disk.write(writes)
         finally:
             file.close()
         self._header_due = False
-        self._position += self._run_bytes
-        self._run, self._run_bytes = [], 0
+        self._position += self._buffered_bytes
+        self._buffered_frames, self._buffered_bytes = [], 0

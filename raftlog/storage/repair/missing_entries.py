@@ -43,19 +43,19 @@ async def skip_lost_in_journal(
     segment, start, buffers = last, last.end_position, list[Buffer]()
     for number, entry in enumerate(held):
         if segment.end_position >= segment.limit:
-            await _save(disk, segment, start, buffers)
-            segment = _next(segment)
+            await _save_segment(disk, segment, start, buffers)
+            segment = _next_segment(segment)
             start, buffers = segment.end_position, []
         if (entry.index, entry.prev_crc) != (segment.last_index + 1, segment.last_crc):
-            missing.append(_skip(segment, held[number:]))
+            missing.append(_skip_lost_range(segment, held[number:]))
             buffers.append(bytes(FRAME_HEADER_BYTES))
         segment.advance(FrameHeader(entry.frame), entry.frame)
         buffers.append(entry.frame)
-    await _save(disk, segment, start, buffers)
+    await _save_segment(disk, segment, start, buffers)
     return tuple(missing)
 
 
-def _next(segment: Segment) -> Segment:
+def _next_segment(segment: Segment) -> Segment:
     return Segment(
         segment.spec,
         segment.last_index + 1,
@@ -66,7 +66,7 @@ def _next(segment: Segment) -> Segment:
     )
 
 
-def _skip(segment: Segment, following: Sequence[Entry]) -> MissingRecords:
+def _skip_lost_range(segment: Segment, following: Sequence[Entry]) -> MissingRecords:
     """Record the entries between the segment's end and ``following`` as permanently lost, and return that
     range. A block of zeros takes their place in the segment file.
     """
@@ -83,7 +83,7 @@ def _skip(segment: Segment, following: Sequence[Entry]) -> MissingRecords:
     return part
 
 
-async def _save(disk: Disk, segment: Segment, start: int, buffers: Sequence[Buffer]) -> None:
+async def _save_segment(disk: Disk, segment: Segment, start: int, buffers: Sequence[Buffer]) -> None:
     if buffers:
         file = await disk.open(segment.path, create=True)
         try:

@@ -100,14 +100,14 @@ async def skip_lost_in_running_segment(disk: Disk, segment: Segment) -> tuple[Mi
     found = await _scan_for_lost_ranges(disk, segment, end)
     assert found.index is not None
     if segment.index is not None:
-        _extend(found.index, segment.index, end.position)  # The segment may have grown during the scan.
+        _extend_index(found.index, segment.index, end.position)  # The segment may have grown during the scan.
     segment.index, segment.missing = found.index, found.missing
     if segment.sealed:
         await write_index(disk, segment.index_path, segment.summary(), found.index)
     return found.missing
 
 
-def _extend(index: SparseIndex, other: SparseIndex, position: int) -> None:
+def _extend_index(index: SparseIndex, other: SparseIndex, position: int) -> None:
     """Append to the sparse index ``index`` those items of ``other`` whose file position is at least
     ``position``.
     """
@@ -176,7 +176,7 @@ async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) 
                 await scan_frames(file, found, end.index, read_bytes=READ_BYTES)
             if found.last_index >= end.index:
                 break
-            await _skip_part(disk, file, found, end, known)
+            await _skip_lost_range(disk, file, found, end, known)
     finally:
         file.close()
     found.append_position = found.end_position
@@ -194,7 +194,9 @@ async def _indexed_crcs(disk: Disk, segment: Segment) -> dict[int, int]:
     return {at - 1: crc for at, crc in zip(index.indexes, index.prev_crcs, strict=True)}
 
 
-async def _is_proven(file: DiskFile, position: int, header: FrameHeader, known: Mapping[int, int]) -> bool:
+async def _chains_to_known_crc(
+    file: DiskFile, position: int, header: FrameHeader, known: Mapping[int, int]
+) -> bool:
     """Return whether the frame (encoded entry) at ``position`` belongs to this log, by following its checksum
     chain to a known CRC.
     """
@@ -211,7 +213,7 @@ async def _is_proven(file: DiskFile, position: int, header: FrameHeader, known: 
     return bool(crc == known[index])
 
 
-async def _skip_part(
+async def _skip_lost_range(
     disk: Disk, file: DiskFile, segment: Segment, end: _SegmentEnd, known: Mapping[int, int]
 ) -> None:
     """Mark the range up to the next valid entry, or up to the segment's end, as missing."""
@@ -226,7 +228,7 @@ async def _skip_part(
             known = {damaged.index: damaged.crc, **known}
     async for position, header in frames_after(file, start, segment.last_index + 2, end.index):
         if following is None:
-            if not await _is_proven(file, position, header, known):
+            if not await _chains_to_known_crc(file, position, header, known):
                 continue
             following = position, header
         if header.kind == FrameKind.BATCH:

@@ -49,8 +49,8 @@ class SegmentReader:
         self._disk = disk
         self._on_damage = on_damage
         self._config = config
-        self._indexed: OrderedDict[str, Segment] = OrderedDict()
-        self._opened: OrderedDict[str, Segment] = OrderedDict()
+        self._segments_with_index: OrderedDict[str, Segment] = OrderedDict()
+        self._segments_with_open_file: OrderedDict[str, Segment] = OrderedDict()
 
     # -- by record offset ------------------------------------------------------------------------------------
 
@@ -64,11 +64,11 @@ class SegmentReader:
         if index is None or file is None:
             return None
         slot = index.slot_of_offset(offset)
-        start, size = _range(segment, index, slot, bytes_max)
+        start, size = _read_range(segment, index, slot, bytes_max)
         data = file.try_read(start, size)
         if data is None:
             return None
-        frames, damage = self._checked(segment, index, slot, start, size, data)
+        frames, damage = self._verify_frames(segment, index, slot, start, size, data)
         return _select_frames(data, frames, offset, limit_index, damage)
 
     async def read(self, segment: Segment, offset: int, limit_index: int, bytes_max: int) -> list[memoryview]:
@@ -85,11 +85,11 @@ class SegmentReader:
 
         Return (the bytes, the valid entries in them, any damage that follows those entries).
         """
-        start, size = _range(segment, index, slot, bytes_max)
+        start, size = _read_range(segment, index, slot, bytes_max)
         data = await self._read(segment, start, size)
-        return data, *self._checked(segment, index, slot, start, size, data)
+        return data, *self._verify_frames(segment, index, slot, start, size, data)
 
-    def _checked(
+    def _verify_frames(
         self, segment: Segment, sparse: SparseIndex, slot: int, start: int, size: int, data: Buffer
     ) -> tuple[list[_Frame], DamagedData | None]:
         """Verify the CRCs of the entries in ``data``, which was read from the file position of item ``slot``
@@ -103,7 +103,7 @@ class SegmentReader:
         at, have = 0, len(data)
         while at < size:
             if have - at < FRAME_HEADER_BYTES:
-                return frames, self._damaged(segment, start + at, "the file is too short")
+                return frames, self._report_damage(segment, start + at, "the file is too short")
             length, crc, prev_crc, kind, found = _HEADER.unpack_from(data, at)
             end = at + length
             if (
@@ -112,7 +112,7 @@ class SegmentReader:
                 or found != index
                 or prev_crc != before
             ):
-                return frames, self._damaged(segment, start + at, f"entry {index} is corrupt")
+                return frames, self._report_damage(segment, start + at, f"entry {index} is corrupt")
             frames.append((at, end, kind, index))
             at, before = end, crc
             index += 1
@@ -186,7 +186,7 @@ class SegmentReader:
             self._on_damage(segment)
             raise
         if fresh.last_index < segment.last_index:
-            raise self._damaged(segment, fresh.end_position, "the file is too short")
+            raise self._report_damage(segment, fresh.end_position, "the file is too short")
         assert fresh.index is not None
         return fresh.index
 
@@ -197,7 +197,7 @@ class SegmentReader:
             try:
                 file = await self._disk.open(segment.path)
             except FileNotFoundError as error:
-                raise self._damaged(segment, 0, "the file is missing") from error
+                raise self._report_damage(segment, 0, "the file is missing") from error
             if segment.file is not None:  # A concurrent read opened the file first.
                 file.close()
                 file = segment.file
@@ -212,19 +212,19 @@ class SegmentReader:
         self._cache_file(segment)
 
     def _cache_index(self, segment: Segment) -> None:
-        _touch(self._indexed, segment)
-        while len(self._indexed) > self._config.index_cache_entries:
-            self._indexed.popitem(last=False)[1].index = None
+        _mark_recently_used(self._segments_with_index, segment)
+        while len(self._segments_with_index) > self._config.index_cache_entries:
+            self._segments_with_index.popitem(last=False)[1].index = None
 
     def _cache_file(self, segment: Segment) -> None:
-        _touch(self._opened, segment)
-        while len(self._opened) > self._config.open_files_max:
-            _close(self._opened.popitem(last=False)[1])
+        _mark_recently_used(self._segments_with_open_file, segment)
+        while len(self._segments_with_open_file) > self._config.open_files_max:
+            _close(self._segments_with_open_file.popitem(last=False)[1])
 
     def close_segment(self, segment: Segment) -> None:
         """Close the file of a segment that was removed."""
-        self._indexed.pop(segment.path, None)
-        self._opened.pop(segment.path, None)
+        self._segments_with_index.pop(segment.path, None)
+        self._segments_with_open_file.pop(segment.path, None)
         _close(segment)
 
     async def _read(self, segment: Segment, start: int, size: int) -> Buffer:
@@ -234,7 +234,7 @@ class SegmentReader:
             data = await file.read(start, size)
         return data
 
-    def _damaged(self, segment: Segment, position: int, what: str) -> DamagedData:
+    def _report_damage(self, segment: Segment, position: int, what: str) -> DamagedData:
         if all(part.position != position for part in segment.missing):
             self._on_damage(segment)
         return DamagedData(
@@ -268,7 +268,7 @@ def _select_frames(
     return [memoryview(data)[begin:end]] if begin >= 0 else []
 
 
-def _touch(cache: OrderedDict[str, Segment], segment: Segment) -> None:
+def _mark_recently_used(cache: OrderedDict[str, Segment], segment: Segment) -> None:
     cache[segment.path] = segment
     cache.move_to_end(segment.path)
 
@@ -279,7 +279,7 @@ def _close(segment: Segment) -> None:
         segment.file = None
 
 
-def _range(segment: Segment, index: SparseIndex, slot: int, bytes_max: int) -> tuple[int, int]:
+def _read_range(segment: Segment, index: SparseIndex, slot: int, bytes_max: int) -> tuple[int, int]:
     """Return the (position, size) of the file range to read, starting at item ``slot`` of the sparse index.
 
     The range consists of whole indexed blocks. It covers at least ``bytes_max`` bytes, or else the rest of

@@ -43,7 +43,7 @@ from raftlog.storage.volumes.newest_keys import BUCKETS, EXPIRED_TOMBSTONE, BitS
 from raftlog.storage.volumes.volume_file import UNFINISHED_SUFFIX, volume_path
 from raftlog.storage.volumes.writer import VolumeWriter
 
-_UNFINISHED: Final = "compaction-"
+_UNFINISHED_FILE_PREFIX: Final = "compaction-"
 """The name prefix of output files that are not finished yet."""
 IN_PROCESS_BATCHES_MAX: Final = 8192
 """:func:`copy_to_memory` copies at most this many batches inside the broker process, which costs no more than
@@ -203,7 +203,7 @@ async def _describe(disk: Disk, segments: Sequence[Segment]) -> list[SealedSegme
 async def _remove_unfinished(disk: Disk, replica_id: int) -> None:
     folder = replica_folder(replica_id)
     for name in await disk.list(folder):
-        if name.startswith(_UNFINISHED):
+        if name.startswith(_UNFINISHED_FILE_PREFIX):
             await disk.remove(f"{folder}/{name}")
 
 
@@ -253,17 +253,17 @@ class _Compaction:
         self._config = request.config
         self._inputs: list[Volume | SealedSegment] = [*request.volumes, *request.segments]
         self._throttle = _Throttle(request.config.compaction_bytes_per_s)
-        self._aborted: dict[int, list[tuple[int, int]]] = defaultdict(list)
+        self._aborted_ranges: dict[int, list[tuple[int, int]]] = defaultdict(list)
         for producer_id, first, marker in request.aborted:
-            self._aborted[producer_id].append((first, marker))
-        self._finished = Runs.unpack(request.finished)
-        self._has_finished_tasks: set[Volume | SealedSegment] = set()
+            self._aborted_ranges[producer_id].append((first, marker))
+        self._finished_offsets = Runs.unpack(request.finished)
+        self._inputs_with_finished_tasks: set[Volume | SealedSegment] = set()
         """The inputs that contain finished tasks to remove."""
         self._last_ms = 0
         """The time at which the leader appended the last batch read so far. It becomes the output volume's
         ``last_batch_ms``, and is tracked only when finished tasks are being removed.
         """
-        self._kept = BitSet()
+        self._kept_records = BitSet()
         self._tombstones = BitSet()
         self._result: _Result = []
         self._end_offset = self._inputs[0].base_offset if self._inputs else 0
@@ -271,7 +271,7 @@ class _Compaction:
         self._writer: VolumeWriter | None = None
         self._path = ""
         """The path of the output file that is being written."""
-        self._removed: _Batch | None = None
+        self._last_removed_batch: _Batch | None = None
         """The last batch read, if compaction removed all of its records, or else None. If the output volume
         ends here, an empty copy of this batch is written so that readers can advance to the volume's end.
         """
@@ -291,16 +291,20 @@ class _Compaction:
                     for batch in batches:
                         newest.add(self._keys(batch, number))
                         number += batch.header.record_count
-                        if source not in self._has_finished_tasks and self._find_finished(batch):
-                            self._has_finished_tasks.add(source)
-            newest.finish(self._kept)
+                        if source not in self._inputs_with_finished_tasks and self._find_finished(batch):
+                            self._inputs_with_finished_tasks.add(source)
+            newest.finish(self._kept_records)
             first = newest.end
         await self._copy()
         return self._result
 
     async def _read(self, source: Volume | SealedSegment) -> AsyncIterator[list[_Batch]]:
         """Yield all batches of one input, a few at a time."""
-        if self._finished and self._request.keep_all_versions and not must_be_read(source, self._finished):
+        if (
+            self._finished_offsets
+            and self._request.keep_all_versions
+            and not must_be_read(source, self._finished_offsets)
+        ):
             yield [_empty_last_batch(source)]
             return
         if isinstance(source, Volume):
@@ -321,10 +325,10 @@ class _Compaction:
             header.is_control
             or header.next_offset <= self._request.log_start
             or (
-                header.producer_id in self._aborted
+                header.producer_id in self._aborted_ranges
                 and any(
                     first <= header.base_offset < marker
-                    for first, marker in self._aborted[header.producer_id]
+                    for first, marker in self._aborted_ranges[header.producer_id]
                 )
             )
         )
@@ -343,13 +347,13 @@ class _Compaction:
             records = decode_keys(batch.frame[FRAME_HEADER_BYTES:], header)
         # The batch is malformed on all replicas. Keep it, since readers can seek past it.
         except CorruptBatch:
-            self._kept.add_range(number, header.record_count)
+            self._kept_records.add_range(number, header.record_count)
             return []
         is_due = header.next_offset <= self._request.tombstones_below
         found = []
         for each, (key, is_tombstone) in enumerate(records, number):
             if key is None:
-                self._kept.add(each)
+                self._kept_records.add(each)
                 continue
             if is_tombstone:
                 self._tombstones.add(each)
@@ -358,7 +362,7 @@ class _Compaction:
 
     def _find_finished(self, batch: _Batch) -> int:
         """Return a bit mask in which bit n is set if the batch's n-th record is a finished task."""
-        header, finished = batch.header, self._finished
+        header, finished = batch.header, self._finished_offsets
         if not finished.overlaps(header.base_offset, header.next_offset):
             return 0
         if finished.end_of(header.base_offset) >= header.next_offset:
@@ -411,22 +415,22 @@ class _Compaction:
             return volume.end_offset > self._request.log_start
         count = volume.record_count
         is_large = volume.length >= self._config.volume_bytes
-        if not is_large or self._request.keep_all_versions or volume in self._has_finished_tasks:
+        if not is_large or self._request.keep_all_versions or volume in self._inputs_with_finished_tasks:
             return False
-        return self._kept.mask(number, count).bit_count() == count
+        return self._kept_records.mask(number, count).bit_count() == count
 
     def _copy_batch(self, batch: _Batch, number: int) -> None:
         """Copy the retained records of a batch. ``number`` is the number of its first record."""
         header, frame = batch.header, batch.frame
         count = header.record_count
-        kept = self._kept.mask(number, count)
+        kept = self._kept_records.mask(number, count)
         if self._request.keep_all_versions:
             kept = 0 if batch.is_obsolete else (1 << count) - 1
-        if self._finished:
+        if self._finished_offsets:
             kept &= ~self._find_finished(batch) if kept else 0
             self._last_ms = FrameHeader(frame).leader_time_ms
         if not kept:
-            self._removed = batch
+            self._last_removed_batch = batch
             return
         copied: Buffer = frame
         if kept != (1 << count) - 1:
@@ -434,7 +438,7 @@ class _Compaction:
         tombstones = kept & self._tombstones.mask(number, count)
         assert self._writer is not None
         self._writer.add(copied, kept.bit_count(), tombstones.bit_count())
-        self._removed = None
+        self._last_removed_batch = None
 
     async def _write_lost_placeholder(self, lost: SealedSegment, time_ms: int) -> None:
         """Write an empty placeholder volume for permanently lost records."""
@@ -451,7 +455,7 @@ class _Compaction:
     def _begin_volume(self) -> None:
         if self._writer is None:
             spec = self._request.spec
-            name = f"{_UNFINISHED}{len(self._result)}{UNFINISHED_SUFFIX}"
+            name = f"{_UNFINISHED_FILE_PREFIX}{len(self._result)}{UNFINISHED_SUFFIX}"
             self._path = f"{replica_folder(spec.replica_id)}/{name}"
             self._writer = VolumeWriter(
                 self._disk,
@@ -488,10 +492,10 @@ class _Compaction:
         writer, self._writer = self._writer, None
         if writer is None:
             return
-        if self._removed is not None:
-            frame = self._removed.frame
-            writer.add(_replace_batch(frame, empty_batch(self._removed.header)), 0, 0)
-            self._removed = None
+        if self._last_removed_batch is not None:
+            frame = self._last_removed_batch.frame
+            writer.add(_replace_batch(frame, empty_batch(self._last_removed_batch.header)), 0, 0)
+            self._last_removed_batch = None
         if writer.is_empty and not is_last:
             return
         await self._write(writer)

@@ -72,7 +72,7 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
             try:
                 _, index = await read_index(disk, segment.index_path)
             except (FileNotFoundError, DamagedData) as error:
-                raise _damaged(whole, segment.missing[0].position, "the index is damaged") from error
+                raise _damage_error(whole, segment.missing[0].position, "the index is damaged") from error
         found, rest = [], msgspec.structs.replace(whole, end_offset=0, last_batch_ms=0)
         for part in segment.missing:
             slot = index.positions.index(part.position)
@@ -150,14 +150,14 @@ async def read_segment(
             data = await file.read(position, min(wanted, segment.end_position - position))
             view, frames, at = memoryview(data), [], 0
             while len(data) - at >= FRAME_HEADER_BYTES and at + frame_length(data, at) <= len(data):
-                header = _checked(segment, data, at, position, index, crc)
+                header = _verify_frame(segment, data, at, position, index, crc)
                 if header.kind == BATCH and index > after_index:
                     frames.append(view[at : at + header.length])
                 at, index, crc = at + header.length, index + 1, header.crc
             if not at:  # The next entry is either longer than what was read, or invalid.
                 longer = frame_length(data) if len(data) >= FRAME_HEADER_BYTES else 0
                 if not len(data) < longer <= min(FRAME_BYTES_MAX, segment.end_position - position):
-                    raise _damaged(segment, position, "the frame is truncated or has an invalid length")
+                    raise _damage_error(segment, position, "the frame is truncated or has an invalid length")
                 wanted = longer
                 continue
             position, wanted = position + at, _next_read_size(data, at, read_bytes)
@@ -178,7 +178,7 @@ def _next_read_size(data: bytes, at: int, read_bytes: int) -> int:
     return max(read_bytes // length, 1) * length + FRAME_HEADER_BYTES
 
 
-def _checked(
+def _verify_frame(
     segment: SealedSegment, data: bytes, at: int, position: int, index: int, prev_crc: int
 ) -> FrameHeader:
     """Verify the encoded entry at ``at`` and return its header. The entry must have this ``index`` and
@@ -187,9 +187,9 @@ def _checked(
     try:
         header = parse_frame(data, at)
     except CorruptFrame as error:
-        raise _damaged(segment, position + at, str(error)) from error
+        raise _damage_error(segment, position + at, str(error)) from error
     if (header.index, header.prev_crc) != (index, prev_crc):
-        raise _damaged(
+        raise _damage_error(
             segment,
             position + at,
             "the frame does not follow the one before: its index or previous checksum does not match",
@@ -197,7 +197,7 @@ def _checked(
     return header
 
 
-def _damaged(segment: SealedSegment, position: int, what: str) -> DamagedData:
+def _damage_error(segment: SealedSegment, position: int, what: str) -> DamagedData:
     message = f"{segment.path}: {what} at byte {position}"
     return DamagedData(message, path=segment.path, position=position)
 

@@ -11,7 +11,7 @@ from raftlog.record.volume import Volume
 from raftlog.storage.segments.segment import batch_fields
 from raftlog.storage.volumes.volume_file import HEADER_BYTES, Trailer, VolumeIndex
 
-_NONE: Final = -1
+_NO_TIMESTAMP: Final = -1
 
 
 class VolumeLayout:
@@ -32,7 +32,7 @@ class VolumeLayout:
         self.size = HEADER_BYTES
         self._granule_bytes = granule_bytes
         self._index = VolumeIndex()
-        self._max_timestamp = _NONE
+        self._max_timestamp = _NO_TIMESTAMP
         self._record_count = 0
         self._tombstone_count = 0
 

@@ -23,7 +23,7 @@ no record with that key.
 
 _ENTRY: Final = struct.Struct("=qqq")
 """One bucket entry: two hashes of the key, and the record's number."""
-_SECOND: Final = b"\0second hash"
+_SECOND_HASH_SUFFIX: Final = b"\0second hash"
 
 
 class BitSet:
@@ -77,7 +77,7 @@ class NewestKeys:
             first_hash = hash(key)
             bucket = first_hash & 255
             if first <= bucket < end:
-                buckets[bucket] += pack(first_hash, hash(key + _SECOND), number)
+                buckets[bucket] += pack(first_hash, hash(key + _SECOND_HASH_SUFFIX), number)
                 self._entries += 1
         if self._entries > self._entries_max:
             self._shrink()
@@ -89,7 +89,7 @@ class NewestKeys:
         Their keys are left to a later pass.
         """
         for bucket in range(self._first, self.end):
-            newest = self._newest(bucket)
+            newest = self._newest_records_in(bucket)
             self._buckets[bucket] = bytearray().join(
                 _ENTRY.pack(*hashes, number) for hashes, number in newest.items()
             )
@@ -100,7 +100,7 @@ class NewestKeys:
             self._entries -= sizes[self.end]
             self._buckets[self.end] = bytearray()
 
-    def _newest(self, bucket: int) -> dict[tuple[int, int], int]:
+    def _newest_records_in(self, bucket: int) -> dict[tuple[int, int], int]:
         return {
             (first, second): number for first, second, number in _ENTRY.iter_unpack(self._buckets[bucket])
         }
@@ -108,7 +108,7 @@ class NewestKeys:
     def finish(self, kept: BitSet) -> None:
         """Add the newest record of each key to ``kept``."""
         for bucket in range(self._first, self.end):
-            for number in self._newest(bucket).values():
+            for number in self._newest_records_in(bucket).values():
                 if number != EXPIRED_TOMBSTONE:
                     kept.add(number)
             self._buckets[bucket] = bytearray()

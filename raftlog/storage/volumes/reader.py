@@ -84,7 +84,7 @@ class VolumeReader:
         """Opens volume files in the archive. The value is None if the broker has no archive."""
         self.on_archived_damage: Callable[[int, Volume], None] = lambda replica_id, volume: None
         """Called with the replica id and the volume when damage is found in a volume file in the archive."""
-        self._opened: OrderedDict[str, OpenVolume] = OrderedDict()
+        self._open_volumes: OrderedDict[str, OpenVolume] = OrderedDict()
 
     def try_read(
         self, replica_id: int, volume: Volume, offset: int, bytes_max: int
@@ -101,10 +101,10 @@ class VolumeReader:
         Raises:
             DamagedData: The file is damaged at that offset.
         """
-        opened = self._opened.get(volume_path(replica_id, volume))
+        opened = self._open_volumes.get(volume_path(replica_id, volume))
         if opened is None:
             return None
-        self._opened.move_to_end(volume_path(replica_id, volume))
+        self._open_volumes.move_to_end(volume_path(replica_id, volume))
         slot = opened.index.slot_of_offset(offset)
         start, size = opened.index.extent(slot, bytes_max)
         data = opened.file.try_read(start, size)
@@ -153,21 +153,21 @@ class VolumeReader:
 
     async def _open(self, replica_id: int, volume: Volume) -> OpenVolume:
         path = volume_path(replica_id, volume)
-        opened = self._opened.get(path)
+        opened = self._open_volumes.get(path)
         if opened is None:
             try:
                 opened = await open_volume(self._disk, replica_id, volume, self.open_archived)
             except DamagedData:
                 self._report(replica_id, volume)
                 raise
-            other = self._opened.get(path)
+            other = self._open_volumes.get(path)
             if other is not None:  # A concurrent read opened the volume first.
                 opened.file.close()
                 opened = other
-            self._opened[path] = opened
-            while len(self._opened) > self._open_max:
-                self._opened.popitem(last=False)[1].file.close()
-        self._opened.move_to_end(path)
+            self._open_volumes[path] = opened
+            while len(self._open_volumes) > self._open_max:
+                self._open_volumes.popitem(last=False)[1].file.close()
+        self._open_volumes.move_to_end(path)
         return opened
 
     def _report(self, replica_id: int, volume: Volume) -> None:
@@ -176,19 +176,19 @@ class VolumeReader:
 
     def close_volume(self, replica_id: int, volume: Volume) -> None:
         """Close the file of a volume that is about to be removed or replaced."""
-        opened = self._opened.pop(volume_path(replica_id, volume), None)
+        opened = self._open_volumes.pop(volume_path(replica_id, volume), None)
         if opened is not None:
             opened.file.close()
 
     def close_archived(self) -> None:
         """Close all open volume files that are in the archive."""
-        for path in [path for path, opened in self._opened.items() if opened.is_archived]:
-            self._opened.pop(path).file.close()
+        for path in [path for path, opened in self._open_volumes.items() if opened.is_archived]:
+            self._open_volumes.pop(path).file.close()
 
     def close(self) -> None:
         """Close all files."""
-        while self._opened:
-            self._opened.popitem()[1].file.close()
+        while self._open_volumes:
+            self._open_volumes.popitem()[1].file.close()
 
 
 def _frames_from(data: Buffer, end: int, offset: int) -> list[memoryview]:

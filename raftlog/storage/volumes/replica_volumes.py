@@ -74,7 +74,7 @@ class ReplicaVolumes:
         self._config = config
         self._spec = spec
         self._reader = reader
-        self._replacing = asyncio.Lock()
+        self._replace_lock = asyncio.Lock()
 
     @property
     def end_offset(self) -> int:
@@ -226,7 +226,7 @@ class ReplicaVolumes:
         Raises:
             StorageFull, StorageFailed: The disk is full or has failed.
         """
-        async with self._replacing:
+        async with self._replace_lock:
             if self.is_removed or not cover(volumes, log_start, self.end_offset):
                 return False
             for volume in volumes:

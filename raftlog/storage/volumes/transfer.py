@@ -56,7 +56,7 @@ class IncomingVolume:
         self._disk = disk
         self._volume = volume
         self._path = volume_path(replica_id, volume)
-        self._unfinished = self._path + UNFINISHED
+        self._temporary_path = self._path + UNFINISHED
         self._file: DiskFile | None = None
         self._sha256 = sha256()
         self._unsynced_bytes = 0
@@ -71,8 +71,8 @@ class IncomingVolume:
         """
         ensure(not self.is_complete, self._path)
         if self._file is None:
-            await self._disk.remove(self._unfinished)
-            self._file = await self._disk.open(self._unfinished, create=True)
+            await self._disk.remove(self._temporary_path)
+            self._file = await self._disk.open(self._temporary_path, create=True)
         for start in range(0, len(data), PART_BYTES):
             if start:
                 await asyncio.sleep(_PAUSE_S)  # Let the device serve journal (WAL) syncs in between.
@@ -100,7 +100,7 @@ class IncomingVolume:
             )
         assert self._file is not None
         self._file.close()
-        await self._disk.rename(self._unfinished, self._path)
+        await self._disk.rename(self._temporary_path, self._path)
         self.is_complete = True
 
     async def abort(self) -> None:
@@ -110,6 +110,6 @@ class IncomingVolume:
         if self._file is not None:
             self._file.close()
             self._file = None
-            await self._disk.remove(self._unfinished)
+            await self._disk.remove(self._temporary_path)
         self.position = self._unsynced_bytes = 0
         self._sha256 = sha256()

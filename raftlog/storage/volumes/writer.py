@@ -45,7 +45,7 @@ class VolumeWriter:
         head = encode_header(spec.topic_id, spec.partition)
         self.size = self.unwritten_bytes = len(head)
         self._part_bytes = part_bytes
-        self._unwritten: deque[Buffer] = deque([head])
+        self._unwritten_buffers: deque[Buffer] = deque([head])
         self._unsynced_bytes = 0
         self._sha256 = sha256()
 
@@ -62,10 +62,10 @@ class VolumeWriter:
     def add(self, frame: Buffer, record_count: int, tombstone_count: int) -> None:
         """Add an encoded batch entry that holds the given numbers of records and tombstones."""
         self._layout.add(frame, record_count, tombstone_count)
-        self._hold(frame)
+        self._buffer_output(frame)
 
-    def _hold(self, data: Buffer) -> None:
-        self._unwritten.append(data)
+    def _buffer_output(self, data: Buffer) -> None:
+        self._unwritten_buffers.append(data)
         self.unwritten_bytes += len(data)
         self.size += len(data)
 
@@ -73,7 +73,7 @@ class VolumeWriter:
         """Copy the buffered output into one buffer, so that a few small entries do not pin the large read
         buffers that they came from.
         """
-        self._unwritten = deque([b"".join(self._unwritten)])
+        self._unwritten_buffers = deque([b"".join(self._unwritten_buffers)])
 
     @property
     def next_write_bytes(self) -> int:
@@ -91,7 +91,7 @@ class VolumeWriter:
             await self._disk.remove(self._path)
             self._file = await self._disk.open(self._path, create=True)
         position, size = self.size - self.unwritten_bytes, self.next_write_bytes
-        data = self._take(size)
+        data = self._pop_buffered(size)
         for each in data:
             self._sha256.update(each)
         self._unsynced_bytes += size
@@ -100,16 +100,16 @@ class VolumeWriter:
         if is_due:
             self._unsynced_bytes = 0
 
-    def _take(self, size: int) -> list[Buffer]:
+    def _pop_buffered(self, size: int) -> list[Buffer]:
         """Remove the first ``size`` bytes from the buffer and return them."""
         taken: list[Buffer] = []
         self.unwritten_bytes -= size
         while size:
-            first = self._unwritten.popleft()
+            first = self._unwritten_buffers.popleft()
             if len(first) > size:
                 view = memoryview(first)
                 first = view[:size]
-                self._unwritten.appendleft(view[size:])
+                self._unwritten_buffers.appendleft(view[size:])
             taken.append(first)
             size -= len(first)
         return taken
@@ -119,7 +119,7 @@ class VolumeWriter:
         describe the last log entry that the volume covers.
         """
         end, volume = self._layout.finish(last_index, last_term, last_crc)
-        self._hold(end)
+        self._buffer_output(end)
         while self.unwritten_bytes:
             await self.write(is_last=self.unwritten_bytes <= self._part_bytes)
         self.close()

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftlog.broker.broker import Broker
-from raftlog.broker.metadata.topic_config import LEVELS, changed_config, check_insync
+from raftlog.broker.metadata.topic_config import LEVELS, changed_config, check_min_insync_replicas
 from raftlog.client.admin.topics import Admin
 from raftlog.client.producer.core import ProducerCore
 from raftlog.config import ProducerConfig, TopicConfig
@@ -86,9 +86,9 @@ def test_storage_settings_may_be_repeated_as_they_are() -> None:
 
 
 def test_acknowledged_records_are_on_as_many_replicas_as_promised() -> None:
-    check_insync(TopicConfig.model_validate({"min.insync.replicas": 2}), 3)
+    check_min_insync_replicas(TopicConfig.model_validate({"min.insync.replicas": 2}), 3)
     with pytest.raises(ConfigError, match="1 of 1 replicas"):
-        check_insync(TopicConfig.model_validate({"min.insync.replicas": 2}), 1)
+        check_min_insync_replicas(TopicConfig.model_validate({"min.insync.replicas": 2}), 1)
 
 
 def test_fewer_replicas_than_promised_are_refused() -> None:

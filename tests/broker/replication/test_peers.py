@@ -44,7 +44,7 @@ class Member:
             SECRET,
             on_up=self._on_up,
             on_down=lambda other: self.heard.append(f"down {other}"),
-            on_learned=self._on_learned,
+            on_learned=self._on_addresses_changed,
             on_replaced=lambda error: self.heard.append(type(error).__name__),
         )
 
@@ -52,7 +52,7 @@ class Member:
         self.heard.append(f"up {other}")
         self.peers.tell(other, Addresses(self.peers.addresses))
 
-    def _on_learned(self) -> None:
+    def _on_addresses_changed(self) -> None:
         self.learned += 1
         for other in self.peers.addresses if self.keeps_all else ():
             self.peers.keep(other)

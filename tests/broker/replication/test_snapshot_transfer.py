@@ -129,7 +129,7 @@ def test_a_snapshot_survives_a_change_of_leader(host: Host, monkeypatch: pytest.
 MOMENTS: dict[str, Callable[[Replica[Any]], bool]] = {
     "some chunks are here": lambda replica: replica.snapshot_transfer._incoming is not None,
     "all are here": lambda replica: replica.snapshot_transfer._storing,
-    "the log is being replaced": lambda replica: replica._installing,
+    "the log is being replaced": lambda replica: replica._is_installing_snapshot,
 }
 
 

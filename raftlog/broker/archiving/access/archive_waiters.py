@@ -34,11 +34,11 @@ class ArchiveWaiters:
     def __init__(self, applied_index: Callable[[], int], want_cut: Callable[[], None]) -> None:
         self._applied_index: Final = applied_index
         self._want_cut: Final = want_cut
-        self._waiting: deque[tuple[int, float, Answer, Any]] = deque()
+        self._waiting_requests: deque[tuple[int, float, Answer, Any]] = deque()
 
     def __bool__(self) -> bool:
         """Return whether any response is waiting."""
-        return bool(self._waiting)
+        return bool(self._waiting_requests)
 
     def defer_until_archived(self, done: Answer) -> Answer:
         """Return a callback that delays a successful response until its data is in the archive.
@@ -52,21 +52,21 @@ class ArchiveWaiters:
                 done(None, error)
             else:
                 end_s = asyncio.get_running_loop().time() + WAIT_S
-                self._waiting.append((self._applied_index(), end_s, done, result))
+                self._waiting_requests.append((self._applied_index(), end_s, done, result))
                 self._want_cut()
 
         return settle
 
     def saved(self, index: int) -> None:
         """Send the responses that were waiting for entries up to ``index``, which are now in the archive."""
-        waiting = self._waiting
+        waiting = self._waiting_requests
         while waiting and waiting[0][0] <= index:
             _, _, done, result = waiting.popleft()
             done(result, None)
 
     def expire(self) -> None:
         """Fail the responses that have waited too long, so that their clients retry."""
-        waiting, now_s = self._waiting, asyncio.get_running_loop().time()
+        waiting, now_s = self._waiting_requests, asyncio.get_running_loop().time()
         while waiting and waiting[0][1] <= now_s:
             _, _, done, _ = waiting.popleft()
             done(None, RequestTimeout("the write has not reached the archive yet"))
@@ -75,6 +75,6 @@ class ArchiveWaiters:
         """Fail all waiting responses, because this replica is no longer the leader and their data may never
         reach the archive.
         """
-        waiting, self._waiting = self._waiting, deque()
+        waiting, self._waiting_requests = self._waiting_requests, deque()
         for _, _, done, _ in waiting:
             done(None, error)

@@ -13,7 +13,7 @@ from typing import Final
 
 REPORT_REWRITES_FOR_S: Final = 3600.0
 """For how many seconds a rewritten object is still reported."""
-_NAMED_MAX: Final = 100
+_DESCRIPTIONS_MAX: Final = 100
 
 
 class MissingObjects:
@@ -29,40 +29,43 @@ class MissingObjects:
     def __init__(self, clock_s: Callable[[], float]) -> None:
         self.rewritten = 0
         self._clock_s = clock_s
-        self._missing: dict[str, str] = {}
+        self._missing_objects: dict[str, str] = {}
         """Maps the name of each missing object to a description of its content, for use in messages."""
-        self._recent: deque[tuple[float, str]] = deque(maxlen=_NAMED_MAX)
+        self._recently_rewritten: deque[tuple[float, str]] = deque(maxlen=_DESCRIPTIONS_MAX)
 
     def add(self, name: str, what: str) -> None:
         """Record that an object is missing, truncated or damaged. ``what`` describes its content."""
-        self._missing[name] = what
+        self._missing_objects[name] = what
 
     def written(self, names: Iterable[str]) -> None:
         """Record that these objects have been rewritten, or replaced by others with the same content."""
         for name in names:
-            what = self._missing.pop(name, None)
+            what = self._missing_objects.pop(name, None)
             if what is not None:
                 self.rewritten += 1
-                self._recent.append((self._clock_s(), what))
+                self._recently_rewritten.append((self._clock_s(), what))
 
     def forget(self, names: Iterable[str]) -> None:
         """Stop tracking these objects, because they are no longer needed or another broker is responsible for
         them.
         """
         for name in names:
-            self._missing.pop(name, None)
+            self._missing_objects.pop(name, None)
 
     @property
     def count(self) -> int:
         """The number of missing objects."""
-        return len(self._missing)
+        return len(self._missing_objects)
 
     def missing(self) -> list[str]:
-        """Return descriptions of the missing objects, up to ``_NAMED_MAX`` of them."""
-        return list(self._missing.values())[:_NAMED_MAX]
+        """Return descriptions of the missing objects, up to ``_DESCRIPTIONS_MAX`` of them."""
+        return list(self._missing_objects.values())[:_DESCRIPTIONS_MAX]
 
     def recent(self) -> list[str]:
         """Return descriptions of the objects that were rewritten recently."""
-        while self._recent and self._recent[0][0] < self._clock_s() - REPORT_REWRITES_FOR_S:
-            self._recent.popleft()
-        return [what for _, what in self._recent]
+        while (
+            self._recently_rewritten
+            and self._recently_rewritten[0][0] < self._clock_s() - REPORT_REWRITES_FOR_S
+        ):
+            self._recently_rewritten.popleft()
+        return [what for _, what in self._recently_rewritten]

@@ -102,9 +102,11 @@ class UnneededObjects:
         """Return whether there is work to do: an unneeded item still lacks its removal marker, or can be
         removed now.
         """
-        return any(self._is_unmarked(each, cuts) or _is_due(each, cuts) for each in self._items.values())
+        return any(
+            self._needs_removal_marker(each, cuts) or _is_due(each, cuts) for each in self._items.values()
+        )
 
-    def _is_unmarked(self, item: _Item, cuts: KnownCuts) -> bool:
+    def _needs_removal_marker(self, item: _Item, cuts: KnownCuts) -> bool:
         return cuts.taken >= 0 and item.since_s < cuts.marked_s and not _unneeded_from_cut(item, cuts)
 
     async def mark(self, cuts: KnownCuts) -> None:
@@ -116,7 +118,7 @@ class UnneededObjects:
         Raises:
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
-        names = [name for name, item in self._items.items() if self._is_unmarked(item, cuts)]
+        names = [name for name, item in self._items.items() if self._needs_removal_marker(item, cuts)]
 
         async def mark(name: str) -> None:
             await self._archive.bucket.put(f"{name}{_UNNEEDED}{cuts.newest:016x}", b"")

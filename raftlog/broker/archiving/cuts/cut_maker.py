@@ -126,7 +126,7 @@ class CutMaker:
 
     def __init__(self, host: CutMakerHost, part: CutParticipant) -> None:
         self._host = host
-        self._part = part
+        self._local_participant = part
         self._loop = asyncio.get_running_loop()
         self._term = 0
         """The metadata group's Raft term at the time when this broker last read the newest cut (cluster
@@ -136,15 +136,15 @@ class CutMaker:
         forces such a read.
         """
         self._attempt = 0
-        self._newest: Cut | None = None
-        self._pieces: CutIndex | None = None
+        self._newest_cut: Cut | None = None
+        self._cut_index: CutIndex | None = None
         """Says which log entries of each Raft group are already archived, as of the newest cluster
         snapshot.
         """
         self._marks: dict[Group, MarkedGroup] = {}
         """The log position of each Raft group in the newest archive cut."""
-        self._made_s = 0.0
-        self._recent: list[Tail] = []
+        self._last_cut_s = 0.0
+        self._unmerged_tails: list[Tail] = []
         """The archived log files (tails) that were written under this leader and have not been
         merged yet.
         """
@@ -157,7 +157,7 @@ class CutMaker:
         """
         assert host.archive is not None, "creating cuts requires an archive"
         self._url = host.archive.bucket.url
-        self._kept = KeptCuts(host.archive.bucket)
+        self._cut_retention = KeptCuts(host.archive.bucket)
         self._scrub = Scrub[Tail]()
         self._image = host.image
         """A copy of the cluster metadata, consistent with the log positions in the latest cluster
@@ -165,10 +165,10 @@ class CutMaker:
         """
         self._spare_metadata_index = 0
         """The metadata index of the spare copy of the metadata that was last written to the archive."""
-        self._scanned_s = -SCAN_INTERVAL_S
-        self._lost: set[Tail] = set()
+        self._last_scan_s = -SCAN_INTERVAL_S
+        self._lost_tails: set[Tail] = set()
         """The archived log files (tails) of the newest cut that are damaged or missing."""
-        self._rewritten: set[Tail] = set()
+        self._tails_to_rewrite: set[Tail] = set()
         """The lost archived log files (tails) whose contents the next cut will save again."""
         self._silent_since: dict[int, float] = {}
         self._leaderless_since: dict[Group, float] = {}
@@ -180,7 +180,7 @@ class CutMaker:
         interval_s, linger_s = config.archive_interval_ms / 1000, config.archive_linger_ms / 1000
         pause_s = min_pause_s = _RETRY_S
         while True:
-            await self._pause(pause_s, min_pause_s)
+            await self._sleep_between_cuts(pause_s, min_pause_s)
             if not self._is_responsible:
                 self._term, pause_s, min_pause_s = 0, _RETRY_S, _RETRY_S
                 self._silent_since, self._leaderless_since, self._unreadable_since = {}, {}, {}
@@ -205,13 +205,13 @@ class CutMaker:
                 min_pause_s = pause_s
             min_pause_s = max(min_pause_s, _RUN_TO_PAUSE_RATIO * self._held_s)
 
-    async def _pause(self, pause_s: float, min_pause_s: float) -> None:
+    async def _sleep_between_cuts(self, pause_s: float, min_pause_s: float) -> None:
         """Sleep for ``pause_s``, or only for ``min_pause_s`` if a client is waiting for an archive cut."""
         await asyncio.sleep(min_pause_s)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(pause_s - min_pause_s):
-                await self._part.is_wanted.wait()
-        self._part.is_wanted.clear()
+                await self._local_participant.is_wanted.wait()
+        self._local_participant.is_wanted.clear()
 
     async def _announce_takeover(self) -> None:
         """Notify all brokers if another cluster has taken over the archive, because they must reject writes
@@ -245,45 +245,45 @@ class CutMaker:
         """
         archive, term = self._host.archive, self._host.metadata.replica.node.term
         assert archive is not None, "a broker without an archive does not create cuts"
-        if self._term != term or self._pieces is None:
+        if self._term != term or self._cut_index is None:
             with archive.tracking_faults(CUTS):
-                self._pieces = await self._read_newest(archive)
-            self._term, self._marks, self._recent = term, {}, []
-        self._forget_lost(self._pieces)
+                self._cut_index = await self._read_newest(archive)
+            self._term, self._marks, self._unmerged_tails = term, {}, []
+        self._forget_lost(self._cut_index)
         self._attempt += 1
         self._is_writing = False
         brokers, began_s, wall_ms = self._participants(), self._loop.time(), self._host.wall_ms()
-        leaders, needed, left_out = await self._mark(brokers, term)
+        leaders, needed, left_out = await self._mark_log_positions(brokers, term)
         marks = {group: mark for group, (_, mark) in leaders.items()}
-        pieces, is_idle = self._pieces.copy(), marks == self._marks
+        pieces, is_idle = self._cut_index.copy(), marks == self._marks
         if is_idle:
-            assert self._newest is not None, "unchanged marks imply that there is a previous cut"
-            await self._notify(brokers, self._archived(self._newest, len(left_out)))
-            if began_s < self._made_s + IDLE_CUT_INTERVAL_S:
+            assert self._newest_cut is not None, "unchanged marks imply that there is a previous cut"
+            await self._notify(brokers, self._build_archived_request(self._newest_cut, len(left_out)))
+            if began_s < self._last_cut_s + IDLE_CUT_INTERVAL_S:
                 return
         else:
             archived_tails = set(pieces.tails)
-            self._recent = [tail for tail in self._recent if tail in archived_tails]
-            merged = self._recent if len(self._recent) >= MERGE_AFTER_TAILS else []
+            self._unmerged_tails = [tail for tail in self._unmerged_tails if tail in archived_tails]
+            merged = self._unmerged_tails if len(self._unmerged_tails) >= MERGE_AFTER_TAILS else []
             wanted = self._plan_uploads(
                 pieces, {group: leaders[group] for group in leaders.keys() & needed}, merged
             )
             written, unreadable = await self._write(brokers, term, wanted)
-            left_out |= self._leave_out(unreadable, self._unreadable_since, "is damaged")
+            left_out |= self._check_may_omit_partitions(unreadable, self._unreadable_since, "is damaged")
             for tail, found in written:
                 pieces.add(tail, found)
             marks = {group: mark for group, mark in marks.items() if group not in unreadable}
-            self._recent = [] if merged else [*self._recent, *(tail for tail, _ in written)]
+            self._unmerged_tails = [] if merged else [*self._unmerged_tails, *(tail for tail, _ in written)]
             pieces.forget(lambda group: group in needed)
         with archive.tracking_faults(CUTS):
             newest = await self._create(archive.bucket, pieces.tails, tuple(sorted(left_out)), wall_ms)
-        self._kept.created(newest, began_s)
-        self._pieces, self._marks, self._made_s = pieces, marks, began_s
-        archive.losses.written([tail.name for tail in self._rewritten])
-        self._rewritten.clear()
-        await self._notify(brokers, self._archived(newest, len(left_out)))
-        if self._loop.time() >= self._scanned_s + SCAN_INTERVAL_S:
-            self._scanned_s = self._loop.time()
+        self._cut_retention.created(newest, began_s)
+        self._cut_index, self._marks, self._last_cut_s = pieces, marks, began_s
+        archive.losses.written([tail.name for tail in self._tails_to_rewrite])
+        self._tails_to_rewrite.clear()
+        await self._notify(brokers, self._build_archived_request(newest, len(left_out)))
+        if self._loop.time() >= self._last_scan_s + SCAN_INTERVAL_S:
+            self._last_scan_s = self._loop.time()
             self._host.spawn(self._scan_archive(archive, pieces.copy()))
             self._spare_metadata_index = (
                 0  # The archive may have lost its backup copy of the metadata too, so force a rewrite.
@@ -300,15 +300,15 @@ class CutMaker:
             ArchiveTaken: The newest cut belongs to another cluster.
         """
         bucket, lost = archive.bucket, set[Tail]()
-        self._newest = await newest_readable_cut(bucket, self._host.identity.cluster_id)
-        if self._newest is None:
+        self._newest_cut = await newest_readable_cut(bucket, self._host.identity.cluster_id)
+        if self._newest_cut is None:
             return CutIndex(bucket)
-        self._check_owner(bucket, self._newest)
-        pieces = await CutIndex.read(bucket, self._newest, lost)
+        self._check_owner(bucket, self._newest_cut)
+        pieces = await CutIndex.read(bucket, self._newest_cut, lost)
         self._rewrite(archive, lost)
         # A cut (cluster snapshot) that records a takeover may still hold the previous cluster's metadata.
         # Forget the archived metadata log, so that it is uploaded again.
-        if self._newest.kind == TAKEOVER:
+        if self._newest_cut.kind == TAKEOVER:
             pieces.forget(lambda group: group != METADATA_LOG)
         return pieces
 
@@ -329,7 +329,7 @@ class CutMaker:
                 the newest cut again.
             ArchiveTaken: Another cluster has created a cut with this number.
         """
-        host, number = self._host, 1 if self._newest is None else self._newest.number + 1
+        host, number = self._host, 1 if self._newest_cut is None else self._newest_cut.number + 1
         cut = Cut(
             number,
             token_bytes(16),
@@ -357,7 +357,7 @@ class CutMaker:
                     f"cut {number} already exists in the archive: another attempt wrote this cluster "
                     "snapshot first"
                 ) from None
-        self._term, self._newest = term, cut
+        self._term, self._newest_cut = term, cut
         return cut
 
     async def _write_spare(self, bucket: Bucket, cut: Cut, pieces: CutIndex) -> None:
@@ -378,13 +378,13 @@ class CutMaker:
             pieces: The log pieces of the newest cut.
         """
         try:
-            sizes, needed = await self._kept.look(), pieces.sizes
-            self._lost |= {tail for tail, size in needed.items() if sizes.get(tail.name, 0) < size}
+            sizes, needed = await self._cut_retention.look(), pieces.sizes
+            self._lost_tails |= {tail for tail, size in needed.items() if sizes.get(tail.name, 0) < size}
             for tail in self._scrub.next(needed):
                 if not await pieces.is_tail_intact(tail):
-                    self._lost.add(tail)
+                    self._lost_tails.add(tail)
             with archive.tracking_faults(REMOVALS):
-                await self._kept.remove_old()
+                await self._cut_retention.remove_old()
         except RaftlogError as error:
             logger.warning(
                 "broker %d: could not remove old cuts from the archive: %s", self._host.broker_id, error
@@ -392,7 +392,7 @@ class CutMaker:
 
     def _forget_lost(self, pieces: CutIndex) -> None:
         """Forget the lost archived log files (tails), so that the next cut saves their contents again."""
-        lost, self._lost = self._lost & set(pieces.tails), set()
+        lost, self._lost_tails = self._lost_tails & set(pieces.tails), set()
         if lost:
             assert self._host.archive is not None, "lost tails can only be found in an archive"
             self._rewrite(self._host.archive, lost)
@@ -407,15 +407,15 @@ class CutMaker:
                 tail.name,
             )
             archive.losses.add(tail.name, f"{tail.name}, with records that are in no volume yet")
-        self._rewritten |= lost
+        self._tails_to_rewrite |= lost
 
     # -- the brokers -----------------------------------------------------------------------------------------
 
-    def _archived(self, newest: Cut, left_out: int) -> ArchivedRequest:
+    def _build_archived_request(self, newest: Cut, left_out: int) -> ArchivedRequest:
         """Build the request that notifies brokers that the current cut (cluster snapshot) is in the
         archive.
         """
-        kept = self._kept
+        kept = self._cut_retention
         return ArchivedRequest(
             self._term, self._attempt, newest.number, kept.oldest, left_out=left_out, taken=kept.taken
         )
@@ -442,7 +442,9 @@ class CutMaker:
                 raise Busy(f"cannot take a cut (cluster snapshot) yet: broker {broker_id} is not responding")
         return sorted(brokers - silent)
 
-    async def _mark(self, brokers: list[int], term: int) -> tuple[_Leaders, set[Group], set[Group]]:
+    async def _mark_log_positions(
+        self, brokers: list[int], term: int
+    ) -> tuple[_Leaders, set[Group], set[Group]]:
         """Pause all coordinators, and record the log position (mark) of every Raft group.
 
         Returns:
@@ -465,7 +467,11 @@ class CutMaker:
             needed = {(topic.topic_id, index) for topic in topics for index in range(len(topic.partitions))}
             needed.add(METADATA_LOG)
             leaderless = needed - leaders.keys()
-            return leaders, needed, self._leave_out(leaderless, self._leaderless_since, "has no leader")
+            return (
+                leaders,
+                needed,
+                self._check_may_omit_partitions(leaderless, self._leaderless_since, "has no leader"),
+            )
         except BaseException:
             self._abort_attempt(brokers, term)
             raise
@@ -478,7 +484,9 @@ class CutMaker:
         request = WriteTailRequest(term, self._attempt, (), is_cut=False)
         self._host.spawn(self._notify(brokers, request))
 
-    def _leave_out(self, lacking: set[Group], since: dict[Group, float], why: str) -> set[Group]:
+    def _check_may_omit_partitions(
+        self, lacking: set[Group], since: dict[Group, float], why: str
+    ) -> set[Group]:
         """Return the unavailable partitions, after checking that the archive cut may omit their newest
         records.
 

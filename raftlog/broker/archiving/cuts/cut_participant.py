@@ -117,10 +117,10 @@ class CutParticipant:
         leader's term, attempt number). Requests from older attempts are rejected.
         """
         self._marks: dict[Group, _Mark] = {}
-        self._marked_s = 0.0
+        self._positions_recorded_s = 0.0
         self._opened_s = self._loop.time()
         self._request_task: asyncio.Task[None] | None = None
-        self._resumed = asyncio.Event()
+        self._coordinators_resumed = asyncio.Event()
         self._has_cut = asyncio.Event()
         """Set when an archive cut has completed since this broker last requested one."""
         self._began_s = 0.0
@@ -139,7 +139,7 @@ class CutParticipant:
     @property
     def is_next_cut_near(self) -> bool:
         """Whether the next archive cut (cluster snapshot) is due within ``CUT_NEAR_S``."""
-        left_s = self._marked_s + self._host.config.archive_interval_ms / 1000 - self._loop.time()
+        left_s = self._positions_recorded_s + self._host.config.archive_interval_ms / 1000 - self._loop.time()
         return 0 < left_s < CUT_NEAR_S
 
     def forget_cuts(self) -> None:
@@ -183,7 +183,7 @@ class CutParticipant:
         self._current_attempt = request.term, request.attempt
         self._marks.clear()
         self.is_held, self._began_s = True, self._loop.time()
-        self._resumed.clear()
+        self._coordinators_resumed.clear()
         self._resume_timer = self._loop.call_later(request.hold_ms / 1000, self._release)
 
     def mark(self, request: MarkRequest) -> tuple[MarkedGroup, ...]:
@@ -192,10 +192,10 @@ class CutParticipant:
         Raises:
             Busy: The coordinators are no longer paused, or the metadata has changed in the meantime.
         """
-        self._check_held(request.term, request.attempt)
+        self._check_coordinators_paused(request.term, request.attempt)
         if self._host.metadata.replica.machine.applied_index > request.metadata_index:
             raise Busy("the metadata changed while the cut (cluster snapshot) was being taken")
-        self._marked_s = self._loop.time()
+        self._positions_recorded_s = self._loop.time()
         for replica in self._replicas:
             if replica.staged is not None and replica.node.role is Role.LEADER:
                 spec = replica.log.spec
@@ -223,7 +223,7 @@ class CutParticipant:
                 self._release()
                 self._marks.clear()
             return [], []
-        self._check_held(request.term, request.attempt)
+        self._check_coordinators_paused(request.term, request.attempt)
         marks = dict(self._marks)
         self._release()
         if archive is None or request.archive not in ("", archive.bucket.url):
@@ -281,10 +281,10 @@ class CutParticipant:
             if self._host.archive is not None:
                 # Other brokers may have uploaded what this broker could not.
                 self._host.archive.clear_fault(CUTS)
-            self.saved_s, self.left_out = self._marked_s, request.left_out
+            self.saved_s, self.left_out = self._positions_recorded_s, request.left_out
             if request.number != self.kept.newest:
-                self.claimed_s = self._marked_s
-            self.kept = KnownCuts(request.number, self._marked_s, request.oldest, request.taken)
+                self.claimed_s = self._positions_recorded_s
+            self.kept = KnownCuts(request.number, self._positions_recorded_s, request.oldest, request.taken)
             for mark in self._marks.values():
                 if mark.replica.archive_waiters and mark.replica.node.term == mark.term:
                     mark.replica.archive_waiters.saved(mark.index)
@@ -295,9 +295,9 @@ class CutParticipant:
     async def released(self) -> None:
         """Wait until the coordinators are no longer paused for an archive cut."""
         while self.is_held:
-            await self._resumed.wait()
+            await self._coordinators_resumed.wait()
 
-    def _check_held(self, term: int, attempt: int) -> None:
+    def _check_coordinators_paused(self, term: int, attempt: int) -> None:
         if not self.is_held or (term, attempt) != self._current_attempt:
             raise Busy(
                 f"the cut (cluster snapshot) cannot continue: broker {self._host.broker_id} has already "
@@ -334,7 +334,7 @@ class CutParticipant:
             self._resume_timer = None
         if self.is_held:
             self.is_held = False
-            self._resumed.set()
+            self._coordinators_resumed.set()
             self.held_s = self._loop.time() - self._began_s
             for replica in self._replicas:
                 if replica.log.spec.internal and replica.fault is None:

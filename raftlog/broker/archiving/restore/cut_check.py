@@ -137,8 +137,8 @@ class _CutCheck:
         self._bucket = bucket
         self._cut = cut
         self._repair = repair
-        self._pieces = CutIndex(bucket)
-        self._lost = [tail for tail, pieces in indexes.items() if pieces is None]
+        self._cut_index = CutIndex(bucket)
+        self._lost_tails = [tail for tail, pieces in indexes.items() if pieces is None]
         self._tails_after_loss: set[Tail] = set()
         """The archived log files that were written after the last lost file, or all intact files after a
         clean stop.
@@ -147,23 +147,23 @@ class _CutCheck:
         """
         for tail, pieces in indexes.items():
             if pieces is not None:
-                self._pieces.add(tail, pieces)
+                self._cut_index.add(tail, pieces)
                 self._tails_after_loss.add(tail)
             # A lost file may have continued any log in the earlier files. A clean stop is the exception,
             # because it stores each Raft group in a single file.
             elif not (cut.kind == CLEAN_STOP or cut.follows_stop):
                 self._tails_after_loss.clear()
-        self._damaged = {tail.name for tail in self._lost}
+        self._damaged_file_names = {tail.name for tail in self._lost_tails}
         self._cuts: dict[int, Cut | None] = {}
         self._created_ms = 0
         self._salvager: LogSalvager | None = None
-        self._reading = asyncio.Lock()
+        self._read_lock = asyncio.Lock()
         self._volumes: dict[str, list[ListedObject]] = defaultdict(list)
-        self._parts: list[GroupToArchive] = []
+        self._groups_to_archive: list[GroupToArchive] = []
         self._is_repaired = False
-        self._ends: list[tuple[bytes, int, int]] = []
-        self._missing: list[str] = []
-        self._suspect: list[str] = []
+        self._partition_end_offsets: list[tuple[bytes, int, int]] = []
+        self._missing_data_messages: list[str] = []
+        self._suspect_names: list[str] = []
 
     async def run(self) -> Cut:
         metadata = await self._check_metadata()
@@ -173,44 +173,49 @@ class _CutCheck:
         topics = {
             (t.topic_id, index): t for t in metadata.topics.values() for index in range(len(t.partitions))
         }
-        for some in batch_groups_by_size(self._pieces, topics):
+        for some in batch_groups_by_size(self._cut_index, topics):
             await asyncio.gather(*(self._check_group(topics[group], group) for group in some))
-            if sum(part.size for part in self._parts) >= _BYTES_PER_BATCH // 2:
+            if sum(part.size for part in self._groups_to_archive) >= _BYTES_PER_BATCH // 2:
                 await self._write()
         await self._write()
         cut = msgspec.structs.replace(
-            self._cut, ends=tuple(sorted(self._ends)), missing=self._loss_messages()
+            self._cut, ends=tuple(sorted(self._partition_end_offsets)), missing=self._loss_messages()
         )
-        if not (self._is_repaired or self._lost or self._cut.missing):
+        if not (self._is_repaired or self._lost_tails or self._cut.missing):
             return cut
         return msgspec.structs.replace(
             cut,
-            tails=self._pieces.tails,
+            tails=self._cut_index.tails,
             kind=RUNNING if cut.kind == CLEAN_STOP else cut.kind,
             follows_stop=False,
             gaps=max_abandoned_gaps(self._cuts or await read_cuts(self._bucket), cut),
         )
 
     def _loss_messages(self) -> tuple[str, ...]:
-        messages = [f"{name} is damaged or gone" for name in sorted(self._damaged)] + sorted(self._missing)
-        if self._suspect:
-            names, more = sorted(self._suspect)[:_LISTED_NAMES_MAX], len(self._suspect) - _LISTED_NAMES_MAX
+        messages = [f"{name} is damaged or gone" for name in sorted(self._damaged_file_names)] + sorted(
+            self._missing_data_messages
+        )
+        if self._suspect_names:
+            names, more = (
+                sorted(self._suspect_names)[:_LISTED_NAMES_MAX],
+                len(self._suspect_names) - _LISTED_NAMES_MAX,
+            )
             messages.append(
                 f"it may have had more of {', '.join(names)}" + f" and {more} others" * (more > 0)
             )
-        if len(self._cut.missing) > _LOSS_MESSAGES_MAX and not (self._is_repaired or self._lost):
+        if len(self._cut.missing) > _LOSS_MESSAGES_MAX and not (self._is_repaired or self._lost_tails):
             return self._cut.missing
         messages = list(dict.fromkeys([*self._cut.missing, *messages]))
         more = len(messages) - _LOSS_MESSAGES_MAX
         return (*messages[:_LOSS_MESSAGES_MAX], *[f"and {more} more"] * (more > 0))
 
     async def _write(self) -> None:
-        parts, self._parts = self._parts, []
+        parts, self._groups_to_archive = self._groups_to_archive, []
         if parts and self._repair:
-            self._pieces.add(*await write_tail(self._bucket, parts))
+            self._cut_index.add(*await write_tail(self._bucket, parts))
 
     def _replace(self, group: Group, contents: GroupContents) -> None:
-        self._parts.append(GroupToArchive(*group, *contents))
+        self._groups_to_archive.append(GroupToArchive(*group, *contents))
         self._is_repaired = True
 
     # -- what there is of a group ----------------------------------------------------------------------------
@@ -219,23 +224,23 @@ class _CutCheck:
         """Return the group's snapshot and entries from the archive, or None if they are damaged or
         incomplete.
         """
-        if not self._pieces.has(*group):
+        if not self._cut_index.has(*group):
             # The group had no leader yet, or all of its data was in a lost archived log file.
             return GroupContents(None, [])
         try:
-            return await self._pieces.contents(*group)
+            return await self._cut_index.contents(*group)
         except DamagedData as error:
-            if not self._lost:
-                self._damaged.add(error.details["path"])
+            if not self._lost_tails:
+                self._damaged_file_names.add(error.details["path"])
             return None
 
     def _may_lack_end(self, group: Group) -> bool:
         """Return whether the end of the group's log may have been in a lost archived log file (tail)."""
-        chain = self._pieces.chain(group)
-        return bool(self._lost) and not (chain and chain[-1][0] in self._tails_after_loss)
+        chain = self._cut_index.chain(group)
+        return bool(self._lost_tails) and not (chain and chain[-1][0] in self._tails_after_loss)
 
     async def _salvage(self, group: Group) -> GroupContents:
-        async with self._reading:
+        async with self._read_lock:
             if self._salvager is None:
                 self._cuts = await read_cuts(self._bucket)
                 times = {cut_number(each.name): each.modified_ms for each in await list_cuts(self._bucket)}
@@ -245,7 +250,7 @@ class _CutCheck:
 
     def _is_truncated(self, group: Group, contents: GroupContents) -> bool:
         """Return whether the archive's index shows that the group had more entries than ``contents`` has."""
-        chain = self._pieces.chain(group)
+        chain = self._cut_index.chain(group)
         return bool(chain) and _last_index(contents) < chain[-1][1].end
 
     # -- each kind of group ----------------------------------------------------------------------------------
@@ -267,7 +272,7 @@ class _CutCheck:
             raise DamagedData(
                 f"cannot restore from cut {self._cut.number} (a cluster snapshot): the archive "
                 f"{self._bucket.url} has lost the names and settings of all topics, because of missing or "
-                f"damaged files ({', '.join(sorted(self._damaged))})",
+                f"damaged files ({', '.join(sorted(self._damaged_file_names))})",
                 path=self._bucket.url,
                 position=0,
                 hint="the archive was not taken over: start the cluster from its disks, or from a copy "
@@ -282,7 +287,7 @@ class _CutCheck:
         if not is_current or has_holes(salvaged) or self._is_truncated(_METADATA, salvaged):
             self._report_loss(_METADATA, salvaged, "the metadata", what)
         if whole is None or _last_index(salvaged) > _last_index(whole):
-            salvaged = _without_holes(MetadataState, salvaged)
+            salvaged = _close_log_holes(MetadataState, salvaged)
             self._replace(_METADATA, salvaged)
         return restored_state(MetadataState, *salvaged)
 
@@ -297,14 +302,14 @@ class _CutCheck:
             self._report_loss(group, salvaged, name, "positions of groups" if is_groups else "transactions")
             if whole is None or _last_index(salvaged) > _last_index(whole):
                 self._replace(
-                    group, _without_holes(GroupsState if is_groups else TransactionsState, salvaged)
+                    group, _close_log_holes(GroupsState if is_groups else TransactionsState, salvaged)
                 )
 
     def _report_loss(self, group: Group, salvaged: GroupContents, name: str, what: str) -> None:
         if has_holes(salvaged) or self._is_truncated(group, salvaged):
-            self._missing.append(f"{name} may lack {what}")
+            self._missing_data_messages.append(f"{name} may lack {what}")
         elif self._may_lack_end(group):
-            self._suspect.append(name)
+            self._suspect_names.append(name)
 
     async def _check_partition(
         self, topic: Topic, group: Group, name: str, salvaged: GroupContents, whole: GroupContents | None
@@ -319,13 +324,13 @@ class _CutCheck:
         damaged = [each for each in volumes if not await is_volume_usable(self._bucket, group, each)]
         gone = [v for v in volumes if v.is_archived and sizes.get(volume_name(*group, v)) != v.length]
         found = await salvage.run(damaged)
-        self._ends.append((*group, stable if found.contents is salvaged else found.end))
+        self._partition_end_offsets.append((*group, stable if found.contents is salvaged else found.end))
         for start, end in [*found.lost, *((each.base_offset, each.end_offset) for each in gone)]:
-            self._missing.append(f"{name} lacks the records at offsets {start} to {end - 1}")
+            self._missing_data_messages.append(f"{name} lacks the records at offsets {start} to {end - 1}")
         if found.may_lack_end or group in self._cut.left_out or self._is_truncated(group, found.contents):
-            self._missing.append(f"{name} may lack records from offset {found.end} on")
+            self._missing_data_messages.append(f"{name} may lack records from offset {found.end} on")
         elif self._may_lack_end(group):
-            self._suspect.append(f"{name} from offset {found.end} on")
+            self._suspect_names.append(f"{name} from offset {found.end} on")
         if whole is None or found.contents is not salvaged or _last_index(salvaged) > _last_index(whole):
             for path, content in found.made.items() if self._repair else ():
                 await self._bucket.put(path, *content)
@@ -344,7 +349,7 @@ def _last_index(contents: GroupContents) -> int:
     return 0 if last is None else last.index
 
 
-def _without_holes(
+def _close_log_holes(
     kind: type[MetadataState | GroupsState | TransactionsState], salvaged: GroupContents
 ) -> GroupContents:
     """Return a salvaged Raft log in a form that a replica can load, that is, with consecutive entries.

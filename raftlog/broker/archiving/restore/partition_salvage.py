@@ -96,14 +96,14 @@ class PartitionSalvage:
         self._bucket = bucket
         self._group = group
         self._contents = contents
-        self._listed = listed
+        self._listed_objects = listed
         self._new_volumes: dict[str, list[Buffer]] = {}
         self.state, self._batches = _replay(contents)
         """The partition's state and record batches, rebuilt by replaying the log entries that survived."""
         volumes = self.state.volumes
         self._is_archived = volumes[-1].is_archived if volumes else not is_compacted
         last = contents.entries[-1] if contents.entries else contents.snapshot
-        self._last = (0, 0, 0) if last is None else (last.index, last.term, last.crc)
+        self._last_index_term_crc = (0, 0, 0) if last is None else (last.index, last.term, last.crc)
         self._time_ms = 0 if last is None else last.leader_time_ms
         known = [*reversed(contents.entries), contents.snapshot]
         self._terms = {each.term: each.index for each in known if each is not None}
@@ -126,12 +126,12 @@ class PartitionSalvage:
         end = max([state.next_offset, *(each.end_offset for each in found)])
         if not damaged and not has_holes(contents) and end == state.next_offset:
             return Salvaged(contents, end, [], {})
-        del volumes[_first_replaced(volumes, found, state.log_start) :]
+        del volumes[_first_replaceable_index(volumes, found, state.log_start) :]
         if not volumes and contents.snapshot is None and found and not self._has_beginning:
             # Retention has removed the earlier volumes.
             state.log_start = max(state.log_start, found[0].base_offset)
         at = volumes[-1].end_offset if volumes else 0
-        self._fill(volumes, deque(each for each in found if each.base_offset >= at), end)
+        self._extend_volumes(volumes, deque(each for each in found if each.base_offset >= at), end)
         state.volumes = tuple(each for each in volumes if each.end_offset > state.log_start)
         lost = [(each.base_offset, each.end_offset) for each in volumes if self._is_newly_lost(each)]
         names = {volume_name(*self._group, each) for each in volumes}
@@ -144,7 +144,7 @@ class PartitionSalvage:
         snapshot, entries = self._contents
         known = [each.index for each in entries if each.kind == BATCH] + [each.last_index for each in found]
         index = max([0 if snapshot is None else snapshot.index, *known])
-        return sum(each.index > index for each in entries) < self._last[0] - index
+        return sum(each.index > index for each in entries) < self._last_index_term_crc[0] - index
 
     @property
     def _has_beginning(self) -> bool:
@@ -155,7 +155,7 @@ class PartitionSalvage:
 
     def _snapshot(self, volumes: Sequence[Volume], end: int) -> LogSnapshot:
         state = self.state
-        index, term, crc = max([self._last, *map(_last_entry_of, volumes)])
+        index, term, crc = max([self._last_index_term_crc, *map(_last_entry_of, volumes)])
         # This drops the records of open transactions, because they were never written to a volume file.
         state.skip(index, end)
         return LogSnapshot(index, term, crc, ConfState(), state.snapshot(), state.next_offset, self._time_ms)
@@ -166,7 +166,11 @@ class PartitionSalvage:
         """Return the usable volume files in the archive from offset ``start`` on. Of several that start at
         the same offset, the most recently written one is preferred.
         """
-        named = [(name, each) for each in self._listed if (name := parse_volume_name(each.name)) is not None]
+        named = [
+            (name, each)
+            for each in self._listed_objects
+            if (name := parse_volume_name(each.name)) is not None
+        ]
         found: list[Volume] = []
         for (base_offset, digest), each in sorted(named, key=lambda it: (it[0][0], -it[1].modified_ms)):
             if base_offset < start:
@@ -193,7 +197,7 @@ class PartitionSalvage:
     def _with_archived_flag(self, volume: Volume) -> Volume:
         return msgspec.structs.replace(volume, is_archived=self._is_archived)
 
-    def _fill(self, volumes: list[Volume], found: deque[Volume], end: int) -> None:
+    def _extend_volumes(self, volumes: list[Volume], found: deque[Volume], end: int) -> None:
         """Extend ``volumes`` up to offset ``end``, using volume files found in the archive, new ones built
         from log batches, and placeholders for lost records.
         """
@@ -263,7 +267,7 @@ async def is_volume_usable(bucket: Bucket, group: Group, volume: Volume) -> bool
     return volume.is_archived or await is_volume_intact(bucket, *group, volume)
 
 
-def _first_replaced(named: Sequence[Volume], found: Sequence[Volume], log_start: int) -> int:
+def _first_replaceable_index(named: Sequence[Volume], found: Sequence[Volume], log_start: int) -> int:
     """Return the list index from which the volume files in ``named`` can be replaced by those in ``found``.
 
     ``named`` are the files that the partition's state lists. ``found`` are other files in the archive, such

@@ -26,9 +26,9 @@ class Takeover:
     def __init__(self, bucket: Bucket, cluster_id: str, newest: Cut, number: int | None = None) -> None:
         self._bucket = bucket
         self._cluster_id = cluster_id
-        self._newest = newest
+        self._newest_cut = newest
         self._number = number
-        self._verified: Cut | None = None
+        self._verified_cut: Cut | None = None
 
     async def prepare(self, *, repair: bool = True) -> Cut:
         """Read and verify the cut (cluster snapshot) to restore from, without changing who owns the archive.
@@ -40,12 +40,12 @@ class Takeover:
             DamagedData, IncompatibleVersion, ArchiveUnavailable, ArchiveRefused: The archive could not be
             read.
         """
-        newest, number = self._newest, self._number
+        newest, number = self._newest_cut, self._number
         if newest.cluster_id == self._cluster_id:
             return await self._prepare_resume()
         if number in (None, newest.number):
-            self._verified = await check_cut(self._bucket, newest, repair=repair)
-            return self._verified
+            self._verified_cut = await check_cut(self._bucket, newest, repair=repair)
+            return self._verified_cut
         cuts = await read_cuts(self._bucket)
         older = cuts.get(number)
         if older is None or not older.tails:
@@ -56,19 +56,19 @@ class Takeover:
                 hint="`raftlog archive cuts` lists the cuts of the last hour",
             )
         verified = await check_cut(self._bucket, older, repair=repair)
-        self._verified = msgspec.structs.replace(
+        self._verified_cut = msgspec.structs.replace(
             verified,
             kind=RUNNING if verified.kind == CLEAN_STOP else verified.kind,
             gaps=max_abandoned_gaps(cuts, verified),
             missing=(_abandoned_message(older), *verified.missing),
         )
-        return self._verified
+        return self._verified_cut
 
     async def _prepare_resume(self) -> Cut:
         """Prepare to resume an interrupted restore. Some brokers may have finished already, so the others
         must get exactly the same data.
         """
-        newest, number = self._newest, self._number
+        newest, number = self._newest_cut, self._number
         verified = await check_cut(self._bucket, newest, repair=False)
         asked = next(
             (each for each in newest.missing if each.startswith("cut ")), f"cut {newest.number - 1} "
@@ -79,7 +79,7 @@ class Takeover:
                 "while restoring different data than this start would restore",
                 hint="remove the brokers' directories, and start with take_over=True (--take-over)",
             )
-        self._verified = newest
+        self._verified_cut = newest
         return newest
 
     async def take(self, now_ms: int, *, take_over: bool) -> Cut:
@@ -96,7 +96,7 @@ class Takeover:
             ArchiveInUse: Another cluster claimed the archive first.
             DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read or written.
         """
-        verified, newest = self._verified or await self.prepare(), self._newest
+        verified, newest = self._verified_cut or await self.prepare(), self._newest_cut
         while newest.cluster_id != self._cluster_id:
             found = await self._create(verified, newest, now_ms)
             is_previous_alive = found.kind == RUNNING and found.cluster_id == newest.cluster_id
@@ -105,13 +105,15 @@ class Takeover:
                     f"cannot restore, because cluster {found.cluster_id} uses the archive {self._bucket.url}"
                 )
             if is_previous_alive and self._number is None:
-                self._newest = found
+                self._newest_cut = found
             newest = found
-        if self._newest.number in (verified.number, newest.number) or self._number is not None:
+        if self._newest_cut.number in (verified.number, newest.number) or self._number is not None:
             return newest
         # The previous cluster was still alive, and created newer cuts (cluster snapshots) than the one that
         # was verified. It can no longer create any, so verify its last cut and restore from that instead.
-        last = await self._create(await check_cut(self._bucket, self._newest, repair=True), newest, now_ms)
+        last = await self._create(
+            await check_cut(self._bucket, self._newest_cut, repair=True), newest, now_ms
+        )
         if last.cluster_id != self._cluster_id:
             raise ArchiveInUse(
                 f"cannot restore, because cluster {last.cluster_id} uses the archive {self._bucket.url}"

@@ -37,7 +37,7 @@ Requests cost money, so a large archive is scanned less often.
 _REMOVAL_S: Final = 60.0
 _MISSING_LISTED_MAX: Final = 1000
 _TOPIC: Final = re.compile("[0-9a-f]{32}")
-_ALL: Final = "all"
+_ALL_FILES: Final = "all"
 """The name that a removal marker in the archive uses in place of a volume file, to mean all files of the
 topic.
 """
@@ -92,11 +92,11 @@ class ArchiveUpkeep:
         self._find_upkeeps = find_upkeeps
         self._find_cuts = find_cuts
         self._scrub = Scrub[tuple[tuple[bytes, int], Volume]]()
-        self._deleted = UnneededObjects(archive)
+        self._deleted_topics = UnneededObjects(archive)
         """The deleted topics whose volume files are still in the archive."""
         self._term = 0
-        """The metadata group's Raft term in which ``_deleted`` was filled. The list is discarded when the
-        term changes.
+        """The metadata group's Raft term in which ``_deleted_topics`` was filled. The list is discarded when
+        the term changes.
         """
 
     async def run(self) -> None:
@@ -110,7 +110,7 @@ class ArchiveUpkeep:
                     # If the scan fails, it is retried after this shorter interval.
                     next_scan_s = loop.time() + FIRST_SCAN_S
                     next_scan_s = loop.time() + max(SCAN_INTERVAL_S, _REQUEST_S * await self._scan())
-                await self._remove_deleted()
+                await self._remove_deleted_topics()
             except RaftlogError as error:
                 logger.info("archive maintenance failed and will be retried: %s", error)
 
@@ -128,7 +128,7 @@ class ArchiveUpkeep:
                 object_name, number = split_marker(each.name)
                 topic, _, rest = object_name.removeprefix(f"{VOLUMES}/").partition("/")
                 if _TOPIC.fullmatch(topic):  # Other names were not written by raftlog.
-                    topics.setdefault(topic, set()).update([number] if rest == _ALL else [])
+                    topics.setdefault(topic, set()).update([number] if rest == _ALL_FILES else [])
                 where = each.name.rpartition("/")[0]
                 if where != folder:
                     if folder in left:
@@ -137,7 +137,7 @@ class ArchiveUpkeep:
                 objects[each.name] = each.size
         for where, upkeep in left.items():
             upkeep.compare(objects if where == folder else {})
-        await self._note_deleted(topics)
+        await self._note_deleted_topics(topics)
         await self._scrub_volumes()
         return requests
 
@@ -155,7 +155,7 @@ class ArchiveUpkeep:
 
     # -- deleted topics --------------------------------------------------------------------------------------
 
-    async def _note_deleted(self, topics: dict[str, set[int]]) -> None:
+    async def _note_deleted_topics(self, topics: dict[str, set[int]]) -> None:
         """Find the deleted topics that still have files in the archive, and queue those files for removal.
 
         Args:
@@ -169,24 +169,30 @@ class ArchiveUpkeep:
         # A deposed leader's metadata may lack a new topic, which would then be mistaken for a deleted one.
         await metadata.confirm_leadership()
         if self._term != metadata.node.term:
-            self._deleted, self._term = UnneededObjects(self._archive), metadata.node.term
-        self._deleted.note(
+            self._deleted_topics, self._term = UnneededObjects(self._archive), metadata.node.term
+        self._deleted_topics.note(
             {
-                f"{VOLUMES}/{topic}/{_ALL}": markers
+                f"{VOLUMES}/{topic}/{_ALL_FILES}": markers
                 for topic, markers in topics.items()
                 if metadata.machine.topic_by_id(bytes.fromhex(topic)) is None
             }
         )
 
-    async def _remove_deleted(self) -> None:
+    async def _remove_deleted_topics(self) -> None:
         """Remove the volume files of deleted topics that no retained archive cut (cluster snapshot) refers
         to.
         """
         metadata, cuts = self._metadata, self._find_cuts()
-        if metadata.staged is None or metadata.node.term != self._term or not self._deleted.has_news(cuts):
+        if (
+            metadata.staged is None
+            or metadata.node.term != self._term
+            or not self._deleted_topics.has_news(cuts)
+        ):
             return
-        await self._deleted.mark(cuts)
-        for name in self._deleted.due(cuts):
-            folder = name.removesuffix(f"/{_ALL}")
+        await self._deleted_topics.mark(cuts)
+        for name in self._deleted_topics.due(cuts):
+            folder = name.removesuffix(f"/{_ALL_FILES}")
             objects = [each.name async for part in self._archive.bucket.list(folder) for each in part]
-            await self._deleted.remove([name], [each for each in objects if split_marker(each)[0] != name])
+            await self._deleted_topics.remove(
+                [name], [each for each in objects if split_marker(each)[0] != name]
+            )

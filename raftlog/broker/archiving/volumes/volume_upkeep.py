@@ -102,16 +102,16 @@ class VolumeUpkeep:
         """Reset all cached knowledge about the archive."""
         self._term = 0
         """The Raft term in which this replica most recently was the leader."""
-        self._copied: set[str] = set()
+        self._copied_volume_names: set[str] = set()
         """The names of locally stored volume files whose archive copies this leader has found or uploaded."""
-        self._unneeded: UnneededObjects | None = None
+        self._unneeded_objects: UnneededObjects | None = None
         self._stale_markers: list[str] = []
         """The names of obsolete marker objects, to be deleted from the archive."""
-        self._missing: dict[Volume, float] = {}
+        self._missing_volumes: dict[Volume, float] = {}
         """Maps each volume file that is missing from the archive to the event loop time at which to upload it
         again.
         """
-        self._damaged: set[Volume] = set()
+        self._damaged_volumes: set[Volume] = set()
         """Volume files in which this replica has found damage that it has not yet marked in the archive."""
         self._needs_full_check = False
         """True if the archive seems to have lost a volume file. The next check then covers all of the
@@ -129,7 +129,7 @@ class VolumeUpkeep:
 
     # -- archive state ---------------------------------------------------------------------------------------
 
-    def _current(self) -> Archive | None:
+    def _current_archive(self) -> Archive | None:
         """Return the current archive. If it has changed, discard everything known about the previous one."""
         archive = self._find_archive()
         if archive is not self._archive:
@@ -140,24 +140,26 @@ class VolumeUpkeep:
 
     def repairable(self) -> list[Volume]:
         """Return the volume files in the archive that this leader could upload again from local data."""
-        if self._current() is None or self._partition.staged is None:
+        if self._current_archive() is None or self._partition.staged is None:
             return []
         start = self._log.start_offset
-        return [each for each in self._expected() if not each.is_archived or each.base_offset >= start]
+        return [
+            each for each in self._expected_volumes() if not each.is_archived or each.base_offset >= start
+        ]
 
     def missing(self) -> list[str]:
         """Describe the offset ranges that this leader knows to be missing from the archive."""
-        if self._current() is None or self._partition.staged is None:
+        if self._current_archive() is None or self._partition.staged is None:
             return []
-        return [self._describe(each) for each in self._missing]
+        return [self._describe(each) for each in self._missing_volumes]
 
     def _describe(self, volume: Volume) -> str:
         return f"{self._partition.name}, offsets {volume.base_offset} to {volume.end_offset - 1}"
 
     def found_damage(self, volume: Volume) -> None:
         """Record that a reader found this volume file to be damaged or missing in the archive."""
-        if volume not in self._missing:
-            self._damaged.add(volume)
+        if volume not in self._missing_volumes:
+            self._damaged_volumes.add(volume)
 
     def compare(self, found: Mapping[str, int]) -> None:
         """Check a broker-wide listing of the archive for this partition's volume files.
@@ -168,22 +170,22 @@ class VolumeUpkeep:
         Args:
             found: maps the name of each object in the partition's folder to its size.
         """
-        self._current()
-        self._needs_full_check = bool(self._missing) or not all(
-            self._is_whole(volume, found) for volume in self._expected()
+        self._current_archive()
+        self._needs_full_check = bool(self._missing_volumes) or not all(
+            self._is_listed_in_full(volume, found) for volume in self._expected_volumes()
         )
         if self._partition.staged is not None:
             self._note_unneeded(found)
 
-    def _expected(self) -> list[Volume]:
+    def _expected_volumes(self) -> list[Volume]:
         """Return the volume files that should be in the archive."""
         return [
             volume
             for volume in self._partition.machine.volumes
-            if volume.is_archived or self._name_of(volume) in self._copied
+            if volume.is_archived or self._name_of(volume) in self._copied_volume_names
         ]
 
-    def _is_whole(self, volume: Volume, found: Mapping[str, int]) -> bool:
+    def _is_listed_in_full(self, volume: Volume, found: Mapping[str, int]) -> bool:
         name = self._name_of(volume)
         return found.get(name) == volume.length and name + _DAMAGED not in found
 
@@ -197,7 +199,7 @@ class VolumeUpkeep:
         """
         if index < self._log.segments[0].last_index:
             return index  # no segment would be deleted
-        self._current()
+        self._current_archive()
         age_s, seen_index = asyncio.get_running_loop().time() - self._last_check[0], self._last_check[1]
         if age_s > FRESH_S or (index > seen_index and age_s > RECHECK_INTERVAL_S):
             self._is_check_requested = True
@@ -211,18 +213,18 @@ class VolumeUpkeep:
         Raises:
             RaftlogError: an operation failed, and will be retried later.
         """
-        archive, partition, loop = self._current(), self._partition, asyncio.get_running_loop()
+        archive, partition, loop = self._current_archive(), self._partition, asyncio.get_running_loop()
         if archive is None or loop.time() < self._paused_until_s:
             return
         if partition.staged is not None and self._term != partition.node.term:
-            self._term, self._unneeded, self._stale_markers = partition.node.term, None, []
-            self._copied.clear()  # another leader may have deleted the copies meanwhile
+            self._term, self._unneeded_objects, self._stale_markers = partition.node.term, None, []
+            self._copied_volume_names.clear()  # another leader may have deleted the copies meanwhile
         try:
-            if self._damaged:
+            if self._damaged_volumes:
                 await self._write_damage_markers(archive)
             if self._needs_full_check or self._is_check_requested:
                 await self._check_archive(archive)
-            if self._missing:
+            if self._missing_volumes:
                 await self._reupload_missing(archive)
             if partition.staged is not None:
                 await self._remove_unneeded(archive)
@@ -231,12 +233,12 @@ class VolumeUpkeep:
             raise
 
     async def _write_damage_markers(self, archive: Archive) -> None:
-        for volume in list(self._damaged):
+        for volume in list(self._damaged_volumes):
             archive.chunks.forget(self._name_of(volume))
             if volume in self._partition.machine.volumes:
                 await archive.bucket.put(self._name_of(volume) + _DAMAGED, b"")
                 self._needs_full_check = True
-            self._damaged.discard(volume)
+            self._damaged_volumes.discard(volume)
 
     async def _check_archive(self, archive: Archive) -> None:
         """List the archive and record which volume files are missing.
@@ -245,7 +247,7 @@ class VolumeUpkeep:
         """
         now_s, is_complete = asyncio.get_running_loop().time(), self._needs_full_check
         begin = self._log.start_offset
-        volumes = [each for each in self._expected() if is_complete or each.end_offset > begin]
+        volumes = [each for each in self._expected_volumes() if is_complete or each.end_offset > begin]
         found: dict[str, int] = {}
         if volumes:
             after = f"{self._folder}/{volumes[0].base_offset:016x}"
@@ -257,10 +259,10 @@ class VolumeUpkeep:
         index, has_all = 0, True
         due_s = now_s + (FOLLOWER_REPAIR_DELAY_S if self._partition.staged is None else 0.0)
         for volume in volumes:
-            if self._is_whole(volume, found):
-                self._missing.pop(volume, None)
+            if self._is_listed_in_full(volume, found):
+                self._missing_volumes.pop(volume, None)
             else:
-                self._missing.setdefault(volume, due_s)
+                self._missing_volumes.setdefault(volume, due_s)
                 has_all = has_all and volume.end_offset <= begin
             if has_all:
                 index = volume.last_index
@@ -271,25 +273,25 @@ class VolumeUpkeep:
     async def _reupload_missing(self, archive: Archive) -> None:
         """Upload each missing volume file again, if this replica has all of its records."""
         spec, loop = self._log.spec, asyncio.get_running_loop()
-        for volume in [each for each in self._missing if each not in self._partition.machine.volumes]:
-            del self._missing[volume]
-        for volume, due_s in list(self._missing.items()):
+        for volume in [each for each in self._missing_volumes if each not in self._partition.machine.volumes]:
+            del self._missing_volumes[volume]
+        for volume, due_s in list(self._missing_volumes.items()):
             if loop.time() < due_s:
                 continue
-            self._missing[volume] = loop.time() + RETRY_S
-            data = await self._content(volume)
+            self._missing_volumes[volume] = loop.time() + RETRY_S
+            data = await self._read_or_rebuild_volume(volume)
             if data is None:
                 continue
             name, what = self._name_of(volume), self._describe(volume)
             await archive.store_volume(spec, volume, *data)
             await archive.remove([name + _DAMAGED])
             archive.chunks.forget(name)
-            self._missing.pop(volume, None)
+            self._missing_volumes.pop(volume, None)
             archive.losses.add(name, what)
             archive.losses.written([name])
             logger.warning("restored %s, which had been missing from the archive", what)
 
-    async def _content(self, volume: Volume) -> Sequence[Buffer] | None:
+    async def _read_or_rebuild_volume(self, volume: Volume) -> Sequence[Buffer] | None:
         """Read or rebuild the contents of a volume file, or return None if this replica lacks the data."""
         log, machine = self._log, self._partition.machine
         if not volume.is_archived:
@@ -325,8 +327,10 @@ class VolumeUpkeep:
 
     def has_copies(self, volumes: Sequence[Volume]) -> bool:
         """Return whether the archive has all of these volume files, as far as this replica knows."""
-        self._current()
-        return all(volume.is_archived or self._name_of(volume) in self._copied for volume in volumes)
+        self._current_archive()
+        return all(
+            volume.is_archived or self._name_of(volume) in self._copied_volume_names for volume in volumes
+        )
 
     async def store_copies(self, volumes: Sequence[Volume]) -> None:
         """Upload copies of these locally stored volume files, unless the archive already has them.
@@ -335,18 +339,20 @@ class VolumeUpkeep:
             ArchiveUnavailable, ArchiveRefused: the upload failed.
             DamagedData, FileNotFoundError: this replica has no intact copy of a file.
         """
-        archive = self._current()
+        archive = self._current_archive()
         if archive is None or self.has_copies(volumes):
             return
-        if not self._copied:
+        if not self._copied_volume_names:
             found: dict[str, int] = {}
             async for part in archive.bucket.list(self._folder):
                 found.update((each.name, each.size) for each in part)
-            self._copied.update(self._name_of(volume) for volume in volumes if self._is_whole(volume, found))
+            self._copied_volume_names.update(
+                self._name_of(volume) for volume in volumes if self._is_listed_in_full(volume, found)
+            )
         for volume in volumes:
             if not self.has_copies([volume]):
                 await archive.store_volume(self._log.spec, volume, await self._log.volumes.read_file(volume))
-                self._copied.add(self._name_of(volume))
+                self._copied_volume_names.add(self._name_of(volume))
 
     # -- unneeded volumes ------------------------------------------------------------------------------------
 
@@ -369,15 +375,15 @@ class VolumeUpkeep:
                 unneeded.setdefault(object_name, set()).update([number] if number else [])
             elif number or object_name not in found:
                 self._stale_markers.append(name)
-        if self._unneeded is None:
-            self._unneeded = UnneededObjects(archive)
-        self._unneeded.note(unneeded)
+        if self._unneeded_objects is None:
+            self._unneeded_objects = UnneededObjects(archive)
+        self._unneeded_objects.note(unneeded)
 
     async def _remove_unneeded(self, archive: Archive) -> None:
         """Delete unneeded volume files, unless a retained archive cut (cluster snapshot) refers to them. A
         cluster can be restored from any of those cuts.
         """
-        unneeded, cuts = self._unneeded, self._find_cuts()
+        unneeded, cuts = self._unneeded_objects, self._find_cuts()
         if self._stale_markers:
             await archive.remove(self._stale_markers)
             self._stale_markers = []
@@ -392,7 +398,7 @@ class VolumeUpkeep:
         due = unneeded.due(cuts)
         if due:
             await unneeded.remove(due)
-            self._copied.difference_update(due)
+            self._copied_volume_names.difference_update(due)
 
     @property
     def _folder(self) -> str:
