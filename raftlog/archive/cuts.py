@@ -147,12 +147,12 @@ class Cut(msgspec.Struct, frozen=True, array_like=True):
     that no records were lost.
     """
     gaps: int = 0
-    """The highest number of offset gaps that any partition may have had in the data that a restore discards.
+    """Prevents the reuse of offsets when a cluster is restored from an older or damaged cut (snapshot).
 
-    An offset gap is a range of offsets that a partition skips after losing records. A restored partition
-    first skips ranges until it has this many gaps, and then adds the gaps for the restore itself. As a
-    result, no offset is reused. The field is set only when a cluster is restored from an older or damaged cut
-    (cluster snapshot).
+    A partition that loses records skips a large range of offsets, which is called a gap. The data that such a
+    restore discards may already contain gaps, and this field is the most that any partition can have had.
+    Each restored partition skips that many, and then the gaps of the restore itself. Its new offsets are
+    therefore above all discarded ones. The field is 0 for any other restore.
     """
     missing: tuple[str, ...] = ()
     """Descriptions, for users, of the data that the archive had lost when a cluster took it over. Set only in

@@ -128,8 +128,8 @@ def _check_recovery_needed(loss: LossAssessment, begun: bool) -> None:
         return
     survivors = ", ".join(map(str, loss.survivors))
     raise RecoveryRefused(
-        f"no recovery is needed: brokers {survivors} form a majority of every Raft group, so nothing is "
-        "lost: start the cluster with `raftlog start`, which replaces lost brokers"
+        f"no recovery is needed, because brokers {survivors} form a majority of every Raft group and have "
+        "all the data; run `raftlog start`, which replaces the other brokers"
     )
 
 

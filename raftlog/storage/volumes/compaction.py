@@ -473,8 +473,8 @@ class _Compaction:
             spec = self._request.spec
             what = f"no room to compact {spec.topic}-{spec.partition}: {free >> 20} MiB are free"
             raise StorageFull(
-                f"{what}, but the output must fit in addition to the {reserve >> 20} MiB that are "
-                "reserved: free some disk space",
+                f"{what} on the disk, and {reserve >> 20} MiB of them are reserved and must stay free; "
+                "free some disk space",
                 free=free,
             )
         while writer.unwritten_bytes >= min_bytes:
