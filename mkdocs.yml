@@ -42,6 +42,7 @@ nav:
   - docs/RECORDS.md
   - docs/GROUPS.md
   - docs/EXACTLY_ONCE.md
+  - docs/MODELS.md
   - docs/QUEUES.md
   - docs/PIPELINES.md
   - docs/TABLES.md

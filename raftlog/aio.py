@@ -42,7 +42,7 @@ from raftlog.client.cluster.transports import transport_of
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.aio_table import Table
 from raftlog.client.processing.aio_processing import AioProcessing as Processing
-from raftlog.client.processing.process_loop import describe_work
+from raftlog.client.processing.arguments import describe_work, warn_if_actor_options
 from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.client.producer.core import ProducerCore
 from raftlog.client.queue.aio_queue import Queue
@@ -61,7 +61,6 @@ from raftlog.client.settings import (
 from raftlog.config import BrokerConfig, ConsumerConfig, ProducerConfig, QueueConfig
 from raftlog.environment import Environment, Transport
 from raftlog.errors import Closed, ConfigError
-from raftlog.record.types import Record
 from raftlog.record.value_types import ReadT, ValueT
 from raftlog.serde import Serde, json
 from raftlog.util.names import flatten_topic_names, validate_topic_name
@@ -252,15 +251,15 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         source: str | Sequence[str],
         sink: str | None,
         group: str,
-        fn: Callable[[Record], Any],
+        fn: Callable[..., Any],
         workers: int = 1,
         until: Literal["end"] | None = None,
         **settings: Unpack[ProcessSettings],
     ) -> Processing:
         """Process records on the running event loop, like :meth:`raftlog.Log.process`.
 
-        ``fn`` may be asynchronous. A synchronous ``fn`` blocks the loop, so it should be fast. Only the
-        blocking Log can start several workers.
+        ``fn`` may be asynchronous. A synchronous ``fn`` blocks the loop, so it should be fast, unless
+        ``threads`` is above 1. Only the blocking Log can start Ray actors.
         """
         if workers != 1:
             raise ConfigError(
@@ -268,6 +267,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
                 "raftlog.Log for more"
             )
         work = describe_work(source, sink, group, fn, until, settings)
+        warn_if_actor_options(work)
         processing = Processing(self._connected(), work, fn, source_for)
         self._loop_state().handles.append(processing)
         return processing

@@ -13,7 +13,7 @@ all other durations.
 from __future__ import annotations
 
 import difflib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Final, Literal, Self, TypeAlias
 
@@ -662,6 +662,10 @@ class QueueConfig(Settings):
     """
 
 
+FAILURES_MAX: Final = 10
+"""The default of ``failures_max`` where that setting is on by default."""
+
+
 class ProcessConfig(Settings):
     """Settings of ``log.process``."""
 
@@ -686,7 +690,24 @@ class ProcessConfig(Settings):
     the source's name with ".dead" appended. The topic is created if it does not exist.
     """
     batch_records: Annotated[int, Field(ge=1)] = 500
-    """The maximum number of input records in one transaction."""
+    """The maximum number of uncommitted input records in a worker, and thus in one transaction. The default
+    rises to ``2 * batch_size * threads`` if that is larger.
+    """
+    batch_size: Annotated[int, Field(ge=1)] | None = None
+    """If set, the function receives lists of up to this many records, and returns one result for each. A
+    result that is an exception makes its record a dead letter.
+    """
+    threads: Annotated[int, Field(ge=1, le=10_000)] = 1
+    """The number of simultaneous calls in each worker, also for ``async`` functions."""
+    fn_constructor_args: Sequence[Any] = ()
+    """The positional arguments from which each worker constructs ``fn``, if that is a class."""
+    fn_constructor_kwargs: dict[str, Any] = {}
+    """The keyword arguments from which each worker constructs ``fn``, if that is a class."""
+    failures_max: Annotated[int, Field(ge=1)] | None = None
+    """A worker exits after this many consecutive records have failed, because its function seems to be
+    broken. Records that kill the process are also detected. None turns both off. The default is 10 with a
+    class, ``batch_size``, ``threads`` or ``workers=(min, max)``.
+    """
     batch_bytes: Annotated[int, Field(ge=1)] = 1 * MIB
     """A batch stops waiting for more records once its values total this many bytes."""
     batch_ms: Milliseconds = 5
@@ -705,14 +726,19 @@ class ProcessConfig(Settings):
     producer: dict[str, Any] = {}
     """Additional settings for the producer."""
     actor_options: dict[str, Any] = {}
-    """Options of the workers' Ray actors, such as ``num_cpus``, if there are several workers."""
+    """Options of the workers' Ray actors, such as ``num_gpus``. With ``workers=1`` there is no actor."""
     on_step: Callable[[str], None] | None = None
     """Called after each step of a batch: "polled", "transformed", "sent", "committed". For tests that kill
     the process at that point."""
 
     def _implied_settings(self) -> dict[str, Any]:
-        defaults_to_no_retries = self.semantics == "at-most-once" and "retries" not in self.model_fields_set
-        return {"retries": 0} if defaults_to_no_retries else {}
+        implied: dict[str, Any] = {}
+        if self.semantics == "at-most-once":
+            implied["retries"] = 0
+        if self.batch_size is not None or self.threads > 1:
+            implied["batch_records"] = max(self.batch_records, 2 * (self.batch_size or 1) * self.threads)
+            implied["failures_max"] = FAILURES_MAX
+        return {name: value for name, value in implied.items() if name not in self.model_fields_set}
 
     def _check(self) -> None:
         reserved = {"group", "assign", "semantics", "transactional_id", "transaction_timeout_ms"}

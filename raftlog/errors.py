@@ -172,7 +172,9 @@ class DeserializationError(RaftlogError, ValueError):
 
 class ProcessingFailed(RaftlogError):
     """A ``log.process`` worker with ``on_error="raise"`` stopped at a record. Either its function raised an
-    exception, which is this error's cause, or an output was rejected. Details: topic, partition, offset.
+    exception, which is this error's cause, or an output was rejected. The error is also raised when
+    ``failures_max`` consecutive records have failed, or workers keep dying without a successful record.
+    Details: topic, partition, offset.
     """
 
     hint = "fix the function and start it again: it resumes from the group's committed offsets"

@@ -114,6 +114,8 @@ def run_once(profile: Profile) -> Result:
         result.counts += workload.compacted.counts
     if workload.queue is not None:
         result.counts += workload.queue.counts
+    if workload.processors is not None:
+        result.counts += workload.processors.counts
     if workload.life is not None:
         result.faults += workload.life.steps
         result.fault_log = [*workload.life.site.log, *result.fault_log]

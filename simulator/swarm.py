@@ -19,6 +19,7 @@ from simulator.kafka.profile import KafkaProfile, draw_kafka
 from simulator.life.profile import LifeProfile, draw_life
 from simulator.workloads.compacted_topic import CompactedProfile, draw_compacted
 from simulator.workloads.pipeline_profile import CLIENT_FAULTS, PipelineProfile, draw_pipeline
+from simulator.workloads.processors import ProcessorsProfile, draw_processors
 from simulator.workloads.queue_workers import QueueProfile, draw_queue
 
 FAULTS: Final[dict[str, float]] = {
@@ -131,6 +132,8 @@ class Profile:
     """A compacted topic, if the run has one."""
     queue: QueueProfile | None = None
     """A queue of tasks, if the run has one."""
+    processors: ProcessorsProfile | None = None
+    """Workers of ``log.process``, if the run has any."""
     is_restricted: bool = False
     """There are ACLs, and a user whom they permit nothing tries everything."""
     policy: Policy = field(default_factory=Policy)
@@ -256,6 +259,8 @@ def draw(seed: int) -> Profile:
     if brokers > 2 and random.Random(f"last voters {seed}").random() < LAST_VOTERS:
         profile = replace(profile, last_voters=True)
     archive = draw_archive(seed)
+    if archive is None and pipeline is not None:  # only runs with a pipeline pause and isolate clients
+        profile = replace(profile, processors=draw_processors(seed))
     if archive is not None:
         url, settings = archive
         profile = replace(

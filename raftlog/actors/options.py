@@ -83,15 +83,18 @@ def promises_options() -> dict[str, Any]:
     return {"num_cpus": 0, "max_restarts": 0, "max_task_retries": 0, "max_concurrency": 1000}
 
 
-def processor_options(excluded_node_ids: Collection[str] = ()) -> dict[str, Any]:
+def processor_options(
+    excluded_node_ids: Collection[str] = (), *, reserves_cpu: bool = False
+) -> dict[str, Any]:
     """Return the Ray options of a ``log.process`` worker.
 
-    Workers belong to the job, and Ray restarts them, because their work can safely be repeated. They run user
-    code, so they keep Ray's default niceness.
+    Workers belong to the job. Their supervisor replaces them, not Ray. They run user code, so they keep Ray's
+    default niceness.
 
     Args:
         excluded_node_ids: The ids of nodes without CPUs, on which no worker should run. Ray would otherwise
             place workers there, because they reserve no CPU.
+        reserves_cpu: Whether the worker reserves one CPU, so that Ray's autoscaler adds nodes for it.
     """
     elsewhere = (
         {"label_selector": {"ray.io/node-id": f"!in({','.join(excluded_node_ids)})"}}
@@ -100,8 +103,8 @@ def processor_options(excluded_node_ids: Collection[str] = ()) -> dict[str, Any]
     )
     return {
         **_MINIMAL_RESOURCES,
-        **elsewhere,
-        "max_restarts": -1,
-        "max_task_retries": -1,
+        **({"num_cpus": 1} if reserves_cpu else elsewhere),
+        "max_restarts": 0,
+        "max_task_retries": 0,
         "max_concurrency": 4,
     }

@@ -1,128 +1,232 @@
-"""Implements ``log.process`` with several workers, which are Ray actors in one consumer group.
+"""Runs the workers of ``log.process`` as Ray actors in one consumer group.
 
-Each actor runs the same loop that a single process would run. If an actor dies, Ray restarts it under the
-same member name, so it immediately fences its predecessor and resumes from the group's committed offsets. The
+Each actor runs the same loop that a single process would run. A thread in the caller's process runs the
+:class:`~raftlog.client.processing.supervisor.Supervisor`, which replaces actors and resizes the pool. The
 actors belong to the job that started them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import fields, replace
+import asyncio
+import concurrent.futures
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 import ray
-from ray.exceptions import GetTimeoutError, RayActorError
+from ray.exceptions import RayActorError, RayTaskError
 
-from raftlog.actors.options import Actor, Ref, processor_options
-from raftlog.client.processing.outcome import STOP_S, Processing, not_ended
-from raftlog.client.processing.output import Function
+from raftlog.actors.options import Actor, processor_options
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.processing.caller import Caller
+from raftlog.client.processing.meter import Backlog, measure_backlog, showing_progress
+from raftlog.client.processing.outcome import STOP_S, Processing, outcome
+from raftlog.client.processing.supervisor import Report, Supervisor, WorkerLost
+from raftlog.client.processing.sync_processing import ThreadProcessing
 from raftlog.client.processing.work import ProcessStats, Work
+from raftlog.errors import Closed, RequestTimeout
 
 if TYPE_CHECKING:
     from raftlog.client.log import Log
 
 GRACE_S: Final = 5.0
-"""The extra time allowed for an actor call, beyond the timeout that is passed to the worker."""
+"""How long the supervisor's thread may take to kill its actors."""
+REPORT_S: Final = 0.5
+"""The interval at which workers report their statistics."""
+_FIRST_SUCCESS_POLL_S: Final = 0.02
 
 
 class ProcessorHost:
-    """Implements the actor of one ``log.process`` worker."""
+    """Implements the actor of one worker. See :class:`~raftlog.client.processing.supervisor.Worker`."""
 
-    def __init__(self, log: Log, work: Work, function: Function) -> None:
-        self._processing = log._start_work(work, function)
+    def __init__(self, log: Log, work: Work, function: Callable[..., Any]) -> None:
+        self._log = log
+        self._work = work
+        self._caller = Caller(function, work, may_use_loop=False)
+        self._processing: ThreadProcessing
+        self._has_succeeded = False
 
-    def run(self) -> ProcessStats:
-        """Wait until the processing loop has finished, and return its statistics."""
-        return self._processing.wait()
+    def place(self) -> None:
+        """Do nothing. The response shows that Ray has placed the actor."""
 
-    def stats(self) -> ProcessStats:
-        """Return this worker's statistics since it was last started."""
-        return self._processing.stats
+    def load(self) -> None:
+        """Construct the user's class."""
+        asyncio.run(self._caller.load())
 
-    def stop(self, timeout: float | None) -> ProcessStats:
-        """Stop the processing loop, and return its statistics. See :class:`raftlog.Processing`."""
-        return self._processing.stop(timeout)
+    def begin(self) -> None:
+        """Start the processing loop."""
+        self._processing = self._log._start_work(self._work, self._caller, measures_lag=False)
+
+    def report(self) -> Report:
+        """Return the worker's progress after REPORT_S, or earlier at its end or its first success."""
+        processing, deadline = self._processing, time.monotonic() + REPORT_S
+        while not processing.has_ended(REPORT_S if self._has_succeeded else _FIRST_SUCCESS_POLL_S):
+            if not self._has_succeeded and processing.stats.records_in > processing.stats.dead_letters:
+                self._has_succeeded = True
+                break
+            if time.monotonic() >= deadline:
+                break
+        return processing.report()
+
+    def result(self) -> None:
+        """Raise the error that has ended the loop, if any."""
+        self._processing.wait()
+
+    def stop(self) -> None:
+        """Ask the loop to end after its current calls."""
+        self._processing.request_stop()
 
 
 ProcessorActor: Any = ray.remote(ProcessorHost)
 
 
+class ActorWorker:
+    """A :class:`~raftlog.client.processing.supervisor.Worker` that is a Ray actor."""
+
+    def __init__(self, options: dict[str, Any], log: Log, work: Work, function: Callable[..., Any]) -> None:
+        _check_ray()
+        names = ("num_cpus", "num_gpus", "resources", "accelerator_type")
+        needed = [f"{name}={options[name]!r}" for name in names if options.get(name)]
+        self.resources = ", ".join(needed) or "a node that matches actor_options"
+        self._actor: Actor = ProcessorActor.options(**options).remote(log, work, function)
+
+    async def _call(self, method: str) -> Any:
+        _check_ray()
+        try:
+            return await asyncio.wrap_future(getattr(self._actor, method).remote().future())
+        except RayTaskError:  # user code has raised, perhaps about an actor of its own
+            raise
+        except RayActorError as error:
+            if error.actor_init_failed:  # for example, the function cannot be unpickled there
+                raise
+            raise WorkerLost(" ".join(str(error).split())) from error
+        except (ray.exceptions.OutOfMemoryError, ray.exceptions.NodeDiedError) as error:
+            raise WorkerLost(str(error)) from error
+
+    async def place(self) -> None:
+        """Wait until Ray has placed the actor."""
+        await self._call("place")
+
+    async def load(self) -> None:
+        """Construct the user's class in the actor."""
+        await self._call("load")
+
+    async def begin(self) -> None:
+        """Start the actor's processing loop."""
+        await self._call("begin")
+
+    async def report(self) -> Report:
+        """Return the actor's next report."""
+        report: Report = await self._call("report")
+        return report
+
+    async def result(self) -> None:
+        """Raise the error that has ended the actor's loop, if any."""
+        await self._call("result")
+
+    async def stop(self) -> None:
+        """Ask the actor's loop to end."""
+        await self._call("stop")
+
+    def kill(self) -> None:
+        """Kill the actor, or cancel its creation."""
+        if ray.is_initialized():
+            with suppress(RayActorError):  # the actor has already exited
+                ray.kill(self._actor)
+
+
+def _check_ray() -> None:
+    """Raise Closed after ``ray.shutdown()``, because any further call would start a new Ray instance."""
+    if not ray.is_initialized():
+        raise Closed("Ray was shut down while the workers of log.process were running")
+
+
 class ActorProcessing(Processing):
-    """Runs the workers of ``log.process`` in Ray actors.
+    """Runs the workers of ``log.process`` in Ray actors, initialising Ray if necessary.
 
     Args:
         log: The handle of the cluster.
         work: The topics, group and settings that every worker uses.
-        function: The user's function that processes records. It is pickled and sent to each worker.
-        workers: The number of workers.
+        function: The user's function or class. It is pickled and sent to each worker.
+        workers: The minimum and maximum number of workers.
+        reserves_cpu: Whether each actor reserves a CPU by default, so that Ray's autoscaler adds nodes.
     """
 
-    def __init__(self, log: Log, work: Work, function: Function, workers: int) -> None:
-        nodes = [node for node in ray.nodes() if node["Alive"]]
-        excluded_node_ids = [node["NodeID"] for node in nodes if not node["Resources"].get("CPU")]
-        options = processor_options(excluded_node_ids) | work.config.actor_options
-        self.actors: list[Actor] = [
-            ProcessorActor.options(**options).remote(log, replace(work, name=f"{work.name}-{each}"), function)
-            for each in range(workers)
-        ]
-        self._runs: list[Ref] = [actor.run.remote() for actor in self.actors]
-        self._final: ProcessStats | None = None
+    def __init__(
+        self,
+        log: Log,
+        work: Work,
+        function: Callable[..., Any],
+        workers: tuple[int, int],
+        *,
+        reserves_cpu: bool,
+    ) -> None:
+        if not ray.is_initialized():
+            ray.init()
+        without_cpus = [node["NodeID"] for node in ray.nodes() if not node["Resources"].get("CPU")]
+        options = processor_options(without_cpus, reserves_cpu=reserves_cpu) | work.config.actor_options
+
+        def launch(number: int) -> ActorWorker:
+            return ActorWorker(options, log, replace(work, name=f"{work.name}-{number}"), function)
+
+        self._log = log
+        self._work = work
+        self._supervisor = Supervisor(work, workers, launch, self._measure, self._recommit)
+        self._loop = asyncio.new_event_loop()
+        self._run = self._loop.create_task(self._supervisor.run())
+        self._ended: concurrent.futures.Future[None] = concurrent.futures.Future()
+        threading.Thread(target=self._supervise, name=f"raftlog-{work.group}", daemon=True).start()
+
+    def _supervise(self) -> None:
+        try:
+            with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+                runner.run(asyncio.wait([self._run]))
+        finally:
+            self._ended.set_result(None)
+
+    def _measure(self) -> asyncio.Future[Backlog]:
+        client = self._log._connected()
+        measuring = measure_backlog(client.cluster, self._work)
+        return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(measuring, client.io.loop))
+
+    async def _recommit(self, backlog: Backlog) -> None:
+        client = self._log._connected()
+        committing = GroupAdmin(client.cluster).commit_offsets(self._work.group, backlog.offsets)
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(committing, client.io.loop))
+
+    def _call_soon(self, callback: Callable[[], object]) -> None:
+        with suppress(RuntimeError):  # the supervisor has ended, and its event loop is closed
+            self._loop.call_soon_threadsafe(callback)
 
     @property
     def stats(self) -> ProcessStats:
-        """The combined statistics of all workers. Work done by a worker before it died is not counted."""
-        if self._final is not None:
-            return self._final
-        return total(ray.get([actor.stats.remote() for actor in self.actors], timeout=STOP_S))
+        """The combined statistics of all workers. The last moments of a worker that died are missing."""
+        return replace(self._supervisor.stats)
 
     def done(self) -> bool:
-        """Return whether all workers have finished. See :class:`raftlog.Processing`."""
-        if self._final is not None:
-            return True
-        _, running = ray.wait(self._runs, num_returns=len(self._runs), timeout=0)
-        return not running
+        """Return whether all workers have ended. See :class:`raftlog.Processing`."""
+        return self._ended.done()
 
     def wait(self, timeout: float | None = None) -> ProcessStats:
-        """Wait until all workers have finished, and return their statistics. See
-        :class:`raftlog.Processing`.
-        """
-        if self._final is None:
-            try:
-                self._final = total(ray.get(self._runs, timeout=timeout))
-            except GetTimeoutError:
-                raise not_ended(timeout) from None
-            self._kill()
-        return self._final
+        """Wait until all workers have ended. See :class:`raftlog.Processing`."""
+        with showing_progress(self._work, self._supervisor.stats, self._supervisor.meter):
+            concurrent.futures.wait([self._ended], timeout)
+        return outcome(self._run, timeout)
 
     def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
         """Stop all workers, and return their statistics. See :class:`raftlog.Processing`."""
-        if self._final is None:
-            stopping = [actor.stop.remote(timeout) for actor in self.actors]
-            try:
-                limit = None if timeout is None else timeout + GRACE_S
-                self._final = total(ray.get(stopping, timeout=limit))
-            except GetTimeoutError:
-                raise not_ended(timeout) from None
-            finally:
-                self._kill()
-        return self._final
+        self._call_soon(self._supervisor.stop)
+        concurrent.futures.wait([self._ended], timeout)
+        try:
+            return outcome(self._run, timeout)
+        except RequestTimeout:
+            self._end()
+            raise
 
-    def _kill(self) -> None:
-        for actor in self.actors:
-            try:
-                ray.kill(actor)
-            except RayActorError:
-                continue  # the actor has already exited
-
-
-def process_in_actors(log: Log, work: Work, function: Function, workers: int) -> ActorProcessing:
-    """Start the workers of ``log.process`` as Ray actors, initialising Ray if necessary."""
-    if not ray.is_initialized():
-        ray.init()
-    return ActorProcessing(log, work, function, workers)
-
-
-def total(parts: Sequence[ProcessStats]) -> ProcessStats:
-    """Add up the statistics of several workers."""
-    return ProcessStats(*(sum(getattr(each, field.name) for each in parts) for field in fields(ProcessStats)))
+    def _end(self) -> None:
+        """Kill the workers immediately. See :class:`raftlog.client.cluster.process_client.Closable`."""
+        self._call_soon(self._run.cancel)
+        concurrent.futures.wait([self._ended], GRACE_S)

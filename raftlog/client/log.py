@@ -3,7 +3,6 @@ transactions."""
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from types import TracebackType
@@ -31,13 +30,15 @@ from raftlog.client.settings import (
     QueueSettings,
     documents_settings,
 )
-from raftlog.errors import Closed, ConfigError
+from raftlog.errors import Closed
 from raftlog.util.names import flatten_topic_names, validate_topic_name
 
 if TYPE_CHECKING:
     from raftlog.client.consumer.sync_consumer import Consumer
     from raftlog.client.consumer.sync_table import Table
+    from raftlog.client.processing.caller import Caller
     from raftlog.client.processing.outcome import Processing
+    from raftlog.client.processing.sync_processing import ThreadProcessing
     from raftlog.client.processing.work import Work
     from raftlog.client.producer.sync_producer import Producer
     from raftlog.client.queue.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
     from raftlog.client.queue.task_admin import TaskAdmin, TaskDetails, Unfinished
     from raftlog.client.runs.sync_run import Run
     from raftlog.config import QueueConfig
-    from raftlog.record.types import Record
     from raftlog.record.value_types import ReadT, ValueT
     from raftlog.serde import Serde
     from raftlog.util.units import Span
@@ -179,8 +179,8 @@ class Log(BlockingMethods):
         source: str | Sequence[str],
         sink: str | None,
         group: str,
-        fn: Callable[[Record], Any],
-        workers: int = 1,
+        fn: Callable[..., Any],
+        workers: int | tuple[int, int] = 1,
         until: Literal["end"] | None = None,
         **settings: Unpack[ProcessSettings],
     ) -> Processing:
@@ -207,9 +207,12 @@ class Log(BlockingMethods):
             source: The topic or topics to read.
             sink: The default topic for outputs. If it is None, every output must name its topic.
             group: The consumer group. All workers of the group share the source's partitions.
-            fn: Called with one :class:`raftlog.Record` at a time, on a dedicated thread.
+            fn: Called with one :class:`raftlog.Record`, or with a list of them if ``batch_size`` is set. It
+                runs on a dedicated thread, and may be ``async``. If it is a class that defines ``__call__``,
+                each worker constructs it once, before it joins the group.
             workers: The number of workers. A single worker runs in this process. Several workers run as Ray
-                actors, so ``fn`` must be picklable.
+                actors, so ``fn`` must be picklable. With a pair (min, max), the number of actors follows the
+                load, and each reserves a CPU.
             until: Pass "end" to stop once the records that exist now are processed. Each worker stops when
                 its share is done, or immediately if it gets no partitions. With None the workers run until
                 they are stopped.
@@ -221,28 +224,29 @@ class Log(BlockingMethods):
         Raises:
             ConfigError: Settings are unknown, out of range, or contradict each other.
         """
-        from raftlog.client.processing.process_loop import describe_work
+        from raftlog.client.processing.arguments import actor_range, describe_work, warn_if_actor_options
+        from raftlog.client.processing.caller import Caller
 
-        work = describe_work(source, sink, group, fn, until, settings)
-        if isinstance(workers, bool) or not hasattr(workers, "__index__"):
-            raise ConfigError(f"workers must be a positive integer, got {workers!r}")
-        if workers < 1:
-            logging.getLogger("raftlog.client").warning(
-                "workers=%d is below 1; running one worker in this process", workers
-            )
-        if workers > 1:
-            from raftlog.actors.processors import process_in_actors
+        actors, is_pool = actor_range(workers), isinstance(workers, tuple | list)
+        work = describe_work(source, sink, group, fn, until, settings, is_autoscaled=is_pool)
+        client = self._connected()
+        if actors is None:
+            warn_if_actor_options(work)
+            return self._start_work(work, Caller(fn, work, may_use_loop=False))
+        from raftlog.actors.processors import ActorProcessing
 
-            return process_in_actors(self, work, fn, workers)
-        return self._start_work(work, fn)
+        processing = ActorProcessing(self, work, fn, actors, reserves_cpu=is_pool)
+        if is_pool:  # a pool cannot scale without this Log, whereas a fixed number of actors outlives it
+            client.handles.add(processing)
+        return processing
 
-    def _start_work(self, work: Work, fn: Callable[[Record], Any]) -> Processing:
+    def _start_work(self, work: Work, caller: Caller, *, measures_lag: bool = True) -> ThreadProcessing:
         """Start one worker in this process."""
         from raftlog.client.processing.sync_processing import ThreadProcessing
         from raftlog.client.queue.task_source import source_for
 
         client = self._connected()
-        processing = ThreadProcessing(self, client, work, fn, source_for)
+        processing = ThreadProcessing(self, client, work, caller, source_for, measures_lag=measures_lag)
         client.handles.add(processing)
         return processing
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Generic, Literal, TypedDict, TypeVar
 
 from raftlog.record.types import TopicPartition
@@ -174,7 +174,18 @@ class ProcessSettings(TypedDict, total=False):
       in order.
     - dead_letters = None: The dead-letter topic, for records on which the function still raises after all
       retries. Defaults to the source's name with ".dead" appended. The topic is created if it does not exist.
-    - batch_records = 500: The maximum number of input records in one transaction.
+    - batch_records = 500: The maximum number of uncommitted input records in a worker, and thus in one
+      transaction. The default rises to ``2 * batch_size * threads`` if that is larger.
+    - batch_size = None: If set, the function receives lists of up to this many records, and returns one
+      result for each. A result that is an exception makes its record a dead letter.
+    - threads = 1: The number of simultaneous calls in each worker, also for ``async`` functions.
+    - fn_constructor_args = (): The positional arguments from which each worker constructs ``fn``, if that is
+      a class.
+    - fn_constructor_kwargs = {}: The keyword arguments from which each worker constructs ``fn``, if that is a
+      class.
+    - failures_max = None: A worker exits after this many consecutive records have failed, because its
+      function seems to be broken. Records that kill the process are also detected. None turns both off. The
+      default is 10 with a class, ``batch_size``, ``threads`` or ``workers=(min, max)``.
     - batch_bytes = 1048576: A batch stops waiting for more records once its values total this many bytes.
     - batch_ms = 5: How long a batch that is not full waits for more records.
     - transaction_timeout_ms = 15000: The transaction timeout. A transaction is open only while its results
@@ -184,8 +195,8 @@ class ProcessSettings(TypedDict, total=False):
       one worker may use an id at a time. By default, a new id is generated at each start.
     - consumer = {}: Additional settings for the consumer.
     - producer = {}: Additional settings for the producer.
-    - actor_options = {}: Options of the workers' Ray actors, such as ``num_cpus``, if there are several
-      workers.
+    - actor_options = {}: Options of the workers' Ray actors, such as ``num_gpus``. With ``workers=1`` there
+      is no actor.
     - on_step = None: Called after each step of a batch: "polled", "transformed", "sent", "committed". For
       tests that kill the process at that point.
     """
@@ -196,6 +207,11 @@ class ProcessSettings(TypedDict, total=False):
     order: Literal["partition", "none", "key"]
     dead_letters: str | None
     batch_records: int
+    batch_size: int | None
+    threads: int
+    fn_constructor_args: Sequence[Any]
+    fn_constructor_kwargs: dict[str, Any]
+    failures_max: int | None
     batch_bytes: Size
     batch_ms: Span
     transaction_timeout_ms: Span

@@ -38,6 +38,7 @@ from raftlog.data.source import (
     dataset_of,
 )
 from raftlog.data.spans import Span, Where, offsets_of_spans
+from raftlog.data.stream_logs import prepare_batch, streams_in_batch
 from raftlog.data.unfit import write_dead_letters
 from raftlog.data.value_types import Typing, make_schema_resolver
 from raftlog.errors import ConfigError
@@ -107,6 +108,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             waiting.cancel()
 
     def __next__(self) -> ray.data.Dataset:
+        streams_in_batch.discard(self)
         self._commit_previous()
         unread = self._wait_for_batch()
         if unread is None:
@@ -120,7 +122,10 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             self._log.bootstrap, spans, self._columns, self._isolation, typed, self._group
         )
         self._returned, self._returned_at = OpenBatch(self._group, source.offsets), monotonic()
-        return dataset_of(source, self._options)
+        ds = dataset_of(source, self._options)
+        prepare_batch(ds)
+        streams_in_batch.add(self)
+        return ds
 
     def _commit_previous(self) -> None:
         """Commit the previous batch, unless the write of its output has already committed its offsets.

@@ -22,6 +22,7 @@ from simulator.planted.bugs_kafka import KAFKA
 from simulator.planted.bugs_life import LIFE
 from simulator.planted.bugs_losses import LOSSES
 from simulator.planted.bugs_permissions import PERMISSIONS
+from simulator.planted.bugs_processing import PROCESSING
 from simulator.planted.bugs_queues import QUEUES
 from simulator.planted.mutation import Mutation
 from simulator.swarm import SEGMENT_BYTES_MIN, SMALL_UNCOMMITTED_LIMIT, Profile
@@ -365,6 +366,7 @@ MUTATIONS: Final = (
     *PERMISSIONS,
     *QUEUES,
     *LIFE,
+    *PROCESSING,
 )
 
 
@@ -398,10 +400,12 @@ def check_applies(mutation: Mutation) -> None:
 
 
 def shaped(mutation: Mutation, profile: Profile) -> Profile:
-    """Give a profile the faults and settings that reveal a rare bug. Kafka clients, queues, lives and groups
-    at the limit of their voters take part only where the bug is theirs to find."""
+    """Give a profile the faults and settings that reveal a rare bug. Kafka clients, queues, lives,
+    workers of ``log.process`` and groups at the limit of their voters take part only where the bug is theirs
+    to find."""
     kafka, queue = mutation.profile.get("kafka"), mutation.profile.get("queue")
     profile = replace(profile, kafka=kafka, queue=queue, life=None, last_voters=False, unflushed_bytes_max=0)
+    profile = replace(profile, processors=mutation.profile.get("processors"))
     if not mutation.faults:
         return profile
     usual = {"brokers": 3, "replication": 3, "fault_count": 14, "gap_seconds": (0.02, 0.5)}

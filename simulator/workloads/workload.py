@@ -39,6 +39,7 @@ from simulator.workloads.compacted_topic import TOPIC as COMPACTED
 from simulator.workloads.compacted_topic import CompactedTopic
 from simulator.workloads.next_cluster import go_on_elsewhere
 from simulator.workloads.pipeline import IN, OUT, Pipeline
+from simulator.workloads.processors import Processors
 from simulator.workloads.queue_workers import LETTERS, QueueClients
 from simulator.workloads.queue_workers import TOPIC as QUEUE
 from simulator.workloads.restricted_client import RestrictedClient
@@ -110,6 +111,11 @@ class Workload:
         if profile.queue is not None:
             rng = random.Random(f"queue clients of {profile.seed}")
             self.queue = QueueClients(self.cluster, profile.queue, rng)
+        self.processors: Processors | None = None
+        """Workers of ``log.process``, if the profile has any."""
+        if profile.processors is not None:
+            rng = random.Random(f"processors of {profile.seed}")
+            self.processors = Processors(self.cluster, profile.processors, profile.replication, rng)
         self.restricted: RestrictedClient | None = None
         """A user without permissions, if the profile has one."""
         if profile.is_restricted:
@@ -175,6 +181,8 @@ class Workload:
             self.compacted.start()
         if self.queue is not None:
             self.queue.start()
+        if self.processors is not None:
+            self.processors.start()
         if self.restricted is not None:
             # Brokers have got their producer ids by then. So the ACLs are the last command in their logs, of
             # which a broker does not know after a restart whether it is committed.
@@ -239,6 +247,8 @@ class Workload:
             task.result()
         if self.kafka is not None:
             self._wait_until(self.kafka.are_writers_done)
+        if self.processors is not None:
+            self.processors.finish(self._wait_until)
         if self.pipeline is not None:
             self.pipeline.finish(self._wait_until)
         if self.compacted is not None:
@@ -320,6 +330,8 @@ class Workload:
         others = [*self.pipeline.clients] if self.pipeline is not None else []
         if self.kafka is not None:
             others += self.kafka.clients
+        if self.processors is not None:
+            others += self.processors.clients
         return self.random.choice(sorted([*self._clients, *others]))
 
     def _committing(self) -> list[str]:
@@ -334,6 +346,8 @@ class Workload:
             self.pipeline.restart(node)
         elif self.kafka is not None and node in self.kafka.clients:
             self.kafka.restart(node)
+        elif self.processors is not None and node in self.processors.clients:
+            self.processors.restart(node)
         else:
             self.cluster.loop.kill(node)
             self._start_client(node)

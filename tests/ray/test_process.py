@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections import Counter
 from collections.abc import Callable
+from itertools import groupby
+from pathlib import Path
 from typing import Any
 
 import pytest
+import ray
 from waiting import PATIENCE_S, until
 
 import raftlog
-from raftlog.errors import RaftlogError, UnknownTopic
+from raftlog.actors.options import NAMESPACE, broker_name
+from raftlog.client.processing import autoscaler, meter, supervisor
+from raftlog.errors import ProcessingFailed, RaftlogError, UnknownTopic
 from raftlog.record.types import Record
 
 COUNT = 400
@@ -73,3 +79,106 @@ def test_what_a_worker_ends_with_is_raised(log: raftlog.Log) -> None:
     assert isinstance(caught.value, RaftlogError)
     with pytest.raises(UnknownTopic):
         processing.stop()
+
+
+def make_model(loads: Path, seconds: float = 0.0, bad: Callable[[int], bool] = lambda _: False) -> type:
+    """Return a model that notes each load in a folder. Among bad records, number 5000 kills the process."""
+
+    class Model:
+        def __init__(self) -> None:
+            with (loads / str(os.getpid())).open("a") as file:
+                file.write("loaded\n")
+
+        def __call__(self, records: list[Record]) -> list[bytes]:
+            time.sleep(seconds)
+            for number in filter(bad, (int(each.value) for each in records)):
+                if number == 5000:
+                    os._exit(1)
+                raise ValueError(f"bad record {number}")
+            return [b"<%s>" % each.value for each in records]
+
+    return Model
+
+
+def create_filled(log: raftlog.Log, name: str, count: int) -> tuple[str, str, str]:
+    """Create and fill a source topic, create a sink, and return their names and that of a group."""
+    for topic in (name, f"{name}-out"):
+        log.create_topic(topic, partitions=4)
+    fill(log, name, 0, count)
+    return name, f"{name}-out", name
+
+
+def test_exactly_the_bad_records_become_dead_letters(log: raftlog.Log, tmp_path: Path) -> None:
+    model = make_model(tmp_path, bad=lambda number: number % 1000 == 0)
+    names = create_filled(log, "mixed", 10_000)
+    log.process(*names, model, (1, 1), "end", batch_size=64, batch_records=128, retries=1).wait(600)
+    assert came_out(log, "mixed.dead") == Counter(b"%d" % number for number in range(0, 10_000, 1000))
+    assert came_out(log, "mixed-out") == Counter(b"<%d>" % each for each in range(10_000) if each % 1000)
+
+
+def test_a_broken_model_ends_the_pipeline(log: raftlog.Log, tmp_path: Path) -> None:
+    model, names = make_model(tmp_path, bad=lambda _: True), create_filled(log, "broken", 1000)
+    with pytest.raises(ProcessingFailed, match=r"(?s)replaced 10 times.*bad record"):
+        log.process(*names, model, (1, 1), batch_size=64, retries=1).wait(600)
+    assert 0 < came_out(log, "broken.dead").total() <= 100
+    assert len(list(tmp_path.iterdir())) == 11
+
+
+def test_a_pool_grows_and_shrinks(log: raftlog.Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (meter, supervisor):
+        monkeypatch.setattr(module, "SAMPLE_S", 1.0)
+    for name, value in {"GROW_AFTER_S": 2.0, "SHRINK_AFTER_S": 3.0, "LOADING_TIMES": 0}.items():
+        monkeypatch.setattr(autoscaler, name, value)
+    gate, sizes = tmp_path / "fast", [0]
+
+    def model(records: list[Record]) -> list[bytes]:
+        time.sleep(0 if gate.exists() else 1.0)
+        return [each.value for each in records]
+
+    def has_size(size: int) -> bool:
+        sizes.append(processing.stats.workers)
+        return sizes[-1] == size
+
+    names, options = create_filled(log, "burst", 4000), {"num_cpus": 0.1}
+    with log.process(*names, model, (1, 3), batch_size=4, actor_options=options) as processing:
+        for size in (1, 2, 3):
+            until(f"there are {size} workers", lambda size=size: has_size(size))
+        gate.touch()
+        until("the pool has shrunk", lambda: has_size(1))
+    assert [size for size, _ in groupby(sizes)] == [0, 1, 2, 3, 2, 1]
+    assert came_out(log, "burst-out") == Counter(b"%d" % number for number in range(4000))
+
+
+def test_stats_and_stop_do_not_wait_for_an_unplaced_actor(log: raftlog.Log) -> None:
+    names = create_filled(log, "gpu", 4)
+    with log.process(*names, make_function(), (1, 1), actor_options={"num_gpus": 1}) as processing:
+        until("the lag is known", lambda: processing.stats.lag == 4)
+        assert processing.stats.workers == 0
+    assert processing.done()
+
+
+def test_twenty_kills_of_workers_and_brokers(log: raftlog.Log, cluster_name: str, tmp_path: Path) -> None:
+    names, killed = create_filled(log, "kills", 0), set[int]()
+
+    def living() -> set[int]:
+        return {int(path.name) for path in tmp_path.iterdir()} - killed
+
+    with log.process(*names, make_model(tmp_path, 0.05), workers=2, batch_size=8) as processing:
+        for kill in range(20):
+            until("both workers run", lambda: len(living()) == processing.stats.workers == 2)
+            before = processing.stats.records_in
+            fill(log, "kills", kill * 400, (kill + 1) * 400)
+            until("they are busy", lambda before=before: processing.stats.records_in > before)
+            if kill % 4 == 3:
+                until(
+                    "all is well",
+                    lambda: all(each.state == "alive" for each in log.describe_cluster().brokers),
+                )
+                ray.kill(ray.get_actor(broker_name(cluster_name, kill % 3), NAMESPACE))
+            else:
+                killed.add(victim := min(living()))
+                os.kill(victim, signal.SIGKILL)
+        until("everything comes out", lambda: len(came_out(log, "kills-out")) == 8000)
+        until("the last worker is replaced", lambda: len(living()) == 2)
+    assert came_out(log, "kills-out") == Counter(b"<%d>" % number for number in range(8000))
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["loaded\n"] * (2 + len(killed))

@@ -1,6 +1,7 @@
 """Implements ``log.process``: a loop that consumes, transforms, produces and commits.
 
-Start with ``process_loop``, which contains the loop itself. It takes records from a ``source``, and
-``transformer`` calls the user's function on them. The loop is run by ``sync_processing`` for the blocking
-Log, by ``aio_processing`` for ``raftlog.aio``, and by ``raftlog.actors.processors`` in Ray actors.
+Start with ``process_loop``, which contains the loop itself. A ``source`` hands records to ``calls``, which
+schedules the calls of the user's function, and ``caller`` runs each call on the right thread. The loop is run
+by ``sync_processing`` for the blocking Log, and by ``aio_processing`` for ``raftlog.aio``. A ``supervisor``
+manages several workers, which ``raftlog.actors.processors`` runs as Ray actors.
 """

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.handle import leaving
+from raftlog.client.processing.caller import Caller
+from raftlog.client.processing.meter import showing_progress
 from raftlog.client.processing.outcome import STOP_S, log_failure, outcome
-from raftlog.client.processing.output import await_all
 from raftlog.client.processing.process_loop import ProcessLoop
 from raftlog.client.processing.source import MakeSource
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.errors import RequestTimeout
-from raftlog.record.types import Record
 
 
 class AioProcessing:
@@ -25,8 +24,8 @@ class AioProcessing:
     Args:
         cluster: the cluster client of that event loop.
         work: the arguments of ``log.process``.
-        function: called with one record at a time. It may be asynchronous. A regular function runs on the
-            event loop, and should return quickly.
+        function: the user's function or class. It may be asynchronous. Unless ``threads`` is above 1, a
+            regular function runs on the event loop, and should return quickly.
         make_source: creates the source of the records.
     """
 
@@ -34,10 +33,11 @@ class AioProcessing:
         self,
         cluster: ClusterClient,
         work: Work,
-        function: Callable[[Record], Any],
+        function: Callable[..., Any],
         make_source: MakeSource,
     ) -> None:
-        self._loop = ProcessLoop(cluster, work, make_source(cluster, work), partial(await_all, function))
+        self._work = work
+        self._loop = ProcessLoop(cluster, work, make_source, Caller(function, work, may_use_loop=True))
         self._run = asyncio.get_running_loop().create_task(self._loop.run())
 
     @property
@@ -56,14 +56,16 @@ class AioProcessing:
 
     async def wait(self, timeout: float | None = None) -> ProcessStats:
         """Wait until the worker has ended. See :meth:`raftlog.Processing.wait`."""
-        await asyncio.wait([self._run], timeout=timeout)
+        with showing_progress(self._work, self._loop.stats, self._loop.meter):
+            await asyncio.wait([self._run], timeout=timeout)
         return outcome(self._run, timeout)
 
     async def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
         """Stop the worker after its current batch. See :meth:`raftlog.Processing.stop`."""
         self._loop.stop()
+        await asyncio.wait([self._run], timeout=timeout)
         try:
-            return await self.wait(timeout)
+            return outcome(self._run, timeout)
         except RequestTimeout:
             self._run.cancel()
             raise

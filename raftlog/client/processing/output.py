@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, MutableSequence, Sequence
 from typing import Any, Final, TypeAlias
 
 from raftlog.client.processing.work import Output
@@ -38,6 +38,8 @@ Outputs: TypeAlias = "bytes | Output | Iterable[bytes | Output] | None"
 Function: TypeAlias = Callable[[Record], Outputs]
 CallResult: TypeAlias = list[Output] | BaseException
 """The outputs that the function returned for one record, or the exception that it raised."""
+Convert: TypeAlias = Callable[[Any, Any], Any]
+"""Converts the function's return value, given the function's argument."""
 
 
 class InvalidReturnValue(TypeError):
@@ -66,13 +68,36 @@ def outputs_of(made: Any, record: Record) -> list[Output]:
         outputs = [output for each in made for output in outputs_of(each, record)]
         is_pair = type(made) is tuple and [*map(type, made)] == [bytes, bytes]
         return PossibleKeyValue(outputs) if is_pair else outputs
-    if inspect.iscoroutine(made):
-        made.close()
-        raise InvalidReturnValue("a coroutine, but async functions require raftlog.aio")
+    _reject_coroutine(made)
     raise InvalidReturnValue(
         f"a value of type {type(made).__name__}, but must return None, bytes, an Output or an iterable of "
         "these: encode the value, for example with text.encode() or json.dumps(value).encode()"
     )
+
+
+def _reject_coroutine(made: object) -> None:
+    if inspect.iscoroutine(made):
+        made.close()
+        raise InvalidReturnValue("a coroutine, but the function itself is not defined with async def")
+
+
+def results_of(made: Any, records: Sequence[Record]) -> list[CallResult]:
+    """Convert the function's return value for a batch to one result for each record.
+
+    Raises:
+        InvalidReturnValue: the value is not a sequence with one valid result or exception for each record.
+    """
+    expected = f"but with batch_size it must return a list with one result for each of {len(records)} records"
+    if not isinstance(made, Iterable) or isinstance(made, str | bytes | bytearray | memoryview | Mapping):
+        _reject_coroutine(made)
+        raise InvalidReturnValue(f"a value of type {type(made).__name__}, {expected}")
+    results = list(made)
+    if len(results) != len(records):
+        raise InvalidReturnValue(f"{len(results)} results, {expected}")
+    return [
+        each if isinstance(each, BaseException) else outputs_of(each, record)
+        for each, record in zip(results, records, strict=True)
+    ]
 
 
 class _CaptureErrors:
@@ -82,7 +107,9 @@ class _CaptureErrors:
 
     __slots__ = ("_called", "_exit_exceptions")
 
-    def __init__(self, called: list[CallResult], exit_exceptions: tuple[type[BaseException], ...]) -> None:
+    def __init__(
+        self, called: MutableSequence[Any], exit_exceptions: tuple[type[BaseException], ...]
+    ) -> None:
         self._called = called
         self._exit_exceptions = exit_exceptions
 
@@ -96,24 +123,27 @@ class _CaptureErrors:
         return True
 
 
-def call_all(function: Function, records: Iterable[Record], called: list[CallResult]) -> None:
-    """Call the function for each record until it raises, and append each result or exception to ``called``.
+def call_all(
+    function: Callable[[Any], Any], arguments: Iterable[Any], called: MutableSequence[Any], convert: Convert
+) -> None:
+    """Call the function for each argument until it raises, and append each converted result, or the
+    exception, to ``called``.
 
     This runs on a dedicated thread, where only the function can raise, so even ``sys.exit`` is blamed on the
     record.
     """
     with _CaptureErrors(called, ()):
-        for record in records:
-            called.append(outputs_of(function(record), record))
+        for argument in arguments:
+            called.append(convert(function(argument), argument))
 
 
 async def await_all(
-    function: Callable[[Record], Any], records: Iterable[Record], called: list[CallResult]
+    function: Callable[[Any], Any], arguments: Iterable[Any], called: MutableSequence[Any], convert: Convert
 ) -> None:
-    """Call the function for each record like :func:`call_all`, and await its result if that is awaitable."""
+    """Call the function like :func:`call_all`, and await each result that is awaitable."""
     with _CaptureErrors(called, EXIT_EXCEPTIONS):
-        for record in records:
-            made = function(record)
+        for argument in arguments:
+            made = function(argument)
             if inspect.isawaitable(made):
                 made = await made
-            called.append(outputs_of(made, record))
+            called.append(convert(made, argument))

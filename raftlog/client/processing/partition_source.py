@@ -1,112 +1,204 @@
-"""Feeds ``log.process`` from a consumer group, so that workers share partitions."""
+"""Feeds ``log.process`` from a consumer group, so that workers share partitions.
+
+Calls may finish in any order, but only each partition's finished prefix is written and committed. Outputs
+therefore keep their partition's order, and a committed offset never passes an unfinished call.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.aio_consumer import Consumer
-from raftlog.client.processing.source import POLL_S, RejectedOutput
-from raftlog.client.processing.transformer import Item, Transformer
+from raftlog.client.consumer.offsets import UNKNOWN_TERM
+from raftlog.client.processing.calls import Calls
+from raftlog.client.processing.crash_counts import CrashCounts, WorkerDied
+from raftlog.client.processing.source import RejectedOutput
+from raftlog.client.processing.transformer import Item
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.record.types import Record, TopicPartition
 
 
+class GroupReader:
+    """Polls a worker's consumer without waiting, and wakes the loop when there is more to poll."""
+
+    def __init__(self, consumer: Consumer, calls: Calls) -> None:
+        self._consumer = consumer
+        self._wake = calls.changed.set
+        self._stop_watching: Callable[[], object] = lambda: None
+
+    async def poll(self, room: int) -> list[Record]:
+        """Return up to ``room`` buffered records. Even without room, follow the group's rebalances."""
+        consumer = self._consumer
+        self._stop_watching()
+        seen = consumer._core.arrivals
+        records = await (consumer.poll(0.0, room) if room > 0 else consumer._poll(0.0, list[Record]))
+        self._stop_watching = consumer._core.when_arrived(seen, self._wake)
+        return records
+
+
 class PartitionSource:
     """A :class:`~raftlog.client.processing.source.Source` that finishes records by committing offsets."""
 
-    def __init__(self, cluster: ClusterClient, work: Work) -> None:
+    def __init__(self, cluster: ClusterClient, work: Work, calls: Calls) -> None:
         self._cluster = cluster
         self._work = work
         self._config = work.config
+        self._calls = calls
         self._consumer: Consumer
-        self._revoked: set[TopicPartition] = set()
-        """Partitions that were revoked from this worker, or lost, during the latest poll."""
+        self._reader: GroupReader
+        self._crash_counts: CrashCounts | None = None
+        self._pending: dict[tuple[str, int], deque[Item[Record]]] = {}
+        """The uncommitted records of each partition that has any, in order."""
+        self._held: deque[Item[Record]] = deque()
+        """The pending records that are not submitted yet, because their attempts must be counted first."""
+        self._alone: Item[Record] | None = None
+        """The uncommitted record that is being processed alone, if any."""
+        self._advanced: set[tuple[str, int]] = set()
+        """The partitions of the items that were collected last."""
         self._committed: dict[TopicPartition, tuple[int, int]] = {}
-        """The offsets that this worker's transactions have committed, for partitions that it has owned ever
-        since. They need not be committed again.
+        """The offsets that this worker has committed, for partitions that it has owned ever since. They need
+        not be committed again.
         """
         self._staged: dict[TopicPartition, tuple[int, int]] = {}
-        """The offsets included in the latest transaction."""
+        """The offsets included in the latest commit."""
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Create the consumer, and register its cleanup on ``stack``."""
         work = self._work
-        config = work.consumer_config(on_revoked=self._on_revoked, on_lost=self._on_revoked)
+        config = work.consumer_config(
+            on_revoked=partial(self._give_up, is_lost=False), on_lost=partial(self._give_up, is_lost=True)
+        )
         self._consumer = await stack.enter_async_context(Consumer(self._cluster, work.source, config))
+        self._reader = GroupReader(self._consumer, self._calls)
+        if self._config.failures_max is not None and self._config.semantics != "at-most-once":
+            self._crash_counts = CrashCounts(self._consumer, work)
         if work.until_end:
             core = self._consumer._core
             core.poll_stop_offsets = await core.assignment.end_offsets()
 
-    def _on_revoked(self, partitions: Sequence[TopicPartition]) -> None:
-        self._revoked.update(partitions)
+    async def _give_up(self, partitions: Sequence[TopicPartition], *, is_lost: bool) -> None:
         for each in partitions:
             self._committed.pop(each, None)
+        if self._config.semantics != "at-most-once":
+            self._discard(partitions)  # the new owner reads these records again
+        if self._crash_counts is not None:
+            await self._crash_counts.release(partitions, is_lost=is_lost)
 
-    async def take(self) -> list[Record]:
-        """Return the next batch: the records available now, plus those that arrive within ``batch_ms``."""
-        config = self._config
-        records = await self._poll(POLL_S, config.batch_records)
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + config.batch_ms / 1000
-        while records and len(records) < config.batch_records and clock() < deadline:
-            if sum(len(each.value or b"") for each in records) >= config.batch_bytes:
-                break
-            more = await self._poll(deadline - clock(), config.batch_records - len(records))
-            if self._revoked and config.semantics != "at-most-once":
-                # Drop the records of revoked partitions, because their new owner reads them again.
-                records = [each for each in records if (each.topic, each.partition) not in self._revoked]
-            records += more
-        return records
+    def _discard(self, partitions: Sequence[tuple[str, int]]) -> None:
+        for each in partitions:
+            for item in self._pending.pop(each, ()):
+                item.is_discarded = True
+        self._held = deque(item for item in self._held if not item.is_discarded)
+        if self._alone is not None and self._alone.is_discarded:
+            self._alone = None
 
-    async def _poll(self, timeout: float, records_max: int) -> list[Record]:
-        self._revoked.clear()
-        return await self._consumer.poll(max(timeout, 0.0), records_max)
+    @property
+    def _pending_count(self) -> int:
+        return sum(map(len, self._pending.values()))
 
-    async def transform(
-        self, records: list[Record], transformer: Transformer
-    ) -> AsyncGenerator[list[Item[Record]], None]:
-        """Transform the whole batch and yield it as one part, because the consumer's positions are already
-        past all of it.
-        """
+    async def take(self, *, is_stopping: bool) -> None:
+        """Poll for as many records as ``batch_records`` leaves room for, and submit them."""
+        records = await self._reader.poll(
+            0 if is_stopping else self._config.batch_records - self._pending_count
+        )
         items = [Item(record) for record in records]
-        await transformer.transform(items)
-        yield items
+        topic, partition, row = "", -1, deque[Item[Record]]()
+        for item in items:
+            record = item.record
+            if record.partition != partition or record.topic != topic:
+                topic, partition = record.topic, record.partition
+                row = self._pending.setdefault((topic, partition), deque())
+            row.append(item)
+        if items:
+            self._work.note_step("polled")
+        if self._crash_counts is None:
+            self._calls.submit(items)
+        elif not is_stopping:
+            self._held.extend(items)
+            await self._submit_counted(self._crash_counts)
+
+    async def _submit_counted(self, counts: CrashCounts) -> None:
+        """Submit held records after counting the attempt. A suspect's record has the worker to itself."""
+        held, ready = self._held, []
+        while held and self._alone is None:
+            record = held[0].record
+            place = TopicPartition(record.topic, record.partition)
+            if not await counts.is_suspect(place, record.offset):
+                ready.append(held.popleft())
+                continue
+            if self._pending_count == len(held) and self._calls.is_idle:
+                crashes = await counts.count_record(place, record.offset)
+                item = self._alone = held.popleft()
+                if crashes > self._config.retries:
+                    died = WorkerDied(f"{crashes} workers died while they processed this record")
+                    self._calls.transformer.make_dead_letter(item, died, crashes)
+                else:
+                    self._calls.submit([item], may_wait=False)
+            break
+        self._calls.submit(ready)
+
+    def collect(self) -> list[Item[Record]] | None:
+        """Remove and return the finished prefix of each partition."""
+        done: list[Item[Record]] = []
+        self._advanced = {place for place, row in self._pending.items() if row[0].is_done}
+        for place, row in list(self._pending.items()):
+            while row and row[0].is_done:
+                done.append(row.popleft())
+            if not row:
+                del self._pending[place]
+        if self._alone is not None and self._alone.is_done:
+            self._alone = None
+        return done or None
+
+    def _stage(self) -> None:
+        """Choose the offsets to commit: that of the first pending record, or else the consumer's position."""
+        self._staged = {}
+        for place, position in self._consumer.positions_for_commit().items():
+            if row := self._pending.get(place):
+                if place in self._advanced:  # otherwise a commit would only clear the attempt count
+                    self._staged[place] = row[0].record.offset, UNKNOWN_TERM
+            elif self._committed.get(place) != position:
+                self._staged[place] = position
+        if self._crash_counts is not None:
+            self._crash_counts.note_commit(self._staged)
 
     async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> RejectedOutput | None:
         """Do nothing, because only the tasks of a queue have results."""
         return None
 
     def finish_in_transaction(self, producer: Producer, done: Sequence[Item[Record]]) -> None:
-        """Add the consumer's offsets to the producer's open transaction. They are sent with the commit
-        itself, and the consumer is not polled before then.
+        """Add the offsets to the producer's open transaction. They are sent with the commit itself, and the
+        consumer is not polled before then.
         """
-        positions = self._consumer.positions_for_commit()
-        self._staged = {each: at for each, at in positions.items() if self._committed.get(each) != at}
+        self._stage()
         producer._manager.stage(self._consumer.member, self._staged)
 
     async def finish(self, done: Sequence[Item[Record]]) -> None:
-        """Commit the offsets in at-least-once mode. In exactly-once mode, note that the transaction has
-        committed them.
-        """
-        if self._config.semantics == "exactly-once":
-            self._committed |= self._staged
-        elif self._config.semantics == "at-least-once":
-            await self._consumer.commit()
+        """Commit the offsets in at-least-once mode, and note that they are committed."""
+        if self._config.semantics == "at-least-once":
+            self._stage()
+            await self._consumer.commit({place: offset for place, (offset, _) in self._staged.items()})
+        self._committed |= self._staged
 
     async def give_back(self, left: Sequence[Item[Record]], pause_s: float) -> None:
-        """Sleep for ``pause_s`` seconds, then rewind to the committed offsets, except in at-most-once
-        mode.
+        """Discard all uncommitted work, sleep for ``pause_s`` seconds, and rewind to the committed offsets.
+        In at-most-once mode, only sleep.
         """
+        rewinds = self._config.semantics != "at-most-once"
+        if rewinds:
+            self._discard(list(self._pending))
         await asyncio.sleep(pause_s)
-        if self._config.semantics != "at-most-once":
+        if rewinds:
             await self._consumer.seek_to_committed()
 
     async def is_over(self) -> bool:
-        """Return whether the consumer has reached the end offsets that the partitions had when it was
-        opened.
+        """Return whether all records are committed, up to the end offsets that the partitions had when the
+        consumer was opened.
         """
-        return self._consumer._core.all_stopped()
+        return not self._pending and self._consumer._core.all_stopped()

@@ -2,10 +2,10 @@
 
 ::
 
-    take ---> fn(record), one after another ---> write ---> finish ---> take
-      ^            | raises: call it again, then    |
-      |            | write a dead letter            | a step fails
-      +---------------- give the records back ------+
+    take ---> calls of fn ---> collect ---> write ---> finish ---> take
+      ^          | raises: call it again,     |
+      |          | then write a dead letter   | a step fails
+      +------------- give the records back ---+
 
 A :class:`~raftlog.client.processing.source.Source` supplies the records. To *finish* a record is to commit
 its offset or acknowledge its task. With *exactly-once*, one transaction writes the outputs and dead letters
@@ -13,82 +13,34 @@ and finishes the records. The transaction begins only after ``fn`` has returned,
 keep it open, and nothing has to be undone if ``fn`` raises. With *at-least-once*, all outputs are
 acknowledged before the records are finished. With *at-most-once*, records are finished when they are taken.
 
-The loop is asynchronous. Its caller decides how ``fn`` is called: on a dedicated thread for the blocking Log,
-and on the event loop for ``raftlog.aio``.
+The loop never waits for a call. While :class:`~raftlog.client.processing.calls.Calls` keeps ``fn`` busy, the
+loop follows the group's rebalances, takes more records and commits those that are done.
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
-import uuid
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from typing import Any, TypeAlias
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
+from raftlog.client.processing.caller import Caller
+from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.dead_letters import DeadLetterTopics
-from raftlog.client.processing.source import RejectedOutput, Source, is_unrelated_to_record
-from raftlog.client.processing.transformer import LOGGED_DEAD_LETTERS_MAX, Call, Item, Transformer
+from raftlog.client.processing.meter import Meter, measure_backlog
+from raftlog.client.processing.source import POLL_S, MakeSource, RejectedOutput, is_unrelated_to_record
+from raftlog.client.processing.transformer import LOGGED_DEAD_LETTERS_MAX, Item, Transformer
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.client.producer.aio_producer import Producer, Transaction
-from raftlog.config import ProcessConfig
-from raftlog.errors import Closed, CommitInDoubt, ConfigError, DeliveryFailed, RaftlogError, UnknownTopic
-from raftlog.util.names import validate_topic_name
+from raftlog.errors import Closed, CommitInDoubt, DeliveryFailed, RaftlogError, UnknownTopic
 
 log = logging.getLogger("raftlog.client")
 
 _Items: TypeAlias = Sequence[Item[Any]]
-
-
-def describe_work(
-    source: str | Sequence[str],
-    sink: str | None,
-    group: str,
-    fn: object,
-    until: str | None,
-    settings: Mapping[str, Any],
-) -> Work:
-    """Validate the arguments of ``log.process``, and return them as a :class:`Work`.
-
-    Raises:
-        ConfigError, InvalidTopic.
-    """
-    if until not in (None, "end"):
-        raise ConfigError(f"until must be None or 'end', got {until!r}")
-    _check_function(fn)
-    if not isinstance(group, str) or not group:
-        raise ConfigError(f"group must be a non-empty string, got {group!r}")
-    topics = (source,) if isinstance(source, str) else tuple(source)
-    for topic in (*topics, *(() if sink is None else (sink,))):
-        validate_topic_name(topic)
-    if sink in topics and until is None:
-        log.warning(
-            "group %s: the sink %r is also a source, so the group will process its own outputs", group, sink
-        )
-    config = ProcessConfig(**settings)
-    name = config.transactional_id or f"{group[:200]}-{uuid.uuid4().hex}"
-    work = Work(topics, sink, group, config, name, until == "end")
-    work.consumer_config()
-    work.producer_config()
-    return work
-
-
-def _check_function(fn: object) -> None:
-    """Reject an ``fn`` that cannot be called with one record, since it would fail for every record."""
-    if not callable(fn):
-        raise ConfigError(f"fn must be callable, got {fn!r}")
-    try:
-        signature = inspect.signature(fn, follow_wrapped=False)
-    except (TypeError, ValueError):  # some C functions have no inspectable signature
-        return
-    try:
-        signature.bind(None)
-    except TypeError as error:
-        raise ConfigError(f"fn={fn!r} cannot be called with one record: {error}") from None
 
 
 class ProcessLoop:
@@ -97,17 +49,33 @@ class ProcessLoop:
     Args:
         cluster: the client on whose event loop everything runs.
         work: the arguments of ``log.process``.
-        source: supplies the records.
-        call: calls the user's function; see :class:`~raftlog.client.processing.transformer.Transformer`.
+        make_source: creates the source of the records.
+        caller: calls the user's function. The loop closes it at the end.
+        measures_lag: whether to measure the group's lag, which is unnecessary under a supervisor.
     """
 
-    def __init__(self, cluster: ClusterClient, work: Work, source: Source[Any], call: Call) -> None:
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        work: Work,
+        make_source: MakeSource,
+        caller: Caller,
+        *,
+        measures_lag: bool = True,
+    ) -> None:
         self.stats = ProcessStats()
+        self.meter = Meter(
+            self.stats, work.group, lambda: asyncio.create_task(measure_backlog(cluster, work))
+        )
+        self._measures_lag = measures_lag
         self._cluster = cluster
         self._work = work
         self._config = work.config
-        self._source = source
-        self._transformer = Transformer(work, call, self.stats, cluster.runtime.random)
+        self._transformer = Transformer(work, self.stats, cluster.runtime.random)
+        self._calls = Calls(work, caller, self._transformer)
+        self._source = make_source(cluster, work, self._calls)
+        self._writing_s = 0.0
+        """The time spent writing full transactions, during which the worker had no room for records."""
         self._stopping = asyncio.Event()
         self._dead_letter_topics = DeadLetterTopics(cluster, work.source)
         self._has_begun = False
@@ -116,8 +84,13 @@ class ProcessLoop:
         self._warned_at_count = 0
 
     def stop(self) -> None:
-        """Make the loop end after the current batch. Must be called on the event loop."""
+        """Make the loop end after the current calls. Must be called on the event loop."""
         self._stopping.set()
+        self._calls.changed.set()
+
+    def busy_s(self) -> float:
+        """Return for how long the worker has been busy so far. Must be called on the event loop."""
+        return self._calls.busy_s(asyncio.get_running_loop().time()) + self._writing_s
 
     async def run(self) -> ProcessStats:
         """Process batches until stopped or, with ``until="end"``, until all records present at the start are
@@ -127,6 +100,19 @@ class ProcessLoop:
             RaftlogError: the error cannot be fixed by retrying, for example because another worker has the
                 same transactional id or a topic was deleted.
         """
+        async with AsyncExitStack() as stack:
+            stack.callback(self._calls.caller.close)
+            await self._calls.caller.load()
+            self.stats.workers = 1
+            stack.callback(setattr, self.stats, "workers", 0)
+            if self._measures_lag:
+                stack.callback(asyncio.create_task(self.meter.run()).cancel)
+            await self._run_when_reachable()
+        self._warn_if_all_failed()
+        await self.meter.finish(has_reached_end=self._measures_lag and not self._stopping.is_set())
+        return self.stats
+
+    async def _run_when_reachable(self) -> None:
         failures = 0
         while not self._stopping.is_set():
             try:
@@ -146,8 +132,6 @@ class ProcessLoop:
                 await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
             else:
                 break
-        self._warn_if_all_failed()
-        return self.stats
 
     def _warn_if_all_failed(self) -> None:
         """Warn if every record so far was dead-lettered, which suggests a bug in the function rather than bad
@@ -170,30 +154,46 @@ class ProcessLoop:
                 await cluster.topic(work.sink, timeout=LOOKUP_TIMEOUT_S)
             producer = await stack.enter_async_context(Producer(cluster, work.producer_config()))
             await self._source.open(stack)
+            stack.callback(self._calls.close)
             self._has_begun = True
-            while not self._stopping.is_set():
-                try:
-                    records = await self._source.take()
-                    if not records and work.until_end and await self._source.is_over():
-                        break
-                except RaftlogError as error:
-                    await self._try_again([], error)
-                    continue
-                if records:
-                    await self._process(producer, records)
-                else:
-                    self._failures = 0
+            await self._process(producer)
 
-    async def _process(self, producer: Producer, records: list[Any]) -> None:
-        self._step("polled")
-        async with aclosing(self._source.transform(records, self._transformer)) as parts:
-            async for items in parts:
-                try:
+    async def _process(self, producer: Producer) -> None:
+        calls, source, clock = self._calls, self._source, asyncio.get_running_loop().time
+        idle_since = clock()
+        while True:
+            calls.changed.clear()
+            is_stopping = self._stopping.is_set()
+            if is_stopping:
+                calls.wind_down()
+            is_last = is_stopping and calls.is_idle
+            items = None
+            try:
+                if not is_last:
+                    await source.take(is_stopping=is_stopping)
+                calls.raise_error()
+                items = source.collect()
+                if items is not None:
                     await self._write_and_finish(producer, items)
-                except RaftlogError as error:
-                    await self._try_again(items, error)
-                else:
-                    self._failures = 0
+                    self._failures, idle_since = 0, clock()
+                elif not is_last:
+                    if clock() - idle_since >= POLL_S:
+                        self._failures, idle_since = 0, clock()
+                        if self._work.until_end and await source.is_over():
+                            return
+                    await self._wait_for_change()
+            except RaftlogError as error:
+                await self._try_again(items or [], error)
+            if is_last:
+                return
+
+    async def _wait_for_change(self) -> None:
+        changed = self._calls.changed
+        timer = asyncio.get_running_loop().call_later(POLL_S, changed.set)
+        try:
+            await changed.wait()
+        finally:
+            timer.cancel()
 
     async def _try_again(self, items: _Items, error: RaftlogError) -> None:
         """Return the records to the source for another attempt, or re-raise the error if retrying cannot
@@ -210,20 +210,20 @@ class ProcessLoop:
         """Write the outputs and dead letters of these records, finish the records, and update the
         counters.
         """
-        self._step("transformed")
+        self._work.note_step("transformed")
+        clock = asyncio.get_running_loop().time
+        started_at = clock()
         await self._write(producer, items)
         await self._source.finish(items)
-        self._step("committed")
+        self._work.note_step("committed")
+        if len(items) >= self._config.batch_records:
+            self._writing_s += clock() - started_at
         stats = self.stats
         stats.records_in += len(items)
         stats.dead_letters += sum(item.is_dead for item in items)
         stats.records_out += sum(len(item.outputs) for item in items if not item.is_dead)
         if stats.records_in >= LOGGED_DEAD_LETTERS_MAX and not self._warned_at_count:
             self._warn_if_all_failed()
-
-    def _step(self, name: str) -> None:
-        if self._config.on_step is not None:
-            self._config.on_step(name)
 
     # -- from outputs to the log -----------------------------------------------------------------------------
 
@@ -257,7 +257,7 @@ class ProcessLoop:
                 if refused is not None:
                     await txn.abort()
                     return refused
-                self._step("sent")
+                self._work.note_step("sent")
                 self._source.finish_in_transaction(producer, items)
         except CommitInDoubt:
             await self._wait_for_outcome(txn)
@@ -268,7 +268,7 @@ class ProcessLoop:
         refused = await self._send(producer, [item for item in items if not item.is_sent])
         if refused is None:
             await producer.flush()
-            self._step("sent")
+            self._work.note_step("sent")
         return refused
 
     async def _wait_for_outcome(self, txn: Transaction) -> None:

@@ -1,23 +1,24 @@
 """The interface through which ``log.process`` gets its records and marks them as processed.
 
-There are two implementations: one reads a consumer group's partitions (``partition_source``), and the other
-takes tasks from a queue (``raftlog.client.queue.task_source``).
+One implementation reads a consumer group's partitions (``partition_source``), and another takes tasks from a
+queue (``raftlog.client.queue.task_source``).
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.processing.transformer import Item, RecordT, Transformer
+from raftlog.client.processing.calls import Calls
+from raftlog.client.processing.transformer import Item, RecordT
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import PermissionDenied, RaftlogError
 
 POLL_S: Final = 0.25
-"""How often the loop checks whether it should stop or has reached the end."""
+"""How often an idle loop checks whether it has reached the end."""
 
 
 class RejectedOutput(NamedTuple):
@@ -28,25 +29,22 @@ class RejectedOutput(NamedTuple):
 
 
 class Source(Protocol[RecordT]):
-    """Supplies the records of one worker. Each batch is finished or given back before the next one is
-    taken.
+    """Supplies the records of one worker. The items that :meth:`collect` returns are finished or given back
+    before :meth:`take` is called again.
     """
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Connect to the cluster, and register any cleanup on ``stack``."""
 
-    async def take(self) -> list[RecordT]:
-        """Return the next batch, or an empty list if no records arrive within :data:`POLL_S`.
+    async def take(self, *, is_stopping: bool) -> None:
+        """Submit the available records for which there is room, without waiting for more.
 
-        In at-most-once mode, the returned records are already marked as processed.
+        The source sets ``Calls.changed`` when more records arrive. In at-most-once mode, the submitted
+        records are already marked as processed.
         """
 
-    def transform(
-        self, records: list[RecordT], transformer: Transformer
-    ) -> AsyncGenerator[list[Item[RecordT]], None]:
-        """Call the function for a batch, and yield the processed records in groups that are written
-        together.
-        """
+    def collect(self) -> list[Item[RecordT]] | None:
+        """Remove and return the items that can be written now, or None if there is nothing to write."""
 
     async def send_results(self, producer: Producer, done: Sequence[Item[RecordT]]) -> RejectedOutput | None:
         """Send any records that the source itself adds, such as task results. Return the first item whose
@@ -72,7 +70,7 @@ class Source(Protocol[RecordT]):
         """
 
 
-MakeSource: TypeAlias = Callable[[ClusterClient, Work], Source[Any]]
+MakeSource: TypeAlias = Callable[[ClusterClient, Work, Calls], Source[Any]]
 
 
 def is_unrelated_to_record(error: RaftlogError) -> bool:

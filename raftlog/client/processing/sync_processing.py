@@ -1,22 +1,22 @@
 """Implements ``log.process`` with one in-process worker. The loop runs on the I/O thread, and calls the
-user's function on a dedicated thread.
+user's function on other threads.
 """
 
 from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Iterable
-from functools import partial
+from dataclasses import replace
 
 from raftlog.client.cluster.process_client import ProcessClient
+from raftlog.client.processing.caller import Caller
+from raftlog.client.processing.meter import showing_progress
 from raftlog.client.processing.outcome import STOP_S, Processing, outcome
-from raftlog.client.processing.output import CallResult, Function, call_all
 from raftlog.client.processing.process_loop import ProcessLoop
 from raftlog.client.processing.source import MakeSource
+from raftlog.client.processing.supervisor import Report
 from raftlog.client.processing.work import ProcessStats, Work
-from raftlog.errors import Closed, RequestTimeout
-from raftlog.record.types import Record
+from raftlog.errors import RequestTimeout
 
 _running: set[Processing] = set()
 """Keeps the handles of running loops alive, so that a loop continues even if the user drops its handle."""
@@ -29,8 +29,9 @@ class ThreadProcessing(Processing):
         owner: the Log. This handle keeps it alive, because a garbage-collected Log closes its connections.
         client: the Log's client in this process.
         work: the arguments of ``log.process``.
-        function: called with one record at a time.
+        caller: calls the user's function.
         make_source: creates the source of the records.
+        measures_lag: whether to measure the group's lag, which is unnecessary under a supervisor.
     """
 
     def __init__(
@@ -38,30 +39,18 @@ class ThreadProcessing(Processing):
         owner: object,
         client: ProcessClient,
         work: Work,
-        function: Function,
+        caller: Caller,
         make_source: MakeSource,
+        *,
+        measures_lag: bool,
     ) -> None:
         self._owner = owner
         self._io = client.io
-        self._executor = concurrent.futures.ThreadPoolExecutor(1, f"raftlog-{work.group}")
-        source = make_source(client.cluster, work)
-        self._loop = ProcessLoop(client.cluster, work, source, partial(self._call, function))
+        self._work = work
+        self._loop = ProcessLoop(client.cluster, work, make_source, caller, measures_lag=measures_lag)
         self._run = asyncio.run_coroutine_threadsafe(self._loop.run(), client.io.loop)
         _running.add(self)
-        self._run.add_done_callback(self._forget)
-
-    async def _call(self, function: Function, records: Iterable[Record], called: list[CallResult]) -> None:
-        running = asyncio.get_running_loop()
-        try:
-            calling = running.run_in_executor(self._executor, call_all, function, records, called)
-        # the interpreter is shutting down, so the executor accepts no more work
-        except RuntimeError as error:
-            raise Closed("the process is exiting") from error
-        await calling
-
-    def _forget(self, _: object) -> None:
-        _running.discard(self)
-        self._executor.shutdown(wait=False)
+        self._run.add_done_callback(lambda _: _running.discard(self))
 
     @property
     def stats(self) -> ProcessStats:
@@ -74,8 +63,26 @@ class ThreadProcessing(Processing):
 
     def wait(self, timeout: float | None = None) -> ProcessStats:
         """Block until the worker has ended. See :meth:`Processing.wait`."""
-        concurrent.futures.wait([self._run], timeout)
+        with showing_progress(self._work, self._loop.stats, self._loop.meter):
+            self.has_ended(timeout)
         return outcome(self._run, timeout)
+
+    def has_ended(self, timeout: float | None) -> bool:
+        """Wait up to ``timeout`` seconds for the worker to end, and return whether it has."""
+        concurrent.futures.wait([self._run], timeout)
+        return self._run.done()
+
+    def report(self) -> Report:
+        """Return a consistent snapshot of the worker's progress, for its supervisor."""
+
+        async def snapshot() -> Report:
+            return Report(replace(self._loop.stats), self._loop.busy_s(), self._run.done())
+
+        return self._io.call(snapshot())
+
+    def request_stop(self) -> None:
+        """Ask the worker to end after its current calls, without waiting for it."""
+        self._io.call_soon(self._loop.stop)
 
     def _end(self) -> None:
         """Cancel the worker immediately. Another member of the group processes the current batch again.
@@ -86,9 +93,10 @@ class ThreadProcessing(Processing):
 
     def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
         """Stop the worker after its current batch. See :meth:`Processing.stop`."""
-        self._io.call_soon(self._loop.stop)
+        self.request_stop()
+        self.has_ended(timeout)
         try:
-            return self.wait(timeout)
+            return outcome(self._run, timeout)
         except RequestTimeout:
             self._run.cancel()
             raise

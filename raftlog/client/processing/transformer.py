@@ -1,20 +1,17 @@
-"""Turns records into outputs: calls the function of ``log.process``, retries it if it raises, and builds dead
-letters.
-"""
+"""Checks the outputs of the function of ``log.process``, and turns failed records into dead letters."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import traceback
-from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.processing.dead_letters import dead_letter, dead_letter_topic_for, format_error
-from raftlog.client.processing.output import CallResult, InvalidReturnValue, PossibleKeyValue
+from raftlog.client.processing.output import PossibleKeyValue
 from raftlog.client.processing.work import Output, ProcessStats, Work
 from raftlog.errors import InvalidRecord, ProcessingFailed
 from raftlog.record.types import Record
@@ -28,7 +25,6 @@ LOGGED_DEAD_LETTERS_MAX: Final = 10
 every record fails, there can be millions.
 """
 _FRAMES_MAX: Final = 5
-Call: TypeAlias = Callable[[Iterable[Record], list[CallResult]], Awaitable[None]]
 
 
 @dataclass(slots=True)
@@ -40,21 +36,24 @@ class Item(Generic[RecordT]):
     is_dead: bool = False
     is_sent: bool = False
     """Whether the outputs were handed to the producer. Without a transaction, this cannot be undone."""
+    is_done: bool = False
+    """Whether ``outputs`` is final, so that the item can be written."""
+    is_discarded: bool = False
+    """Whether the worker has given up this record, for example because its partition was revoked."""
+    due_at: float = 0.0
+    """The time after which the record no longer waits for its batch to fill."""
 
 
 class Transformer:
-    """Calls the user's function for one worker, with retries and dead-lettering.
+    """Checks outputs, paces retries and builds dead letters for one worker.
 
     Args:
         work: the arguments of ``log.process``.
-        call: calls the user's function for each record until it raises, and appends each result or exception
-            to a list.
         stats: the counters in which retries are recorded.
         random: the source of backoff jitter.
     """
 
-    def __init__(self, work: Work, call: Call, stats: ProcessStats, random: Random) -> None:
-        self.call: Final = call
+    def __init__(self, work: Work, stats: ProcessStats, random: Random) -> None:
         self._work = work
         self._config = work.config
         self._stats = stats
@@ -63,45 +62,7 @@ class Transformer:
         """The number of records dead-lettered so far."""
         self._has_seen_pair = False
 
-    async def transform(self, items: Sequence[Item[Any]]) -> None:
-        """Call the function for every record. Retry a record whose call raises, and dead-letter it once it
-        has no retries left.
-        """
-        done, attempts = 0, 0
-        while done < len(items):
-            called: list[CallResult] = []
-            await self.call([item.record for item in items[done:]], called)
-            done, attempts = self.note(items, done, called, attempts)
-            if attempts:
-                await self.pause(attempts)
-
-    def note(
-        self, items: Sequence[Item[Any]], done: int, called: list[CallResult], attempts: int
-    ) -> tuple[int, int]:
-        """Store the results in ``called`` in the items from index ``done`` on, and return the updated (done,
-        attempts).
-
-        ``attempts`` is the number of times that the item at index ``done`` has failed.
-
-        Raises:
-            InvalidRecord: the function returned a value that is not a valid output.
-        """
-        for each in called:
-            item = items[done]
-            if isinstance(each, InvalidReturnValue):
-                raise self._invalid_return_error(item.record, str(each))
-            if isinstance(each, BaseException):
-                attempts += 1
-                if attempts <= self._config.retries:
-                    break
-                self.make_dead_letter(item, each, attempts)
-            else:
-                self._check(item.record, each)
-                item.outputs = each
-            done, attempts = done + 1, 0
-        return done, attempts
-
-    def _check(self, record: Record, outputs: list[Output]) -> None:
+    def check(self, record: Record, outputs: list[Output]) -> None:
         """Reject outputs that are invalid because of a bug in the function: those without a topic or with a
         non-bytes key or value.
         """
@@ -115,15 +76,15 @@ class Transformer:
             )
         for each in outputs:
             if not each.topic and self._work.sink is None:
-                raise self._invalid_return_error(record, "an output without a topic, but no sink is set")
+                raise self.invalid_return_error(record, "an output without a topic, but no sink is set")
             for part, given in (("value", each.value), ("key", each.key)):
                 if given is not None and not isinstance(given, (bytes, bytearray, memoryview)):
                     kind = type(given).__name__
-                    raise self._invalid_return_error(
+                    raise self.invalid_return_error(
                         record, f"an Output whose {part} is of type {kind}, but must be bytes"
                     )
 
-    def _invalid_return_error(self, record: Record, returned: str) -> InvalidRecord:
+    def invalid_return_error(self, record: Record, returned: str) -> InvalidRecord:
         """Build the error that stops the worker when the function returns an invalid value."""
         return InvalidRecord(
             f"log.process of group {self._work.group} stopped: for {record.topic}[{record.partition}] "
@@ -168,7 +129,7 @@ class Transformer:
                 "" if self._dead_letter_count > 1 else _traceback_tail(error),
             )
         topic = self._config.dead_letters or dead_letter_topic_for(record.topic)
-        item.is_dead = True
+        item.is_dead = item.is_done = True
         item.outputs = [dead_letter(record, topic, self._work.group, error, attempts)]
 
 

@@ -4,8 +4,8 @@ may run different releases.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, field, fields
+from typing import Any, Final
 
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.config import ConsumerConfig, ProcessConfig, ProducerConfig
@@ -47,6 +47,11 @@ class Work:
     """The transactional id, which is unique among running workers."""
     until_end: bool
 
+    def note_step(self, name: str) -> None:
+        """Call the ``on_step`` hook, if there is one."""
+        if self.config.on_step is not None:
+            self.config.on_step(name)
+
     def consumer_config(self, **callbacks: Any) -> ConsumerConfig:
         """Build the settings for the worker's consumer."""
         config = self.config
@@ -77,6 +82,22 @@ class ProcessStats:
     """The number of times the function was called again after raising."""
     rewinds: int = 0
     """The number of times a batch was read again from the committed offsets."""
+    workers: int = field(default=0, compare=False)
+    """The number of workers that are running now, not counting those that are unplaced or loading."""
+    records_per_s: float = field(default=0.0, compare=False)
+    """The number of records processed per second in the last five seconds, or on average after the end."""
+    lag: int | None = field(default=None, compare=False)
+    """The number of records that the group has left to process, measured every five seconds. The value is
+    None before the first measurement, and while measuring fails.
+    """
 
+    def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
+        """Restore a pickled instance. Fields added after the release that pickled it get their defaults."""
+        for each in fields(self):
+            setattr(self, each.name, state[1].get(each.name, each.default))
+
+
+COUNTERS: Final = tuple(each.name for each in fields(ProcessStats) if each.compare)
+"""The fields of ProcessStats that are summed over workers."""
 
 register_original_path(__name__)

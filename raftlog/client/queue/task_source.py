@@ -1,48 +1,55 @@
 """Feeds ``log.process`` from a task queue, so that workers share individual records instead of partitions.
 
 A batch holds about 50 ms of work. A function that takes seconds per record therefore gets one record at a
-time, and any number of workers can be kept busy.
+time, and any number of workers can be kept busy. With ``batch_size`` or ``threads``, a worker instead holds
+enough tasks for its running calls and for the next ones.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+from collections import deque
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from itertools import chain
 from typing import Any
 
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
-from raftlog.client.cluster.waiting import wait_until
-from raftlog.client.processing.output import CallResult
+from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.partition_source import PartitionSource
 from raftlog.client.processing.source import POLL_S, RejectedOutput, Source, is_unrelated_to_record
-from raftlog.client.processing.transformer import Item, Transformer
+from raftlog.client.processing.transformer import Item
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.queue.core import QueueCore
-from raftlog.client.queue.receiver import PREFETCH_S, TaskReceiver
+from raftlog.client.queue.receiver import CHUNK_MAX, PREFETCH_S, TaskReceiver
 from raftlog.client.queue.task import Task
 from raftlog.client.queue.worker import STUCK_CHECK_INTERVAL_S
 from raftlog.config import QueueConfig
 from raftlog.errors import Busy, ConfigError, RaftlogError, UnknownTopic
 
 
-def source_for(cluster: ClusterClient, work: Work) -> Source[Any]:
+def source_for(cluster: ClusterClient, work: Work, calls: Calls) -> Source[Any]:
     """Return the record source that provides the ordering which ``work`` requests."""
-    return PartitionSource(cluster, work) if work.config.order == "partition" else TaskSource(cluster, work)
+    return (PartitionSource if work.config.order == "partition" else TaskSource)(cluster, work, calls)
 
 
 class TaskSource:
     """A :class:`~raftlog.client.processing.source.Source` for ``order="none"`` or ``"key"``."""
 
-    def __init__(self, cluster: ClusterClient, work: Work) -> None:
+    def __init__(self, cluster: ClusterClient, work: Work, calls: Calls) -> None:
         self._cluster = cluster
         self._work = work
         self._config = work.config
+        self._calls = calls
+        self._pending: list[Item[Task]] = []
+        """The tasks that are submitted but not yet collected."""
+        self._held: deque[Item[Task]] = deque()
+        """Tasks that may have killed a worker. Each waits until it can be processed alone."""
+        self._asked_at: float | None = None
+        """When the receiver asked for tasks, or None if it is not waiting for any."""
         self._queue: QueueCore
         self._view: TopicView
         self._receiver: TaskReceiver
@@ -70,73 +77,83 @@ class TaskSource:
         stack.push_async_callback(queue.close)
         # Unlike queue.worker(), this call times out, so the caller can still stop the loop.
         self._view = await queue.open()
-        self._receiver = TaskReceiver(await queue.worker(), room_max=config.batch_records, chunk_s=PREFETCH_S)
+        room = None if self._calls.is_sequential else 1
+        self._receiver = TaskReceiver(await queue.worker(), room, config.batch_records, PREFETCH_S)
+        self._calls.collect_s = STUCK_CHECK_INTERVAL_S
         if work.until_end:
             described = await QueueAdmin(self._cluster).describe_queue(work.source[0], work.group)
             self._ends = {each.partition: each.end for each in described.partitions}
 
-    async def take(self) -> list[Task]:
-        """Return the next batch of tasks, or an empty list if none arrive within the poll interval."""
-        queue, receiver = self._queue, self._receiver
-        worker, clock = await queue.worker_within(POLL_S), asyncio.get_running_loop().time
-        if worker is None:
-            return []
-        receiver.measure(clock())
-        # any unsettled tasks of the previous batch were already released
-        receiver.chunk.at = len(receiver.chunk.tasks)
+    async def take(self, *, is_stopping: bool) -> None:
+        """Submit the tasks that have arrived, and ask for more if there is room."""
+        queue, receiver, clock = self._queue, self._receiver, asyncio.get_running_loop().time
+        if self._asked_at is not None:
+            if receiver.arrived is not None and not is_stopping and clock() < self._asked_at + POLL_S:
+                return
+            # Ask again from time to time even without an answer, in case the topic was recreated.
+            self._asked_at = receiver.arrived = None
+            receiver._worker.cancel_wait(receiver)
+            await self._receive()
+        if is_stopping:
+            return
+        if self._held and not self._pending:
+            self._submit([self._held.popleft()], may_wait=False)
+        room = self._room()
+        if room > 0 and await queue.worker_within(POLL_S) is not None:
+            receiver.measure(clock())
+            if not self._calls.is_sequential:
+                receiver.room = min(room, CHUNK_MAX)
+            # any unsettled tasks of the previous chunk were already released
+            receiver.chunk.at = len(receiver.chunk.tasks)
+            self._asked_at = clock()
+            queue.ask(receiver, self._calls.changed.set)
 
-        def register(callback: Any) -> Any:
-            queue.ask(receiver, callback)
-            return partial(worker.cancel_wait, receiver)
+    def _room(self) -> int:
+        """Return the number of tasks to ask for. For sequential calls, the receiver chooses the number."""
+        config = self._config
+        if self._calls.is_sequential:
+            return int(not self._pending)
+        if self._held or any(item.record.failed for item in self._pending):
+            return 0
+        return min(config.batch_records, 2 * (config.batch_size or 1) * config.threads) - len(self._pending)
 
-        await wait_until(register, POLL_S)
+    async def _receive(self) -> None:
+        receiver, calls = self._receiver, self._calls
         error, receiver.error = receiver.error, None
         if error is not None:
             raise error
-        chunk, receiver.began_at = receiver.chunk, clock()
+        chunk, receiver.began_at = receiver.chunk, asyncio.get_running_loop().time()
         chunk.tasks = [task for task in chunk.tasks if not task.is_lost]
+        items = [Item(task) for task in chunk.tasks]
+        if not items:
+            return
         if self._config.semantics == "at-most-once":
             for task in chunk:
                 task.done()
-            await queue.flush()
-        return list(chunk.tasks)
+            await self._queue.flush()
+        elif calls.is_sequential:
+            # If one task is unusually slow, the worker takes back those behind it for other workers.
+            unstarted = iter(chunk)
+            calls.may_begin = lambda: next(unstarted, None) is not None
+        else:
+            chunk.at = len(chunk.tasks)
+            self._held.extend(item for item in items if item.record.failed)
+            items = [item for item in items if not item.record.failed]
+        self._work.note_step("polled")
+        self._submit(items, may_wait=not calls.is_sequential)
 
-    async def transform(
-        self, records: list[Task], transformer: Transformer
-    ) -> AsyncGenerator[list[Item[Task]], None]:
-        """Call the function for each task, and yield the processed tasks in groups.
+    def _submit(self, items: list[Item[Task]], *, may_wait: bool) -> None:
+        self._pending += items
+        self._calls.submit(items, may_wait=may_wait)
 
-        If one task is unusually slow, yield the tasks before it so that their outputs are written meanwhile.
-        The tasks after it go to other workers.
-        """
-        chunk, items, attempts = self._receiver.chunk, [Item(each) for each in records], 0
-        if self._config.semantics == "at-most-once":  # take() has already finished these tasks
-            await transformer.transform(items)
-            yield items
-            return
-        while attempts or chunk.at < len(chunk.tasks):
-            again = [items[0].record] if attempts else []
-            called: list[CallResult] = []
-            calling = asyncio.ensure_future(transformer.call(chain(again, chunk), called))
-            try:
-                while not calling.done():
-                    known = len(called)
-                    await asyncio.wait([calling], timeout=STUCK_CHECK_INTERVAL_S)
-                    if called and len(called) == known and not calling.done():
-                        done, _ = transformer.note(items, 0, list(called), attempts)
-                        if done:
-                            del called[:done]
-                            part, items, attempts = items[:done], items[done:], 0
-                            yield part
-            finally:
-                calling.cancel()
-            calling.result()
-            done, attempts = transformer.note(items, 0, called, attempts)
-            if done:
-                part, items = items[:done], items[done:]
-                yield part
-            if attempts:
-                await transformer.pause(attempts)
+    def collect(self) -> list[Item[Task]] | None:
+        """Remove and return all tasks whose calls have finished."""
+        done = [item for item in self._pending if item.is_done]
+        pending = [item for item in self._pending if not (item.is_done or item.is_discarded)]
+        if len(pending) < len(self._pending):
+            self._calls.changed.set()  # there is room again, even if there is nothing to write
+        self._pending = pending
+        return done or None
 
     async def send_results(self, producer: Producer, done: Sequence[Item[Task]]) -> RejectedOutput | None:
         """Send each task's result record: the result that the function set, or the reason for its failure."""
@@ -185,6 +202,8 @@ class TaskSource:
         """
         if self._view.partitions[0].deleted:
             return True
+        if self._pending or self._held or (self._asked_at is not None and self._receiver.arrived is None):
+            return False
         ends = self._ends
         described = await QueueAdmin(self._cluster).describe_queue(self._work.source[0], self._work.group)
         left = {

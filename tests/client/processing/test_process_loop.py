@@ -12,7 +12,7 @@ import pytest
 from raftlog.client.consumer.assignment import Assignment
 from raftlog.client.processing.dead_letters import dead_letter_topic_for
 from raftlog.client.processing.output import Output
-from raftlog.client.processing.process_loop import ProcessStats
+from raftlog.client.processing.work import ProcessStats
 from raftlog.client.producer.transaction_manager import TransactionManager
 from raftlog.errors import (
     ConfigError,

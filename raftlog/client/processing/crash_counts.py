@@ -1,0 +1,105 @@
+"""Finds records that kill the worker's process, by counting attempts in the metadata of committed offsets.
+
+The count has to live in the group, because a partition moves to another worker when its owner dies. A worker
+increases the count before its first call for a partition, and any progress clears it, because ordinary
+commits have no metadata. After two fruitless attempts the partition is a *suspect*: its next records are
+processed alone, and counted one by one, so that a further crash identifies the record.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from raftlog.client.consumer.aio_consumer import Consumer
+from raftlog.client.processing.work import Work
+from raftlog.errors import RaftlogError
+from raftlog.record.types import TopicPartition
+
+log = logging.getLogger("raftlog.client")
+
+FRUITLESS_ATTEMPTS_MAX: Final = 2
+_METADATA: Final = re.compile(r"raftlog\.attempts=(\d+) alone=(\d+)")
+"""If ``alone`` is 0, the attempts are those of the partition. Otherwise they are those of the record at the
+committed offset, and ``alone`` records remain to be processed alone.
+"""
+_RESTORE_TIMEOUT_S: Final = 2.0
+
+
+class WorkerDied(Exception):
+    """The reason given in the dead letter of a record that repeatedly killed its worker."""
+
+
+class CrashCounts:
+    """The attempt counts of the partitions that one worker owns."""
+
+    def __init__(self, consumer: Consumer, work: Work) -> None:
+        self._consumer = consumer
+        self._work = work
+        self._alone: dict[TopicPartition, int] = {}
+        """For each partition that has been looked up, the number of records to process alone."""
+        self._crashes: dict[TopicPartition, tuple[int, int]] = {}
+        """For each suspect, the offset of its first record and the number of workers that died at it."""
+        self._before: dict[TopicPartition, tuple[int, str]] = {}
+        """The offset and metadata to restore if the worker gives a partition up without having crashed."""
+
+    async def is_suspect(self, place: TopicPartition, offset: int) -> bool:
+        """Return whether the record at this offset must be processed alone.
+
+        The first call for a partition counts the attempt, so it must be made for the first record.
+        """
+        if place not in self._alone:
+            found = _METADATA.fullmatch(await self._consumer.committed_metadata(place) or "")
+            attempts, alone = (0, 0) if found is None else (int(found[1]), int(found[2]))
+            if alone:
+                self._crashes[place] = offset, attempts
+            elif attempts >= FRUITLESS_ATTEMPTS_MAX:
+                alone = self._work.config.batch_records
+                log.warning(
+                    "group %s: %d workers died without progress in %s[%d], so its next %d records are "
+                    "processed one at a time",
+                    *(self._work.group, attempts, *place, alone),
+                )
+            else:
+                await self._increase(place, offset, attempts, alone)
+            self._alone[place] = alone
+        return self._alone[place] > 0
+
+    async def count_record(self, place: TopicPartition, offset: int) -> int:
+        """Count the attempt at a suspect's record, and return how many workers have died at that record.
+
+        All earlier records of the partition must be committed, because this commits the record's offset.
+        """
+        first, crashes = self._crashes.get(place, (offset, 0))
+        crashes = crashes if first == offset else 0
+        await self._increase(place, offset, crashes, self._alone[place])
+        self._alone[place] -= 1
+        return crashes
+
+    async def _increase(self, place: TopicPartition, offset: int, attempts: int, alone: int) -> None:
+        await self._consumer.commit({place: (offset, f"raftlog.attempts={attempts + 1} alone={alone}")})
+        self._before[place] = (
+            offset,
+            f"raftlog.attempts={attempts} alone={alone}" if attempts or alone else "",
+        )
+
+    def note_commit(self, places: Iterable[TopicPartition]) -> None:
+        """Note that newer offsets may be committed from now on, so the older ones must never be restored."""
+        for place in places:
+            self._before.pop(place, None)
+
+    async def release(self, places: Iterable[TopicPartition], *, is_lost: bool) -> None:
+        """Forget these partitions, and take back their attempts, because the worker has not crashed."""
+        restored = {}
+        for place in places:
+            self._alone.pop(place, None)
+            self._crashes.pop(place, None)
+            if place in self._before:
+                restored[place] = self._before.pop(place)
+        if restored and not is_lost:
+            try:
+                await self._consumer.commit({**restored}, _RESTORE_TIMEOUT_S)  # type: ignore[dict-item]
+            except RaftlogError as error:
+                log.info("group %s: could not take back an attempt count: %s", self._work.group, error)

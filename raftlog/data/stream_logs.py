@@ -1,0 +1,60 @@
+"""Controls what Ray Data logs while it executes the micro-batches of ``raftlog.stream``."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from typing import Any, ClassVar
+
+import ray.data
+
+log = logging.getLogger("raftlog.client")
+
+streams_in_batch: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The streams whose latest batch is being processed. The set is weak, because a loop may drop its stream."""
+
+
+def _is_shown(record: logging.LogRecord) -> bool:
+    return record.levelno >= logging.WARNING or not streams_in_batch
+
+
+class ActorPoolWarning:
+    """An execution callback of Ray Data that warns, once per process, if a batch runs on an actor pool."""
+
+    has_warned: ClassVar[bool] = False
+
+    def before_execution_starts(self, executor: Any) -> None:
+        """Look for an actor pool among the operators."""
+        pools = [each.name for each in executor._topology if type(each).__name__ == "ActorPoolMapOperator"]
+        if pools and not ActorPoolWarning.has_warned:
+            ActorPoolWarning.has_warned = True
+            log.warning(
+                "%s starts new actors for every micro-batch of raftlog.stream, so a model is loaded again "
+                "each time: use log.process(source, sink, group, Model, batch_size=64, workers=(1, 8)), "
+                "which loads it once per worker",
+                pools[0],
+            )
+
+    def on_execution_step(self, executor: Any) -> None:
+        """Do nothing."""
+
+    def after_execution_succeeds(self, executor: Any) -> None:
+        """Do nothing."""
+
+    def after_execution_fails(self, executor: Any, error: Exception) -> None:
+        """Do nothing."""
+
+
+def prepare_batch(ds: ray.data.Dataset) -> None:
+    """Keep Ray Data's routine messages about this batch off the console, and watch for actor pools.
+
+    Warnings and errors are still shown, and Ray Data's log files still get every message.
+    """
+    context: Any = ds.context
+    context.enable_progress_bars = False
+    if hasattr(context, "custom_execution_callback_classes"):  # older versions of Ray lack this hook
+        known = context.custom_execution_callback_classes
+        context.custom_execution_callback_classes = [*known, ActorPoolWarning]
+    for handler in logging.getLogger("ray.data").handlers:
+        if handler.name == "console":
+            handler.addFilter(_is_shown)

@@ -1,0 +1,197 @@
+"""The real loop of ``log.process`` under faults, compared with a sequential computation.
+
+A feeder writes numbered records, and workers pass them through a model whose calls overlap and take random
+times. The nemesis kills, pauses and isolates the workers. At the end, each partition of the sink must hold
+exactly the results of the same source partition, in order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any, Final
+
+from raftlog import aio
+from raftlog.client.processing.work import Output
+from raftlog.errors import RaftlogError
+from raftlog.record.types import Record
+from simulator.checks.observed_state import Violation
+from simulator.environment.sim_cluster import SimCluster
+
+SOURCE: Final = "model-in"
+SINK: Final = "model-out"
+DEAD: Final = "model-dead"
+GROUP: Final = "model"
+BAD_EVERY: Final = 23
+"""The model raises for every record whose number is a multiple of this."""
+AUDIT_SECONDS: Final = 120.0
+
+
+@dataclass(frozen=True)
+class ProcessorsProfile:
+    """The workers of ``log.process`` in one run."""
+
+    partitions: int = 2
+    workers: int = 2
+    records: int = 120
+    batch_size: int = 3
+    threads: int = 4
+    batch_records: int = 20
+
+
+def draw_processors(seed: int) -> ProcessorsProfile | None:
+    """Draw the ``log.process`` workers of a seed, or return None if it has none."""
+    rng = random.Random(f"processors {seed}")
+    if rng.random() > 0.15:
+        return None
+    return ProcessorsProfile(
+        partitions=rng.randint(1, 3),
+        workers=rng.randint(1, 3),
+        batch_size=rng.choice([1, 3, 8]),
+        threads=rng.choice([1, 4]),
+        batch_records=rng.choice([5, 20, 100]),
+    )
+
+
+class Processors:
+    """The feeder and the workers of one run."""
+
+    def __init__(
+        self, cluster: SimCluster, profile: ProcessorsProfile, replication: int, rng: random.Random
+    ) -> None:
+        self.cluster = cluster
+        self.profile = profile
+        self.random = rng
+        self.clients: dict[str, asyncio.Task[None]] = {}
+        """The task of each worker's node."""
+        self.counts: Counter[str] = Counter()
+        self._replication = replication
+        self._feeder: asyncio.Task[None]
+
+    def log(self, node: str) -> aio.Log:
+        """Return a client in the simulated process ``node``."""
+        return aio.Log(self.cluster.bootstrap, lambda _: self.cluster.client(node))
+
+    def start(self) -> None:
+        """Create the topics, and start the feeder and the workers."""
+        self.cluster.run(self._create(), node="admin")
+        self._feeder = self.cluster.loop.run_as("processor feeder", self._feed())
+        for number in range(self.profile.workers):
+            self._start(f"processor-{number}")
+
+    def restart(self, node: str) -> None:
+        """Kill a worker and start another one in its place."""
+        self.cluster.loop.kill(node)
+        self._start(node)
+
+    def _start(self, node: str) -> None:
+        self.clients[node] = self.cluster.loop.run_as(node, self._work(node))
+
+    async def _create(self) -> None:
+        async with self.log("admin") as log:
+            for topic in (SOURCE, SINK, DEAD):
+                await log.create_topic(topic, self.profile.partitions, self._replication)
+
+    async def _feed(self) -> None:
+        """Write the records. Some may fail, so the audit reads which ones the source really holds."""
+        rng, log = self.random, self.log("processor feeder")
+        async with log, log.producer() as producer:
+            for number in range(1, self.profile.records + 1):
+                try:
+                    await producer.send(SOURCE, b"%d" % number, partition=number % self.profile.partitions)
+                except RaftlogError as error:
+                    self.counts[type(error).__name__] += 1
+                await asyncio.sleep(rng.choice([0, 0, 0, 0.05, 0.5]))
+            await self.despite_errors(producer.flush())
+
+    async def despite_errors(self, job: Coroutine[Any, Any, object]) -> None:
+        """Run a job, and only count a RaftlogError that it raises."""
+        try:
+            await job
+        except RaftlogError as error:
+            self.counts[type(error).__name__] += 1
+
+    async def _model(self, records: list[Record]) -> list[Output]:
+        await asyncio.sleep(self.random.choice([0, 0.01, 0.05, 0.4]))
+        if any(int(each.value) % BAD_EVERY == 0 for each in records):
+            raise ValueError("a bad record")
+        return [Output(each.value, partition=each.partition) for each in records]
+
+    def settings(self, node: str) -> dict[str, Any]:
+        """Return the settings of a worker, with short timeouts so that partitions move often."""
+        return {
+            "transactional_id": node,
+            "transaction_timeout_ms": 4_000,
+            "batch_records": self.profile.batch_records,
+            "dead_letters": DEAD,
+            "consumer": {"session_timeout_ms": 1_000, "rebalance_timeout_ms": 1_000},
+        }
+
+    async def _work(self, node: str) -> None:
+        log, profile = self.log(node), self.profile
+        # With this many retries, the nemesis cannot make an innocent record look as if it killed its workers.
+        settings = {"batch_size": profile.batch_size, "threads": profile.threads, "retries": 6}
+        while True:
+            processing = log.process(SOURCE, SINK, GROUP, self._model, **settings, **self.settings(node))
+            await self.despite_errors(processing.wait())
+            await asyncio.sleep(0.5)
+
+    def finish(self, wait_until: Callable[[Callable[[], bool]], None]) -> None:
+        """Wait until the workers have caught up, stop them, and check their outputs.
+
+        Raises:
+            Violation: the outputs differ from those of a sequential computation.
+        """
+        wait_until(self._feeder.done)
+        self._feeder.result()
+        caught_up = self.cluster.loop.run_as("processor auditor", self._catch_up())
+        wait_until(lambda: caught_up.done() or any(task.done() for task in self.clients.values()))
+        for task in (*self.clients.values(), caught_up):
+            if task.done():
+                task.result()
+        for node in self.clients:
+            self.cluster.loop.kill(node)
+        self.cluster.run(self._audit(), node="processor auditor", seconds=AUDIT_SECONDS)
+
+    async def _catch_up(self) -> None:
+        async with self.log("processor auditor") as log:
+            while True:
+                await asyncio.sleep(5.0)  # longer than an abandoned transaction can hide the last outputs
+                try:
+                    group = await log.describe_group(GROUP)
+                except RaftlogError as error:
+                    self.counts[type(error).__name__] += 1
+                    continue
+                if len(group.offsets) == self.profile.partitions and not group.lag:
+                    await asyncio.sleep(10.0)
+                    return
+
+    async def read(self, topic: str) -> list[Record]:
+        """Return the committed records of a topic, sorted by partition and offset."""
+        async with self.log("processor auditor") as log, log.consumer(topic) as consumer:
+            records = [record async for record in consumer.records(until="end")]
+        return sorted(records, key=lambda each: (each.partition, each.offset))
+
+    async def _audit(self) -> None:
+        numbers = [int(each.value) for each in await self.read(SOURCE)]
+        results = [int(each.value) for each in await self.read(SINK)]
+        dead = sorted(int(each.value) for each in await self.read(DEAD))
+        expect_equal("results", results, [each for each in numbers if each % BAD_EVERY])
+        expect_equal("dead letters", dead, sorted(each for each in numbers if not each % BAD_EVERY))
+        self.counts["records through log.process"] += len(numbers)
+
+
+def expect_equal(what: str, found: list[Any], expected: list[Any]) -> None:
+    """Raise a Violation that shows the first difference, unless the lists are equal."""
+    if found != expected:
+        at = next(
+            (i for i, pair in enumerate(zip(found, expected, strict=False)) if pair[0] != pair[1]), None
+        )
+        at = min(len(found), len(expected)) if at is None else at
+        raise Violation(
+            f"log.process wrote wrong {what}: expected {len(expected)} and found {len(found)}; from number "
+            f"{at} on, expected {expected[at : at + 2]} and found {found[at : at + 2]}"
+        )
