@@ -104,7 +104,5 @@ def processor_options(
     return {
         **_MINIMAL_RESOURCES,
         **({"num_cpus": 1} if reserves_cpu else elsewhere),
-        "max_restarts": 0,
-        "max_task_retries": 0,
         "max_concurrency": 4,
     }

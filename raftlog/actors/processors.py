@@ -168,6 +168,8 @@ class ActorProcessing(Processing):
             ray.init()
         without_cpus = [node["NodeID"] for node in ray.nodes() if not node["Resources"].get("CPU")]
         options = processor_options(without_cpus, reserves_cpu=reserves_cpu) | work.config.actor_options
+        # The supervisor replaces workers. An actor that Ray restarted would neither be loaded nor running.
+        options |= {"max_restarts": 0, "max_task_retries": 0}
 
         def launch(number: int) -> ActorWorker:
             return ActorWorker(options, log, replace(work, name=f"{work.name}-{number}"), function)

@@ -49,6 +49,7 @@ def test_workers_that_are_killed_come_back_and_every_record_comes_out_once(log: 
         log.create_topic(name, partitions=4)
     fill(log, "in", 0, COUNT)
     settings: dict[str, Any] = {"batch_records": 10, "transaction_timeout_ms": 5000}
+    settings["actor_options"] = {"max_restarts": -1, "max_task_retries": -1}  # the supervisor overrides these
     with log.process("in", "out", "g", make_function(), workers=2, **settings) as processing:
         until("it has begun", lambda: len(came_out(log, "out")) > COUNT // 8)
         pids = {int(each.client_id.split(":")[1]) for each in log.describe_group("g").members}

@@ -24,6 +24,9 @@ log = logging.getLogger("raftlog.client")
 
 REPLACEMENTS_MAX: Final = 10
 """A slot's worker is replaced this many times without a successful record before the pipeline fails."""
+BACKOFF_STEP_S: Final = 0.2
+"""Each replacement without a successful record waits this much longer than the one before."""
+BACKOFF_MAX_S: Final = 10.0
 UNPLACED_WARNING_S: Final = 20.0
 RECOMMIT_S: Final = 3600.0
 """How often the offsets of a group without workers are committed again, so that they do not expire."""
@@ -220,6 +223,7 @@ class Supervisor:
             slot.worker.kill()
             slot.phase, slot.report = "unplaced", Report(ProcessStats(), 0.0, False)
             self._count_workers()
+            await asyncio.sleep(min(fruitless * BACKOFF_STEP_S, BACKOFF_MAX_S))
             slot.worker = self._launch(slot.number)
 
     async def _run_worker(self, slot: _Slot) -> None:

@@ -31,7 +31,7 @@ def test_at_most_once_calls_once_unless_retries_are_asked_for(order, settings, t
 
 
 @pytest.mark.parametrize("order", ["partition", "none"])
-def test_it_can_stop_at_the_first_record_and_go_on_when_the_function_is_mended(order):
+def test_on_error_raise_stops_at_the_record_and_a_fixed_function_resumes_there(order):
     with ProcessWorld() as world:
         world.fill(20)
         with pytest.raises(ProcessingFailed, match=r"offset 0: AttributeError.*valeu") as caught:
@@ -42,7 +42,7 @@ def test_it_can_stop_at_the_first_record_and_go_on_when_the_function_is_mended(o
 
 
 @pytest.mark.parametrize(("good", "is_told"), [(None, True), (b"1", False)])
-def test_it_is_said_if_every_record_has_failed(caplog, good, is_told):
+def test_a_warning_is_logged_if_every_record_has_failed(caplog, good, is_told):
     with ProcessWorld() as world:
         world.fill(3)
         world.process(lambda record: None if record.value == good else broken(record), retries=0)
@@ -50,14 +50,14 @@ def test_it_is_said_if_every_record_has_failed(caplog, good, is_told):
     assert caplog.text.count("in broken") == 1, "the first one has its traceback"
 
 
-def test_a_tuple_of_key_and_value_is_doubted(caplog):
+def test_returning_a_tuple_of_key_and_value_causes_a_warning(caplog):
     with ProcessWorld() as world:
         world.fill(3)
         assert world.process(lambda record: (record.key, record.value)).records_out == 6
     assert caplog.text.count("raftlog.Output(value, key)") == 1
 
 
-def test_wrong_arguments(caplog):
+def test_wrong_arguments_raise_or_warn(caplog):
     async def start(source, sink, function):
         async with world.log() as log:
             await log.process(source, sink, GROUP, function).wait(5)

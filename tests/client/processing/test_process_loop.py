@@ -106,7 +106,7 @@ class ProcessWorld(TransactionWorld):
 
 
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once", "at-most-once"])
-def test_everything_comes_out_once_where_nothing_fails(semantics: str) -> None:
+def test_every_record_is_written_once_without_failures(semantics: str) -> None:
     with ProcessWorld() as world:
         world.fill(100)
         stats = world.process(semantics=semantics, batch_records=7)
@@ -133,7 +133,7 @@ def test_a_transaction_commits_only_the_positions_that_have_moved(monkeypatch: p
         assert staged == [PARTITIONS, 1, 1]
 
 
-def test_a_worker_that_begins_while_the_cluster_is_away_waits_for_it() -> None:
+def test_a_worker_that_starts_while_the_cluster_is_unreachable_waits_for_it() -> None:
     """Ray brings a worker back whenever it likes; one that ended then was missing for good."""
     with ProcessWorld() as world:
         world.fill(20)
@@ -146,7 +146,7 @@ def test_a_worker_that_begins_while_the_cluster_is_away_waits_for_it() -> None:
         assert sorted(world.read(OTHER)) == expected(20)
 
 
-def test_what_a_function_may_return() -> None:
+def test_a_function_may_return_none_bytes_outputs_or_iterables() -> None:
     def function(record: Record) -> Any:
         number = int(record.value or b"")
         return (
@@ -182,7 +182,7 @@ def test_a_function_may_be_asynchronous() -> None:
         assert sorted(world.read(OTHER)) == expected(20)
 
 
-def test_what_cannot_be_processed_is_refused_at_once() -> None:
+def test_invalid_arguments_are_rejected_immediately() -> None:
     with ProcessWorld() as world:
 
         async def work() -> None:
@@ -226,7 +226,7 @@ def test_a_function_that_raises_is_called_again() -> None:
 
 
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once", "at-most-once"])
-def test_what_always_raises_becomes_a_dead_letter(semantics: str) -> None:
+def test_a_record_that_always_fails_becomes_a_dead_letter(semantics: str) -> None:
     def fails(record: Record) -> Any:
         if record.value in (b"3", b"4"):
             raise ValueError("never") if record.value == b"3" else TypeError("neither")
@@ -305,7 +305,7 @@ def test_an_output_of_wrong_types_is_a_dead_letter_too(semantics: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["\udcff", "x" * 20_000_000], ids=["not UTF-8", "long"])
-def test_whatever_an_error_says_it_makes_a_dead_letter(text: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unencodable_or_huge_error_message_still_makes_a_dead_letter(text: str, caplog: pytest.LogCaptureFixture) -> None:
     def fails(record: Record) -> Any:
         if record.value == b"3":
             raise ValueError(text)
@@ -405,7 +405,7 @@ def test_a_worker_whose_partitions_move_repeats_nothing() -> None:
         assert sorted(world.read(OTHER)) == expected(300)
 
 
-def test_two_workers_of_one_name_fence_each_other() -> None:
+def test_workers_with_the_same_transactional_id_fence_each_other() -> None:
     with ProcessWorld() as world:
         world.fill(10)
 
@@ -449,7 +449,7 @@ def test_stopping_ends_after_the_batch() -> None:
         assert sorted(world.read(OTHER)) == expected(50)
 
 
-def test_closing_the_log_copes_with_whatever_its_loops_have_ended_with() -> None:
+def test_closing_the_log_flushes_producers_although_its_workers_failed() -> None:
     def bad_step(_: str) -> None:
         raise TypeError("not of ours")
 
@@ -479,7 +479,7 @@ def test_closing_the_log_copes_with_whatever_its_loops_have_ended_with() -> None
         assert world.read(OTHER) == [b"buffered"]
 
 
-def test_where_the_end_of_a_partition_cannot_be_asked_at_first_the_loop_ends_all_the_same(
+def test_the_loop_reaches_its_end_although_the_first_end_offset_lookup_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     original, failed = Assignment.end_offsets, []
@@ -498,7 +498,7 @@ def test_where_the_end_of_a_partition_cannot_be_asked_at_first_the_loop_ends_all
 
 
 @pytest.mark.parametrize("large", ["error", "record"])
-def test_a_dead_letter_fits_whatever_became_dead(large: str) -> None:
+def test_a_large_record_or_error_fits_in_a_dead_letter(large: str) -> None:
     """Otherwise every worker that comes to the record ends there, for ever."""
 
     def fails(record: Record) -> Any:
@@ -523,7 +523,7 @@ def never(record: Record) -> Any:
 
 
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
-def test_whatever_time_a_record_has_its_dead_letter_has_it_too(semantics: str) -> None:
+def test_a_dead_letter_keeps_any_timestamp_of_its_record(semantics: str) -> None:
     """Other clients write microseconds, times before 1970 and none."""
     times = [NO_TIMESTAMP, 1_700_000_000_000_000, 1_700_000_000_000, -86_400_000, NO_TIMESTAMP, 2**63 - 1]
     with ProcessWorld() as world:
@@ -555,7 +555,7 @@ def test_a_dead_letter_fits_although_the_limit_of_its_source_was_raised() -> Non
         assert [len(record.value) for record in world.records("grown.dead")] == [50_000, 500_000]
 
 
-def test_a_dead_letter_that_no_topic_takes_says_where_its_record_is() -> None:
+def test_a_dead_letter_too_large_for_any_topic_holds_only_the_location() -> None:
     """A record is above the limit of any topic where another client has compressed it."""
     value = bytes(BATCH_BYTES_LIMIT + 1)
     batch = encode_batch([value], None, 5, compression=Compression.ZSTD)
@@ -576,7 +576,7 @@ def test_a_dead_letter_that_no_topic_takes_says_where_its_record_is() -> None:
         assert int(found["dead.left_out"].split()[0]) > len(value)
 
 
-def test_a_dead_letter_gets_a_key_where_it_needs_one() -> None:
+def test_a_dead_letter_gets_a_key_in_a_compacted_topic() -> None:
     with ProcessWorld() as world:
 
         async def work() -> ProcessStats:
@@ -608,7 +608,7 @@ class Speechless(Exception):
 
 
 @pytest.mark.parametrize("error", [Panic("index out of bounds"), Speechless()])
-def test_whatever_a_function_raises_makes_a_dead_letter(error: BaseException) -> None:
+def test_unusual_exceptions_make_dead_letters(error: BaseException) -> None:
     def fails(record: Record) -> Any:
         raise error
 
@@ -623,7 +623,7 @@ def test_whatever_a_function_raises_makes_a_dead_letter(error: BaseException) ->
 
 
 @pytest.mark.parametrize("order", ["partition", "none"])
-def test_a_wrong_result_stops_the_loop_and_costs_no_record(order: str) -> None:
+def test_an_invalid_result_stops_the_loop_without_losing_records(order: str) -> None:
     with ProcessWorld() as world:
         world.fill(12)
         for made in ("text", {b"a": 1}, [b"fine", 7], Output("text"), Output(b"fine", key=7)):
