@@ -20,7 +20,7 @@ from _ray import own_cluster
 import raftlog
 from raftlog import Log, Record
 
-TEXT_COUNT = 384
+TEXT_COUNT = 256
 BATCH_SIZE = 32
 ROUNDS = 2
 

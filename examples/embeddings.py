@@ -1,6 +1,6 @@
 """Embeds the paragraphs of Python's language reference into a topic, exactly once, on a pool of actors.
 
-Install the model's libraries first: ``pip install onnxruntime tokenizers huggingface_hub numpy``.
+Install the model's libraries first: ``pip install onnxruntime "tokenizers<1" huggingface_hub numpy``.
 """
 
 from pydoc_data.topics import topics
@@ -21,6 +21,8 @@ class Embed:
 
     def __init__(self, name: str) -> None:
         self.tokenizer = Tokenizer.from_file(hf_hub_download(name, "tokenizer.json"))
+        self.tokenizer.enable_padding()
+        self.tokenizer.enable_truncation(256)
         self.session = onnxruntime.InferenceSession(hf_hub_download(name, "onnx/model.onnx"))
 
     def __call__(self, records: list[raftlog.Record]) -> list[bytes]:

@@ -21,10 +21,12 @@ from raftlog.record.types import Record
 from simulator.checks.observed_state import Violation
 from simulator.environment.sim_cluster import SimCluster
 
-SOURCE: Final = "model-in"
-SINK: Final = "model-out"
-DEAD: Final = "model-dead"
-GROUP: Final = "model"
+PREFIX: Final = "process-"
+"""The start of the names of all topics and groups of these workers."""
+SOURCE: Final = f"{PREFIX}in"
+SINK: Final = f"{PREFIX}out"
+DEAD: Final = f"{PREFIX}dead"
+GROUP: Final = f"{PREFIX}model"
 BAD_EVERY: Final = 23
 """The model raises for every record whose number is a multiple of this."""
 AUDIT_SECONDS: Final = 120.0

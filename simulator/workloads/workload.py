@@ -39,6 +39,7 @@ from simulator.workloads.compacted_topic import TOPIC as COMPACTED
 from simulator.workloads.compacted_topic import CompactedTopic
 from simulator.workloads.next_cluster import go_on_elsewhere
 from simulator.workloads.pipeline import IN, OUT, Pipeline
+from simulator.workloads.processors import PREFIX as PROCESSED
 from simulator.workloads.processors import Processors
 from simulator.workloads.queue_workers import LETTERS, QueueClients
 from simulator.workloads.queue_workers import TOPIC as QUEUE
@@ -587,7 +588,7 @@ class Workload:
 
 def _has_own_checks(topic: str) -> bool:
     """Whether the clients of a topic check it, because its values are written more than once."""
-    return topic in (COMPACTED, LETTERS) or topic.startswith(QUEUE)
+    return topic in (COMPACTED, LETTERS) or topic.startswith((QUEUE, PROCESSED))
 
 
 def _place(partition: int) -> Place:

@@ -202,6 +202,7 @@ class Supervisor:
                     raise
                 if slot.is_leaving or self._is_stopping:
                     return
+                reason = getattr(error, "message", error)  # without the traceback that Ray adds
                 if slot.report.stats.records_in > slot.report.stats.dead_letters:
                     fruitless = 0
                 elif not (is_lost and slot.phase == "running" and self.stats.lag == 0):  # it died while idle
@@ -211,12 +212,12 @@ class Supervisor:
                 if config.failures_max is not None and fruitless > limit:
                     raise ProcessingFailed(
                         f"log.process of group {self._work.group} stopped, because a worker was replaced "
-                        f"{limit} times without a successful record. The last failure: {error}",
+                        f"{limit} times without a successful record. The last failure: {reason}",
                         topic=getattr(error, "topic", None),
                         partition=getattr(error, "partition", None),
                         offset=getattr(error, "offset", None),
                     ) from error
-                log.warning("group %s: replacing worker %d: %s", self._work.group, slot.number, error)
+                log.warning("group %s: replacing worker %d: %s", self._work.group, slot.number, reason)
             else:
                 self._has_reached_end |= not slot.is_leaving
                 return
