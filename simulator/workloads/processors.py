@@ -135,9 +135,9 @@ class Processors:
     async def _work(self, node: str) -> None:
         log, profile = self.log(node), self.profile
         # With this many retries, the nemesis cannot make an innocent record look as if it killed its workers.
-        settings = {"batch_size": profile.batch_size, "threads": profile.threads, "retries": 6}
+        settings = self.settings(node) | {"batch_size": profile.batch_size, "threads": profile.threads}
         while True:
-            processing = log.process(SOURCE, SINK, GROUP, self._model, **settings, **self.settings(node))
+            processing = log.process(SOURCE, SINK, GROUP, self._model, retries=6, **settings)
             await self.despite_errors(processing.wait())
             await asyncio.sleep(0.5)
 
