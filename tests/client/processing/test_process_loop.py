@@ -305,7 +305,9 @@ def test_an_output_of_wrong_types_is_a_dead_letter_too(semantics: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["\udcff", "x" * 20_000_000], ids=["not UTF-8", "long"])
-def test_an_unencodable_or_huge_error_message_still_makes_a_dead_letter(text: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unencodable_or_huge_error_message_still_makes_a_dead_letter(
+    text: str, caplog: pytest.LogCaptureFixture
+) -> None:
     def fails(record: Record) -> Any:
         if record.value == b"3":
             raise ValueError(text)

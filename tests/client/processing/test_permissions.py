@@ -1,0 +1,42 @@
+"""``log.process`` needs no more permissions than the manual lists."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+import raftlog
+from raftlog.testing import LocalCluster
+
+pytestmark = pytest.mark.slow
+
+PASSWORD = "a password for this test"
+
+
+@pytest.fixture
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(users={"pipeline": PASSWORD}) as cluster:
+        log = cluster.log
+        for topic in ("orders", "invoices", "orders.dead"):
+            log.create_topic(topic)
+        with log.producer() as producer:
+            for value in (b"1", b"bad", b"3"):
+                producer.send("orders", value, key=b"k", timestamp_ms=0 if value == b"3" else 5000)
+        log.allow("pipeline", "read", "topic", "orders")
+        log.allow("pipeline", "read", "group", "billing")
+        log.allow("pipeline", "write", "topic", "invoices")
+        log.allow("pipeline", "write", "topic", "orders.dead")
+        log.allow("pipeline", "write", "transactional-id", "billing-", prefix=True)
+        yield cluster
+
+
+def test_batches_crash_counts_and_the_lag(cluster: LocalCluster) -> None:
+    def bill(records: list[raftlog.Record]) -> list[bytes]:
+        return [b"%d EUR" % int(each.value) for each in records]
+
+    with raftlog.connect(servers=cluster.servers, user="pipeline", password=PASSWORD) as log:
+        stats = log.process("orders", "invoices", "billing", bill, until="end", batch_size=8, retries=0).wait(
+            120
+        )
+    assert (stats.records_out, stats.dead_letters, stats.lag) == (2, 1, 0)
