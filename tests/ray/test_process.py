@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections import Counter
 from collections.abc import Callable
 from itertools import groupby
@@ -82,7 +81,7 @@ def test_what_a_worker_ends_with_is_raised(log: raftlog.Log) -> None:
         processing.stop()
 
 
-def make_model(loads: Path, seconds: float = 0.0, bad: Callable[[int], bool] = lambda _: False) -> type:
+def make_model(loads: Path, bad: Callable[[int], bool] = lambda _: False) -> type:
     """Return a model that notes each load in a folder. Among bad records, number 5000 kills the process."""
 
     class Model:
@@ -91,7 +90,6 @@ def make_model(loads: Path, seconds: float = 0.0, bad: Callable[[int], bool] = l
                 file.write("loaded\n")
 
         def __call__(self, records: list[Record]) -> list[bytes]:
-            time.sleep(seconds)
             for number in filter(bad, (int(each.value) for each in records)):
                 if number == 5000:
                     os._exit(1)
@@ -133,7 +131,7 @@ def test_a_pool_grows_and_shrinks(log: raftlog.Log, tmp_path: Path, monkeypatch:
     gate, sizes = tmp_path / "fast", [0]
 
     def model(records: list[Record]) -> list[bytes]:
-        time.sleep(0 if gate.exists() else 1.0)
+        until("the test lets the model continue", gate.exists)
         return [each.value for each in records]
 
     def has_size(size: int) -> bool:
@@ -164,12 +162,13 @@ def test_twenty_kills_of_workers_and_brokers(log: raftlog.Log, cluster_name: str
     def living() -> set[int]:
         return {int(path.name) for path in tmp_path.iterdir()} - killed
 
-    with log.process(*names, make_model(tmp_path, 0.05), workers=2, batch_size=8) as processing:
+    with log.process(*names, make_model(tmp_path), workers=2, batch_size=8, batch_records=16) as processing:
         for kill in range(20):
             until("both workers run", lambda: len(living()) == processing.stats.workers == 2)
             before = processing.stats.records_in
-            fill(log, "kills", kill * 400, (kill + 1) * 400)
-            until("they are busy", lambda before=before: processing.stats.records_in > before)
+            fill(log, "kills", kill * 400, kill * 400 + 100)
+            until("they have made progress", lambda before=before: processing.stats.records_in > before)
+            fill(log, "kills", kill * 400 + 100, (kill + 1) * 400)  # the kill interrupts the work on these
             if kill % 4 == 3:
                 until(
                     "all is well",
