@@ -67,7 +67,7 @@ def embeddings(log: Log) -> str:
         rows = raftlog.read_topic("texts", log=log).map_batches(ForRayData, compute=pool, **arguments)
         return {row["key"]: row["value"] for row in rows.take_all()}
 
-    fill(log, "texts", [text.encode() for text in example.TEXTS[:TEXT_COUNT]])
+    fill(log, "texts", [text.encode() for text in sorted(example.TEXTS, key=len)[:TEXT_COUNT]])
     arguments: dict[str, Any] = {"fn_constructor_args": [example.MODEL], "batch_size": BATCH_SIZE}
     seconds, inside, vectors = {"raftlog": 0.0, "Ray Data": 0.0}, {"raftlog": 0.0, "Ray Data": 0.0}, []
     systems = [("raftlog", run_raftlog), ("Ray Data", run_ray_data)]
