@@ -22,7 +22,7 @@ from raftlog import Log, Record
 
 TEXT_COUNT = 256
 BATCH_SIZE = 32
-ROUNDS = 2
+ROUNDS = 4
 
 
 def fill(log: Log, name: str, values: list[bytes]) -> None:
@@ -51,7 +51,8 @@ def embeddings(log: Log) -> str:
         def __call__(self, records: list[Record]) -> list[bytes]:
             began = time.time()
             vectors = super().__call__(records)
-            return [np.array([began, time.time()]).tobytes() + each for each in vectors]
+            times = np.array([began, time.time()]).tobytes()
+            return [times + each for each in vectors]
 
     class ForRayData(Timed):
         def __call__(self, batch: Any) -> Any:
