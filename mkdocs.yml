@@ -43,6 +43,7 @@ nav:
   - docs/GROUPS.md
   - docs/EXACTLY_ONCE.md
   - docs/MODELS.md
+  - docs/STATE.md
   - docs/QUEUES.md
   - docs/PIPELINES.md
   - docs/TABLES.md

@@ -36,7 +36,7 @@ from raftlog.util.units import Size, Span, number_in, seconds_of
 if TYPE_CHECKING:
     from ray.data import Dataset
 
-    from raftlog import aio, config, errors, schemas, serde, serve, testing
+    from raftlog import aio, config, errors, schemas, serde, serve, testing, windows
     from raftlog.client.admin.descriptions import (
         BrokerDescription,
         ClusterDescription,
@@ -75,6 +75,7 @@ if TYPE_CHECKING:
     from raftlog.errors import RaftlogError
     from raftlog.record.types import BatchRange, Record, RecordMetadata, TopicPartition
     from raftlog.schemas.schema_arguments import ArrowSchema, KeySchema, Schema
+    from raftlog.stateful import EventTime, KeyState, State
 
 __all__ = [
     "BatchDelivery",
@@ -84,9 +85,11 @@ __all__ = [
     "Consumer",
     "DeadLetter",
     "Delivery",
+    "EventTime",
     "GroupDescription",
     "GroupOffsetDescription",
     "Health",
+    "KeyState",
     "LetterOutcome",
     "Log",
     "MemberDescription",
@@ -107,6 +110,7 @@ __all__ = [
     "Run",
     "ScheduleDescription",
     "SecurityDescription",
+    "State",
     "Table",
     "Task",
     "TaskDetails",
@@ -132,6 +136,7 @@ __all__ = [
     "start",
     "stream",
     "testing",
+    "windows",
     "write_delta",
     "write_iceberg",
     "write_parquet",
@@ -148,9 +153,11 @@ _MODULE_BY_NAME = {
     "Consumer": "raftlog.client.consumer.sync_consumer",
     "DeadLetter": "raftlog.client.queue.dead_letter_admin",
     "Delivery": "raftlog.client.producer.delivery",
+    "EventTime": "raftlog.stateful",
     "GroupDescription": "raftlog.client.admin.descriptions",
     "GroupOffsetDescription": "raftlog.client.admin.descriptions",
     "Health": "raftlog.client.admin.health",
+    "KeyState": "raftlog.stateful",
     "LetterOutcome": "raftlog.client.queue.dead_letter_admin",
     "Log": "raftlog.client.log",
     "MemberDescription": "raftlog.client.admin.descriptions",
@@ -171,6 +178,7 @@ _MODULE_BY_NAME = {
     "Run": "raftlog.client.runs.sync_run",
     "ScheduleDescription": "raftlog.client.admin.schedules",
     "SecurityDescription": "raftlog.client.admin.security",
+    "State": "raftlog.stateful",
     "Table": "raftlog.client.consumer.sync_table",
     "Task": "raftlog.client.queue.task",
     "TaskDetails": "raftlog.client.queue.task_admin",
@@ -180,7 +188,9 @@ _MODULE_BY_NAME = {
     "Transaction": "raftlog.client.producer.sync_producer",
     "TransactionDescription": "raftlog.client.admin.transactions",
 }
-_SUBMODULES = frozenset({"schemas", "aio", "config", "console", "errors", "serde", "serve", "testing"})
+_SUBMODULES = frozenset(
+    {"schemas", "aio", "config", "console", "errors", "serde", "serve", "testing", "windows"}
+)
 
 
 def start(

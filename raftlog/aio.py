@@ -253,7 +253,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         group: str,
         fn: Callable[..., Any],
         workers: int = 1,
-        until: Literal["end"] | None = None,
+        until: Literal["end", "drain"] | None = None,
         **settings: Unpack[ProcessSettings],
     ) -> Processing:
         """Process records on the running event loop, like :meth:`raftlog.Log.process`.

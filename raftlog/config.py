@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Final, Literal, Self, TypeAlias
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, InstanceOf, ValidationError
 
 from raftlog import environment, kafka_settings
 from raftlog.environment import LogFormat, LogLevel, Transport, default_data_dir, default_state_dir
@@ -26,6 +26,7 @@ from raftlog.kafka_settings import is_compacted
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.types import TopicPartition
 from raftlog.serde import Deserializer, Serializer, deserializer_of, serializer_of
+from raftlog.stateful import EventTime, State
 from raftlog.telemetry.visible import redact_address
 from raftlog.util import units
 from raftlog.util.names import ADDRESS, ID_LENGTH_MAX, parse_servers, validate_topic_name
@@ -565,9 +566,10 @@ class ConsumerConfig(Settings):
     releases it in its next ``poll``, ``commit`` without offsets, or ``close``. After this timeout, the
     partition is taken away from it.
     """
-    assignor: Literal["uniform", "sticky"] = "uniform"
+    assignor: Literal["uniform", "sticky", "range"] = "uniform"
     """How the group's partitions are assigned. "uniform" balances them evenly first, and then minimises
-    moves. "sticky" minimises moves. The group uses the setting of the member that joined last.
+    moves. "sticky" minimises moves. "range" gives partition N of all topics to the same member, if they have
+    equally many partitions. The group uses the setting of the member that joined last.
     """
     on_assigned: _Callback = None
     """Called with the list of newly assigned partitions before the consumer reads them, so that it can seek
@@ -706,8 +708,14 @@ class ProcessConfig(Settings):
     failures_max: Annotated[int, Field(ge=1)] | None = None
     """A worker exits after this many consecutive records have failed, because its function seems to be
     broken. Records that kill the process are also detected. None turns both off. The default is 10 with a
-    class, ``batch_size``, ``threads`` or ``workers=(min, max)``.
+    class, ``batch_size``, ``threads``, ``state``, ``event_time`` or ``workers=(min, max)``.
     """
+    state: InstanceOf[State] | None = None
+    """Gives each key a value and a timer, which the function receives as its second argument. See
+    ``raftlog.State``.
+    """
+    event_time: InstanceOf[EventTime] | None = None
+    """Makes timers and windows follow the timestamps of the records. See ``raftlog.EventTime``."""
     batch_bytes: Annotated[int, Field(ge=1)] = 1 * MIB
     """A batch stops waiting for more records once its values total this many bytes."""
     batch_ms: Milliseconds = 5
@@ -731,8 +739,13 @@ class ProcessConfig(Settings):
     """Called after each step of a batch: "polled", "transformed", "sent", "committed". For tests that kill
     the process at that point."""
 
+    @property
+    def is_stateful(self) -> bool:
+        """Whether the workers keep state or watermarks in the group's state topic."""
+        return self.state is not None or self.event_time is not None
+
     def _implied_settings(self) -> dict[str, Any]:
-        implied: dict[str, Any] = {}
+        implied: dict[str, Any] = {"failures_max": FAILURES_MAX} if self.is_stateful else {}
         if self.semantics == "at-most-once":
             implied["retries"] = 0
         if self.batch_size is not None or self.threads > 1:
@@ -741,6 +754,16 @@ class ProcessConfig(Settings):
         return {name: value for name, value in implied.items() if name not in self.model_fields_set}
 
     def _check(self) -> None:
+        if self.is_stateful and (self.semantics != "exactly-once" or self.order != "partition"):
+            raise ConfigError(
+                "state and event_time require semantics='exactly-once' and order='partition', got "
+                f"{self.semantics!r} and {self.order!r}"
+            )
+        if self.is_stateful and (self.batch_size is not None or self.threads > 1):
+            raise ConfigError(
+                "state and event_time cannot be combined with batch_size or threads: use two stages, with a "
+                "topic between them"
+            )
         reserved = {"group", "assign", "semantics", "transactional_id", "transaction_timeout_ms"}
         reserved |= {"on_assigned", "on_revoked", "on_lost", "key_serializer", "value_serializer"}
         reserved |= {"value_deserializer", "auto_commit"}

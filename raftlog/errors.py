@@ -180,6 +180,14 @@ class ProcessingFailed(RaftlogError):
     hint = "fix the function and start it again: it resumes from the group's committed offsets"
 
 
+class StateMismatch(RaftlogError):
+    """The stored state of a ``log.process`` pipeline does not fit its source or its group's offsets, so
+    continuing would give wrong results.
+
+    Remedy: Run the commands that the message names.
+    """
+
+
 # -- damaged bytes -------------------------------------------------------------------------------------------
 
 

@@ -30,7 +30,7 @@ from raftlog.client.settings import (
     QueueSettings,
     documents_settings,
 )
-from raftlog.errors import Closed
+from raftlog.errors import Closed, ConfigError
 from raftlog.util.names import flatten_topic_names, validate_topic_name
 
 if TYPE_CHECKING:
@@ -181,7 +181,7 @@ class Log(BlockingMethods):
         group: str,
         fn: Callable[..., Any],
         workers: int | tuple[int, int] = 1,
-        until: Literal["end"] | None = None,
+        until: Literal["end", "drain"] | None = None,
         **settings: Unpack[ProcessSettings],
     ) -> Processing:
         """Start a background loop that consumes, transforms, produces and commits.
@@ -215,7 +215,7 @@ class Log(BlockingMethods):
                 load, and each reserves a CPU.
             until: Pass "end" to stop once the records that exist now are processed. Each worker stops when
                 its share is done, or immediately if it gets no partitions. With None the workers run until
-                they are stopped.
+                they are stopped. "drain" is like "end", but then closes all windows for good.
             settings: See below.
 
         Returns:
@@ -229,6 +229,10 @@ class Log(BlockingMethods):
 
         actors, is_pool = actor_range(workers), isinstance(workers, tuple | list)
         work = describe_work(source, sink, group, fn, until, settings, is_autoscaled=is_pool)
+        if actors is not None and actors[0] == 0 and work.config.is_stateful:
+            raise ConfigError(
+                f"state and event_time need a worker to fire timers, so min must be above 0, got {workers!r}"
+            )
         client = self._connected()
         if actors is None:
             warn_if_actor_options(work)

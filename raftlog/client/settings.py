@@ -14,6 +14,7 @@ from typing import Any, Generic, Literal, TypedDict, TypeVar
 
 from raftlog.record.types import TopicPartition
 from raftlog.record.value_types import Deserializes, ValueT
+from raftlog.stateful import EventTime, State
 from raftlog.util.units import Size, Span
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -116,8 +117,8 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
       another member. The consumer releases it in its next ``poll``, ``commit`` without offsets, or ``close``.
       After this timeout, the partition is taken away from it.
     - assignor = 'uniform': How the group's partitions are assigned. "uniform" balances them evenly first, and
-      then minimises moves. "sticky" minimises moves. The group uses the setting of the member that joined
-      last.
+      then minimises moves. "sticky" minimises moves. "range" gives partition N of all topics to the same
+      member, if they have equally many partitions. The group uses the setting of the member that joined last.
     - on_assigned = None: Called with the list of newly assigned partitions before the consumer reads them, so
       that it can seek in them. Like ``on_revoked`` and ``on_lost``, it runs inside ``poll`` and similar
       methods, on the caller's thread, and its exceptions propagate from those methods.
@@ -146,7 +147,7 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
     enable_auto_commit: bool
     session_timeout_ms: Span
     rebalance_timeout_ms: Span
-    assignor: Literal["uniform", "sticky"]
+    assignor: Literal["uniform", "sticky", "range"]
     on_assigned: Callable[[list[TopicPartition]], Any] | None
     on_revoked: Callable[[list[TopicPartition]], Any] | None
     on_lost: Callable[[list[TopicPartition]], Any] | None
@@ -185,7 +186,12 @@ class ProcessSettings(TypedDict, total=False):
       class.
     - failures_max = None: A worker exits after this many consecutive records have failed, because its
       function seems to be broken. Records that kill the process are also detected. None turns both off. The
-      default is 10 with a class, ``batch_size``, ``threads`` or ``workers=(min, max)``.
+      default is 10 with a class, ``batch_size``, ``threads``, ``state``, ``event_time`` or ``workers=(min,
+      max)``.
+    - state = None: Gives each key a value and a timer, which the function receives as its second argument.
+      See ``raftlog.State``.
+    - event_time = None: Makes timers and windows follow the timestamps of the records. See
+      ``raftlog.EventTime``.
     - batch_bytes = 1048576: A batch stops waiting for more records once its values total this many bytes.
     - batch_ms = 5: How long a batch that is not full waits for more records.
     - transaction_timeout_ms = 15000: The transaction timeout. A transaction is open only while its results
@@ -212,6 +218,8 @@ class ProcessSettings(TypedDict, total=False):
     fn_constructor_args: Sequence[Any]
     fn_constructor_kwargs: dict[str, Any]
     failures_max: int | None
+    state: State | None
+    event_time: EventTime | None
     batch_bytes: Size
     batch_ms: Span
     transaction_timeout_ms: Span

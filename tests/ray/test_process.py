@@ -17,7 +17,7 @@ from waiting import PATIENCE_S, until
 import raftlog
 from raftlog.actors.options import NAMESPACE, broker_name
 from raftlog.client.processing import autoscaler, meter, supervisor
-from raftlog.errors import ProcessingFailed, RaftlogError, UnknownTopic
+from raftlog.errors import ConfigError, ProcessingFailed, RaftlogError, UnknownTopic
 from raftlog.record.types import Record
 
 COUNT = 400
@@ -182,3 +182,17 @@ def test_twenty_kills_of_workers_and_brokers(log: raftlog.Log, cluster_name: str
         until("the last worker is replaced", lambda: len(living()) == 2)
     assert came_out(log, "kills-out") == Counter(b"<%d>" % number for number in range(8000))
     assert [path.read_text() for path in tmp_path.iterdir()] == ["loaded\n"] * (2 + len(killed))
+
+
+def test_windows_in_a_pool_of_actors(log: raftlog.Log) -> None:
+    for name in ("clicks", "counts"):
+        log.create_topic(name, partitions=4)
+    with log.producer() as producer:
+        for number in range(COUNT):
+            producer.send("clicks", b"", key=b"%d" % (number % 10), timestamp_ms=number * 10)
+    count, time = raftlog.windows.tumbling("2s", lambda n, _: n + 1, 0), raftlog.EventTime(0)
+    with pytest.raises(ConfigError, match="min must be above 0"):
+        log.process("clicks", "counts", "count", count, (0, 2), event_time=time)
+    log.process("clicks", "counts", "count", count, (1, 2), "drain", event_time=time).wait(PATIENCE_S)
+    windows = [b'{"start":%d,"end":%d,"value":20}' % (start, start + 2000) for start in (0, 2000)]
+    assert came_out(log, "counts") == Counter(windows * 10)

@@ -25,6 +25,7 @@ _TITLES: Final = {
 MODULES: Final = {
     "raftlog": _MAIN,
     "raftlog.schemas": _MAIN,
+    "raftlog.windows": _MAIN,
     "raftlog.aio": "api-aio.md",
     "raftlog.serve": "api-serve.md",
     "raftlog.testing": "api-testing.md",

@@ -8,11 +8,12 @@ import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from raftlog.client.processing.caller import is_callable_class
+from raftlog.client.processing.caller import is_async, is_callable_class
 from raftlog.client.processing.work import Work
 from raftlog.config import FAILURES_MAX, ProcessConfig
 from raftlog.errors import ConfigError
 from raftlog.util.names import validate_topic_name
+from raftlog.windows import Window
 
 log = logging.getLogger("raftlog.client")
 
@@ -32,8 +33,8 @@ def describe_work(
     Raises:
         ConfigError, InvalidTopic.
     """
-    if until not in (None, "end"):
-        raise ConfigError(f"until must be None or 'end', got {until!r}")
+    if until not in (None, "end", "drain"):
+        raise ConfigError(f"until must be None, 'end' or 'drain', got {until!r}")
     if not isinstance(group, str) or not group:
         raise ConfigError(f"group must be a non-empty string, got {group!r}")
     topics = (source,) if isinstance(source, str) else tuple(source)
@@ -45,10 +46,18 @@ def describe_work(
         )
     if (is_autoscaled or is_callable_class(fn)) and "failures_max" not in ProcessConfig.names_of(settings):
         settings = {**settings, "failures_max": FAILURES_MAX}
+    if isinstance(fn, Window):
+        if settings.get("event_time") is None or settings.get("state") is not None:
+            raise ConfigError(
+                'a window requires event_time, such as raftlog.EventTime(lateness="10s"), and brings its own '
+                "state, so state= cannot be passed"
+            )
+        settings = {**settings, "state": fn.state}
     config = ProcessConfig(**settings)
     _check_function(fn, config)
     name = config.transactional_id or f"{group[:200]}-{uuid.uuid4().hex}"
-    work = Work(topics, sink, group, config, name, until == "end")
+    work = Work(topics, sink, group, config, name, until is not None, until == "drain")
+    _check_stateful(fn, work)
     work.consumer_config()
     work.producer_config()
     return work
@@ -90,12 +99,37 @@ def _is_integer(value: object) -> bool:
     return hasattr(value, "__index__") and not isinstance(value, bool)
 
 
+def _check_stateful(fn: object, work: Work) -> None:
+    config, time = work.config, work.config.event_time
+    if work.drains and time is None:
+        raise ConfigError("until='drain' closes windows, so it requires event_time: use until='end'")
+    if time is not None and time.forward and work.sink is None:
+        raise ConfigError("EventTime(forward=True) writes watermarks to the sink, but no sink is set")
+    if not config.is_stateful:
+        return
+    if is_async(fn) or (config.state is not None and is_async(config.state.on_timer)):
+        raise ConfigError(
+            "state and event_time require regular functions: make async calls in a separate stage"
+        )
+    if len(set(work.source)) < len(work.source):
+        raise ConfigError(f"the sources of a join must be different topics, got {work.source!r}")
+    consumer = work.consumer_config()
+    if len(work.source) > 1 and "assignor" in consumer.model_fields_set and consumer.assignor != "range":
+        raise ConfigError(f"a join needs the 'range' assignor, got {consumer.assignor!r}")
+
+
 def _check_function(fn: Any, config: ProcessConfig) -> None:
     """Reject an ``fn`` that has the wrong signature, since it would fail for every record."""
     if not callable(fn):
         raise ConfigError(f"fn must be callable, got {fn!r}")
     expected = "one record" if config.batch_size is None else "a list of records"
     arguments: list[None] = [None]
+    if config.state is not None:
+        expected, arguments = "a record and its state", [None, None]
+        if (on_timer := config.state.on_timer) is not None:
+            _check_signature(
+                on_timer, arguments, {}, f"on_timer={on_timer!r} cannot be called with a key and its state"
+            )
     args, kwargs = config.fn_constructor_args, config.fn_constructor_kwargs
     if is_callable_class(fn):
         problem = f"fn={fn!r} cannot be constructed from fn_constructor_args and fn_constructor_kwargs"

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final
 
 from raftlog.client.processing.caller import Caller
@@ -41,6 +42,7 @@ class Calls:
         self.collect_s = COLLECT_S
         self.may_begin: Callable[[], bool] | None = None
         """Called before each record of a sequence, on the function's thread. False discards the record."""
+        self.is_winding_down = False
         self._group = work.group
         self._size = config.batch_records if self.is_sequential else config.batch_size or 1
         self._size = min(self._size, config.batch_records)
@@ -78,6 +80,7 @@ class Calls:
 
     def wind_down(self) -> None:
         """Prepare to stop. Drop batches that have not started, unless nobody else would process them."""
+        self.is_winding_down = True
         if self.is_sequential or self._config.semantics == "at-most-once":
             for item in self._waiting:
                 item.due_at = 0.0
@@ -103,9 +106,19 @@ class Calls:
                     self._timer = loop.call_at(waiting[0].due_at, self._on_due, waiting[0])
                 return
             items = [waiting.popleft() for _ in range(min(self._size, len(waiting)))]
-            task = loop.create_task(self._run(items))
-            self._running[task] = loop.time()
-            task.add_done_callback(self._on_ended)
+            self.start(partial(self._call_for, items))
+
+    def start(self, job: Callable[[], Awaitable[None]]) -> None:
+        """Run a job that calls the user's function. It counts as a call, and its error stops the loop."""
+        loop = asyncio.get_running_loop()
+        task = loop.create_task(self._run(job))
+        self._running[task] = loop.time()
+        task.add_done_callback(self._on_ended)
+
+    async def wait_until_idle(self) -> None:
+        """Wait until all running calls have ended."""
+        while self._running:
+            await asyncio.wait(self._running)
 
     def _may_grow(self, now: float) -> bool:
         """Return whether the incomplete batch should wait for more records."""
@@ -123,17 +136,23 @@ class Calls:
         self._start_calls()
         self.changed.set()
 
-    async def _run(self, items: list[Item[Any]]) -> None:
+    async def _run(self, job: Callable[[], Awaitable[None]]) -> None:
         try:
-            await (self._call_in_sequence(items) if self.is_sequential else self._call_together(items))
+            await job()
         except GeneratorExit:
             raise
         except BaseException as error:  # noqa: BLE001  raise_error() raises it in the loop's own task
             self._error = self._error or error
-            for item in items:  # stop the thread, if it is still working through these items
-                item.is_discarded = True
 
     # -- making calls ----------------------------------------------------------------------------------------
+
+    async def _call_for(self, items: list[Item[Any]]) -> None:
+        try:
+            await (self._call_in_sequence(items) if self.is_sequential else self._call_together(items))
+        except BaseException:
+            for item in items:  # stop the thread, if it is still working through these items
+                item.is_discarded = True
+            raise
 
     async def _call_in_sequence(self, items: list[Item[Any]]) -> None:
         """Call the function for one record after another, and collect results while the calls continue."""

@@ -52,7 +52,7 @@ async def measure_backlog(cluster: ClusterClient, work: Work) -> Backlog:
     ends = await finder.find_each(unread, OFFSET_LATEST)
     return Backlog(
         sum(row.lag for row in rows) + sum(map(offsets_between, starts, ends)),
-        len(views),
+        len(topics[0].partitions) if work.config.is_stateful else len(views),  # a join keeps them together
         {
             (row.topic, row.partition): (row.committed, row.metadata)
             for row in rows

@@ -21,6 +21,7 @@ from raftlog.client.processing.source import RejectedOutput
 from raftlog.client.processing.transformer import Item
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
+from raftlog.errors import RaftlogError
 from raftlog.record.types import Record, TopicPartition
 
 
@@ -171,6 +172,9 @@ class PartitionSource:
     async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> RejectedOutput | None:
         """Do nothing, because only the tasks of a queue have results."""
         return None
+
+    def note_rejected(self, item: Item[Record], error: RaftlogError) -> None:
+        """Do nothing, because the calls are independent of each other."""
 
     def finish_in_transaction(self, producer: Producer, done: Sequence[Item[Record]]) -> None:
         """Add the offsets to the producer's open transaction. They are sent with the commit itself, and the

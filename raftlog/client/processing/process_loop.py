@@ -219,9 +219,15 @@ class ProcessLoop:
         if len(items) >= self._config.batch_records:
             self._writing_s += clock() - started_at
         stats = self.stats
-        stats.records_in += len(items)
-        stats.dead_letters += sum(item.is_dead for item in items)
-        stats.records_out += sum(len(item.outputs) for item in items if not item.is_dead)
+        for item in items:
+            if item.kind in ("record", "late"):
+                stats.records_in += 1
+            if item.is_dead:
+                stats.dead_letters += 1
+            elif item.kind == "late":
+                stats.late += 1
+            else:
+                stats.records_out += len(item.outputs)
         if stats.records_in >= LOGGED_DEAD_LETTERS_MAX and not self._warned_at_count:
             self._warn_if_all_failed()
 
@@ -246,6 +252,7 @@ class ProcessLoop:
                     await self._dead_letter_topics.fix_rejected(item.outputs[0], item.record, error)
                 ]
             else:
+                self._source.note_rejected(item, error)
                 self._transformer.make_dead_letter(item, error, attempts=1)
 
     async def _in_transaction(self, producer: Producer, items: _Items) -> RejectedOutput | None:

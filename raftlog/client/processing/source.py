@@ -1,7 +1,7 @@
 """The interface through which ``log.process`` gets its records and marks them as processed.
 
-One implementation reads a consumer group's partitions (``partition_source``), and another takes tasks from a
-queue (``raftlog.client.queue.task_source``).
+The implementations read a consumer group's partitions (``partition_source``), do so with keyed state
+(``state_source``), or take tasks from a queue (``raftlog.client.queue.task_source``).
 """
 
 from __future__ import annotations
@@ -49,6 +49,11 @@ class Source(Protocol[RecordT]):
     async def send_results(self, producer: Producer, done: Sequence[Item[RecordT]]) -> RejectedOutput | None:
         """Send any records that the source itself adds, such as task results. Return the first item whose
         record is permanently rejected, or None.
+        """
+
+    def note_rejected(self, item: Item[RecordT], error: RaftlogError) -> None:
+        """Note that an item becomes a dead letter because an output was rejected. If that invalidates other
+        items, raise an abortable error, so that all are given back.
         """
 
     def finish_in_transaction(self, producer: Producer, done: Sequence[Item[RecordT]]) -> None:

@@ -7,7 +7,7 @@ import logging
 import traceback
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Literal, TypeVar
 
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.processing.dead_letters import dead_letter, dead_letter_topic_for, format_error
@@ -42,6 +42,8 @@ class Item(Generic[RecordT]):
     """Whether the worker has given up this record, for example because its partition was revoked."""
     due_at: float = 0.0
     """The time after which the record no longer waits for its batch to fill."""
+    kind: Literal["record", "late", "timer", "watermark"] = "record"
+    """With state or event time, an item may also stand for a timer or for a forwarded watermark."""
 
 
 class Transformer:

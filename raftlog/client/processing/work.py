@@ -46,17 +46,29 @@ class Work:
     name: str
     """The transactional id, which is unique among running workers."""
     until_end: bool
+    drains: bool = False
+    """Whether all windows are closed at the end, because ``until`` is "drain"."""
+
+    def __setstate__(self, state: list[Any]) -> None:
+        """Restore a pickled instance. Fields added after the release that pickled it get their defaults."""
+        for number, each in enumerate(fields(self)):
+            object.__setattr__(self, each.name, state[number] if number < len(state) else each.default)
 
     def note_step(self, name: str) -> None:
         """Call the ``on_step`` hook, if there is one."""
         if self.config.on_step is not None:
             self.config.on_step(name)
 
-    def consumer_config(self, **callbacks: Any) -> ConsumerConfig:
+    def consumer_config(self, **overrides: Any) -> ConsumerConfig:
         """Build the settings for the worker's consumer."""
         config = self.config
         settings = {"semantics": config.semantics, "max_poll_records": config.batch_records}
-        return ConsumerConfig(**{**settings, **config.consumer, **callbacks, "group": self.group})
+        given = {
+            name: value
+            for name, value in config.consumer.items()
+            if ConsumerConfig.names_of([name]).isdisjoint(overrides)
+        }
+        return ConsumerConfig(**{**settings, **given, **overrides, "group": self.group})
 
     def producer_config(self) -> ProducerConfig:
         """Build the settings for the worker's producer."""
@@ -82,6 +94,8 @@ class ProcessStats:
     """The number of times the function was called again after raising."""
     rewinds: int = 0
     """The number of times a batch was read again from the committed offsets."""
+    late: int = 0
+    """The number of records that were older than the watermark, and went to the topic ``<group>.late``."""
     workers: int = field(default=0, compare=False)
     """The number of workers that are running now, not counting those that are unplaced or loading."""
     records_per_s: float = field(default=0.0, compare=False)

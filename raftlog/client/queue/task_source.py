@@ -20,6 +20,7 @@ from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.partition_source import PartitionSource
 from raftlog.client.processing.source import POLL_S, RejectedOutput, Source, is_unrelated_to_record
+from raftlog.client.processing.state_source import StateSource
 from raftlog.client.processing.transformer import Item
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
@@ -32,7 +33,9 @@ from raftlog.errors import Busy, ConfigError, RaftlogError, UnknownTopic
 
 
 def source_for(cluster: ClusterClient, work: Work, calls: Calls) -> Source[Any]:
-    """Return the record source that provides the ordering which ``work`` requests."""
+    """Return the record source that provides the state and the ordering which ``work`` requests."""
+    if work.config.is_stateful:
+        return StateSource(cluster, work, calls)
     return (PartitionSource if work.config.order == "partition" else TaskSource)(cluster, work, calls)
 
 
@@ -176,6 +179,9 @@ class TaskSource:
                     raise
                 return RejectedOutput(item, error)
         return None
+
+    def note_rejected(self, item: Item[Task], error: RaftlogError) -> None:
+        """Do nothing, because the calls are independent of each other."""
 
     def finish_in_transaction(self, producer: Producer, done: Sequence[Item[Task]]) -> None:
         """Finish these tasks as part of the producer's open transaction."""

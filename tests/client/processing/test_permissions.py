@@ -40,3 +40,15 @@ def test_batches_crash_counts_and_the_lag(cluster: LocalCluster) -> None:
             120
         )
     assert (stats.records_out, stats.dead_letters, stats.lag) == (2, 1, 0)
+
+
+def test_state_and_late_records(cluster: LocalCluster) -> None:
+    cluster.log.create_topic("billing.state", config={"cleanup_policy": "compact"})
+    cluster.log.create_topic("billing.late")
+    cluster.log.allow("pipeline", ["read", "write"], "topic", "billing.state")
+    cluster.log.allow("pipeline", "write", "topic", "billing.late")
+    total = raftlog.windows.tumbling("1s", lambda total, record: total + int(record.value), 0)
+    with raftlog.connect(servers=cluster.servers, user="pipeline", password=PASSWORD) as log:
+        time = raftlog.EventTime(0)
+        stats = log.process("orders", "invoices", "billing", total, until="drain", event_time=time).wait(120)
+    assert (stats.records_out, stats.dead_letters, stats.late) == (1, 1, 1)

@@ -1,0 +1,115 @@
+"""The public types for keyed state and event time in ``log.process``. See docs/STATE.md."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from raftlog import serde as serdes
+from raftlog.errors import ConfigError
+from raftlog.util.units import Span, number_in
+
+if TYPE_CHECKING:
+    from raftlog.record.types import Record
+
+NEVER: Final = -(2**62)
+"""The watermark before the first record."""
+FOREVER: Final = 2**62
+"""The watermark after ``until="drain"``."""
+
+
+def span_ms(span: Span, name: str, minimum: int = 1) -> int:
+    """Convert a string such as "10s", a timedelta or a number of seconds to milliseconds.
+
+    Raises:
+        ConfigError: the value is not a span, or is below ``minimum`` milliseconds.
+    """
+    seconds = number_in("s", span, name)
+    if not isinstance(seconds, int | float) or not minimum <= seconds * 1000 < FOREVER:
+        raise ConfigError(f'{name} must be a span of at least {minimum} ms, such as "10s", got {span!r}')
+    return round(seconds * 1000)
+
+
+class KeyState:
+    """The state of one key, which ``fn`` and ``on_timer`` receive and may change.
+
+    A change counts only if the call returns. A key with neither a value nor a timer is deleted.
+    """
+
+    __slots__ = ("_watermark_ms", "timer_ms", "value")
+
+    def __init__(self, value: Any = None, timer_ms: int | None = None, watermark_ms: int = NEVER) -> None:
+        self.value = value
+        """The key's value, or None if it has none."""
+        self.timer_ms = timer_ms
+        """The time of the key's timer in milliseconds since the epoch, or None. The timer fires once the
+        watermark has passed it.
+        """
+        self._watermark_ms = watermark_ms
+
+    @property
+    def watermark_ms(self) -> int:
+        """The time before which no more records are expected. Without event time, this is the clock."""
+        return self._watermark_ms
+
+
+class State:
+    """Gives each key a value and a timer. ``fn`` is then called with the record and its :class:`KeyState`.
+
+    Args:
+        on_timer: Called with the key and its state when the key's timer fires. It returns outputs, like
+            ``fn``. If it is None, a timer deletes its key.
+        serde: Converts values to and from bytes.
+
+    Raises:
+        ConfigError: An argument has the wrong type.
+    """
+
+    def __init__(
+        self, on_timer: Callable[[bytes, KeyState], Any] | None = None, serde: serdes.Serde[Any] = serdes.json
+    ) -> None:
+        if not (on_timer is None or callable(on_timer)):
+            raise ConfigError(f"on_timer must be callable or None, got {on_timer!r}")
+        self.on_timer = on_timer
+        self.serde = check_serde(serde)
+
+
+def check_serde(serde: serdes.Serde[Any]) -> serdes.Serde[Any]:
+    """Return the argument if it can serialize and deserialize, and raise ConfigError otherwise."""
+    if not all(callable(getattr(serde, name, None)) for name in ("serialize", "deserialize")):
+        raise ConfigError(f"serde must have the methods serialize and deserialize, got {serde!r}")
+    return serde
+
+
+class EventTime:
+    """Makes timers and windows follow the timestamps of the records instead of the clock.
+
+    Args:
+        lateness: How far a record may lag behind the newest one of its partition, such as "10s". Older
+            records go to the topic ``<group>.late``. With "upstream", the watermarks come from the previous
+            stage, which must set ``forward``.
+        timestamp: Returns a record's time in milliseconds since the epoch. By default, the time is
+            ``record.timestamp_ms``.
+        idle: After a partition has had no records for this long, its watermark advances with the clock.
+        forward: Write the watermarks to the sink, for a next stage with ``lateness="upstream"``.
+
+    Raises:
+        ConfigError: An argument is invalid.
+    """
+
+    def __init__(
+        self,
+        lateness: Span,
+        timestamp: Callable[[Record], int] | None = None,
+        idle: Span | None = None,
+        forward: bool = False,
+    ) -> None:
+        if not (timestamp is None or callable(timestamp)):
+            raise ConfigError(f"timestamp must be a function of a record, or None, got {timestamp!r}")
+        if lateness == "upstream" and idle is not None:
+            raise ConfigError('idle cannot be used with lateness="upstream": set it in the first stage')
+        self.lateness_ms = None if lateness == "upstream" else span_ms(lateness, "lateness", 0)
+        """The lateness in milliseconds, or None if the watermarks come from upstream."""
+        self.timestamp = timestamp
+        self.idle_ms = None if idle is None else span_ms(idle, "idle")
+        self.forward = forward
