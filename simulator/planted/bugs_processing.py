@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
-from typing import Final
+from dataclasses import replace
+from typing import Any, Final
 
 from simulator.planted.mutation import Mutation
 from simulator.workloads.processors import ProcessorsProfile
 
 _ALONE: Final = {"pipeline": None, "compacted": None, "total_loss": False, "liveness": False, "values": 5}
+
+_STATEFUL: Final = ProcessorsProfile(is_stateful=True, records=90, batch_records=2)
+
+
+def _in_state(name: str, module: str, old: str, new: str, **changes: Any) -> Mutation:
+    profile = _ALONE | {
+        "is_restricted": False,
+        "values": 1,
+        "processors": replace(_STATEFUL, **changes),
+        "producers": 1,
+        "gap_seconds": (0.5, 2.0),
+    }
+    return Mutation(name, f"raftlog.client.processing.{module}", old, new, ("client crash",), profile)
+
 
 PROCESSING: Final = (
     Mutation(
@@ -17,5 +32,127 @@ PROCESSING: Final = (
         "self._staged[place] = position",
         ("client crash",),
         _ALONE | {"processors": ProcessorsProfile(), "producers": 1},
+    ),
+    _in_state(
+        "a transaction with only timers stages no offsets",
+        "state_source",
+        "producer._manager.stage(self._consumer.member, offsets)",
+        'if any(each.kind != "timer" for each in done):\n'
+        "            producer._manager.stage(self._consumer.member, offsets)",
+        only_stalls_at="transformed",
+        stalls=0.15,
+        batch_records=1,
+    ),
+    _in_state(
+        "loading state stops at the last stable offset",
+        "state_topic",
+        "OffsetFinder(self._cluster, READ_UNCOMMITTED)",
+        "OffsetFinder(self._cluster)",
+    ),
+    _in_state(
+        "loading state looks up the end before fetching the offsets",
+        "state_topic",
+        "committed = await member.committed(views)\n        end = await self._end_of(index)",
+        "end = await self._end_of(index)\n        committed = await member.committed(views)",
+        only_stalls_at="sent",
+        partitions=1,
+        stalls=0.3,
+        workers=2,
+        batch_records=1,
+    ),
+    _in_state(
+        "state survives losing and regaining a partition",
+        "state_source",
+        "part = self._parts[index] = task.result()",
+        'part = self._parts[index] = vars(self).setdefault(f"kept {index}", task.result())',
+        only_stalls_at="transformed",
+        stalls=0.15,
+        batch_records=1,
+    ),
+    _in_state(
+        "a rollback of state forgets fired timers",
+        "partition_state",
+        "self.put(key, entry, timer_of(entry))",
+        "self.put(key, entry, None)",
+        batch_records=20,
+    ),
+    _in_state(
+        "a rollback of state forgets the watermark",
+        "partition_state",
+        "        self.watermark = self._saved.watermark\n",
+        "",
+        batch_records=20,
+    ),
+    _in_state(
+        "a failed call keeps its change of state",
+        "state_step",
+        "made = function(key if is_timer else record, state)",
+        "try:\n"
+        "            made = function(key if is_timer else record, state)\n"
+        "        except ValueError:\n"
+        '            entry = b"%d %s" % (state.timer_ms, serde.serialize(state.value))\n'
+        "            part.put(key, entry, state.timer_ms)\n"
+        "            raise",
+    ),
+    _in_state(
+        "a rejected output keeps its change of state",
+        "state_source",
+        "self._rejected[call_id(item.record)] = error",
+        "return",
+    ),
+    _in_state(
+        "a deleted key of the state gets no tombstone",
+        "state_source",
+        "for key in part.undo:",
+        "for key in filter(part.entries.get, part.undo):",
+    ),
+    _in_state(
+        "state whose offsets have expired restarts its source",
+        "state_topic",
+        "if committed is None or committed == stored.offset:",
+        "if committed is None:\n"
+        "            return msgspec.structs.replace(stored, offset=0)\n"
+        "        if committed == stored.offset:",
+    ),
+    _in_state(
+        "the watermark of the state advances once per batch",
+        "state_step",
+        "if self._lateness_ms is not None and at -",
+        "if len(source.waiting) == 1 and self._lateness_ms is not None and at -",
+        batch_records=20,
+    ),
+    _in_state(
+        "the watermark of the state is not stored",
+        "partition_state",
+        "return Progress(FORMAT_VERSION, self._saved.partitions, watermark, inputs)",
+        "inputs = {name: msgspec.structs.replace(each, watermark=NEVER) for name, each in inputs.items()}\n"
+        "        watermark = watermark if watermark == FOREVER else NEVER\n"
+        "        return Progress(FORMAT_VERSION, self._saved.partitions, watermark, inputs)",
+        batch_records=20,
+    ),
+    _in_state(
+        "a forwarded watermark overtakes an unfired timer of the state",
+        "partition_state",
+        "return self.watermark if due is None else due[0]",
+        "return self.watermark",
+        partitions=1,
+        batch_records=1,
+    ),
+    _in_state(
+        "a stage with state takes the maximum of its inputs' watermarks",
+        "partition_state",
+        "lowest = min([each.watermark",
+        "lowest = max([each.watermark",
+    ),
+    _in_state(
+        "an input of the state that is blocked by an open transaction counts as idle",
+        "state_source",
+        "OffsetFinder(self._cluster, READ_UNCOMMITTED)",
+        "OffsetFinder(self._cluster)",
+        idle="1s",
+        partitions=1,
+        workers=1,
+        stalls=0.0,
+        records=200,
     ),
 )

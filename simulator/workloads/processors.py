@@ -42,6 +42,16 @@ class ProcessorsProfile:
     batch_size: int = 3
     threads: int = 4
     batch_records: int = 20
+    is_stateful: bool = False
+    """Whether the workers run the stages of ``stateful_processors`` instead of a model."""
+    stalls: float = 0.02
+    """With state, the chance that a worker stalls at a step of its transaction."""
+    only_stalls_at: str | None = None
+    """With state, the only step at which workers stall. They then stall one at a time, and nothing blocks the
+    state topic, so that another worker takes over promptly.
+    """
+    idle: str | None = None
+    """With state, the setting ``idle``. It is only for runs in which no fault can delay the feeder."""
 
 
 def draw_processors(seed: int) -> ProcessorsProfile | None:
@@ -55,6 +65,7 @@ def draw_processors(seed: int) -> ProcessorsProfile | None:
         batch_size=rng.choice([1, 3, 8]),
         threads=rng.choice([1, 4]),
         batch_records=rng.choice([5, 20, 100]),
+        is_stateful=rng.random() < 0.5,
     )
 
 
@@ -149,14 +160,26 @@ class Processors:
         """
         wait_until(self._feeder.done)
         self._feeder.result()
-        caught_up = self.cluster.loop.run_as("processor auditor", self._catch_up())
-        wait_until(lambda: caught_up.done() or any(task.done() for task in self.clients.values()))
-        for task in (*self.clients.values(), caught_up):
+        self._run_until_done(self._catch_up(), wait_until)
+        self._stop_workers()
+        self.cluster.run(self._audit(), node="processor auditor", seconds=AUDIT_SECONDS)
+
+    def _run_until_done(
+        self, job: Coroutine[Any, Any, None], wait_until: Callable[[Callable[[], bool]], None]
+    ) -> None:
+        """Run a job of the auditor, and raise any error that ends it or a worker."""
+        tasks = [self.cluster.loop.run_as("processor auditor", job), *self.clients.values()]
+        wait_until(lambda: any(task.done() for task in tasks))
+        for task in tasks:
             if task.done():
                 task.result()
-        for node in self.clients:
+
+    def _stop_workers(self) -> None:
+        for node, task in self.clients.items():
+            if task.done():
+                task.result()
             self.cluster.loop.kill(node)
-        self.cluster.run(self._audit(), node="processor auditor", seconds=AUDIT_SECONDS)
+        self.clients.clear()
 
     async def _catch_up(self) -> None:
         async with self.log("processor auditor") as log:

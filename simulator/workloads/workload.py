@@ -44,6 +44,7 @@ from simulator.workloads.processors import Processors
 from simulator.workloads.queue_workers import LETTERS, QueueClients
 from simulator.workloads.queue_workers import TOPIC as QUEUE
 from simulator.workloads.restricted_client import RestrictedClient
+from simulator.workloads.stateful_processors import StatefulProcessors
 
 if TYPE_CHECKING:
     from simulator.kafka.clients import KafkaClients
@@ -116,7 +117,8 @@ class Workload:
         """Workers of ``log.process``, if the profile has any."""
         if profile.processors is not None:
             rng = random.Random(f"processors of {profile.seed}")
-            self.processors = Processors(self.cluster, profile.processors, profile.replication, rng)
+            kind = StatefulProcessors if profile.processors.is_stateful else Processors
+            self.processors = kind(self.cluster, profile.processors, profile.replication, rng)
         self.restricted: RestrictedClient | None = None
         """A user without permissions, if the profile has one."""
         if profile.is_restricted:
