@@ -50,17 +50,6 @@ PROCESSING: Final = (
         "OffsetFinder(self._cluster)",
     ),
     _in_state(
-        "loading state looks up the end before fetching the offsets",
-        "state_topic",
-        "committed = await member.committed(views)\n        end = await self._end_of(index)",
-        "end = await self._end_of(index)\n        committed = await member.committed(views)",
-        only_stalls_at="sent",
-        partitions=1,
-        stalls=0.3,
-        workers=2,
-        batch_records=1,
-    ),
-    _in_state(
         "state survives losing and regaining a partition",
         "state_source",
         "part = self._parts[index] = task.result()",

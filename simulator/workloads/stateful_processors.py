@@ -103,25 +103,10 @@ class StatefulProcessors(Processors):
         loop, network = self.cluster.loop, self.cluster.network
         if pauses:
             loop.pause(node)
-        elif self.profile.only_stalls_at is not None:
-            # The worker stages its offsets and loses its partitions, but writes its state only afterwards.
-            network.cut(node, broker_name(self.random.choice(self._state_leaders())))
-            await asyncio.sleep(0.2)
-            loop.pause(node)
-            loop.call_later(STALL_S, loop.resume, node)
         else:
             network.cut(node, broker_name(self.random.choice(sorted(self.cluster.disks))))
         await asyncio.sleep(STALL_S)
         (loop.resume if pauses else network.heal)(node)
-
-    def _state_leaders(self) -> list[int]:
-        """Return the brokers that lead the first stage's state, or all brokers if none does."""
-        return [
-            broker_id
-            for broker_id, broker in sorted(self.cluster.brokers.items())
-            for replica in broker.replicas
-            if replica.log.spec.topic == f"{FIRST}.state" and replica.staged is not None
-        ] or sorted(self.cluster.disks)
 
     async def _create(self) -> None:
         async with self.log("admin") as log:

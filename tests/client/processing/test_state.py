@@ -13,6 +13,7 @@ import pytest
 import raftlog
 from raftlog import EventTime, KeyState, Output, ProcessStats, Record, State, aio, windows
 from raftlog.client.processing.arguments import describe_work
+from raftlog.client.processing.partition_state import InputProgress, Progress
 from raftlog.errors import ConfigError, ProcessingFailed, StateMismatch
 from tests.broker.archiving.archive_kit import Site
 from tests.client.transaction_kit import TransactionWorld
@@ -121,6 +122,28 @@ def test_state_survives_a_redeployment_with_another_function(world: StateWorld) 
     world.add("ab")
     world.count()
     assert world.values() == ["a1", "b1", "a2", "a1", "b0", "a2", "b1"]
+
+
+def test_loading_waits_for_a_former_owner_that_can_still_commit(world: StateWorld) -> None:
+    """The former owner has staged its offsets and left the group, but writes its state only later."""
+
+    async def hand_over(log: aio.Log) -> None:
+        topic = await log._connected().topic("in", timeout=5.0)
+        progress = Progress(1, 1, 0, {"in": InputProgress(topic.topic_id.hex(), offset=1)})
+        await log.create_topic("g.state", config={"cleanup_policy": "compact"})
+        async with log.producer(transactional_id="former") as producer, producer.transaction() as txn:
+            async with log.consumer("in", group="g") as consumer:
+                assert len(await consumer.poll(10.0, 1)) == 1
+                await txn.send_offsets(consumer)
+            processing = log.process("in", "out", "g", count, until="end", state=State())
+            await asyncio.sleep(3.0)
+            await txn.send("g.state", b" 1", b"ka")
+            await txn.send("g.state", raftlog.serde.json.serialize(progress), b"p")
+        await processing.wait()
+
+    world.add("aa")
+    world.ask(hand_over)
+    assert world.values() == ["a2"]
 
 
 def test_an_empty_value_is_not_a_missing_one(world: StateWorld) -> None:
