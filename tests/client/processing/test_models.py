@@ -139,6 +139,7 @@ def test_at_most_once_does_not_halve_a_batch(world: ProcessWorld) -> None:
     assert set(calls.values()) == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"batch_size": 16}, {"threads": 32}, {"failures_max": 10}])
 def test_a_broken_function_stops_the_worker(world: ProcessWorld, settings: dict[str, Any]) -> None:
     async def broken(_: Any) -> None:
@@ -151,6 +152,7 @@ def test_a_broken_function_stops_the_worker(world: ProcessWorld, settings: dict[
     assert stats.records_out >= 91
 
 
+@pytest.mark.slow
 def test_bad_records_that_finish_last_are_not_taken_for_a_broken_function(world: ProcessWorld) -> None:
     async def ask(record: Record) -> bytes:
         await asyncio.sleep(0.001)
@@ -179,6 +181,7 @@ def test_calls_overlap_and_outputs_keep_their_order(world: ProcessWorld, semanti
         assert [each for each in numbers if each % PARTITIONS == partition] == [*range(partition, 90, 3)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("threads", [1, 4])
 def test_a_slow_call_blocks_neither_commits_nor_rebalances(world: ProcessWorld, threads: int) -> None:
     async def hangs(record: Record) -> bytes:
@@ -223,6 +226,7 @@ def test_a_record_that_kills_the_process_becomes_a_dead_letter(world: ProcessWor
     assert sorted(world.read(OTHER)) == sorted({*expected(24)} - {b"<13>"})
 
 
+@pytest.mark.slow
 def test_a_worker_that_stops_with_an_error_is_not_counted_as_a_crash(world: ProcessWorld) -> None:
     world.fill(3)
     for _ in range(4):

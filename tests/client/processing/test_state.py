@@ -317,6 +317,7 @@ def test_forwarded_watermarks_make_regrouping_correct_and_survive_new_partitions
         assert world.windows()[1:] == [(b"all", 1000, 2000, 2), (b"all", 5000, 6000, 2)]
 
 
+@pytest.mark.slow
 def test_an_idle_upstream_partition_without_records_is_ignored() -> None:
     with StateWorld(partitions=2) as world:
         world.ask(lambda log: log.create_topic("middle"))
@@ -402,6 +403,7 @@ def test_a_state_topic_that_is_not_compacted(world: StateWorld) -> None:
     assert world.count().records_out == 1
 
 
+@pytest.mark.slow
 def test_a_source_that_gains_partitions(world: StateWorld) -> None:
     async def grow_while_running(log: aio.Log) -> None:
         processing = log.process("in", "out", "g", count, state=State())
