@@ -65,7 +65,6 @@ def draw_processors(seed: int) -> ProcessorsProfile | None:
         batch_size=rng.choice([1, 3, 8]),
         threads=rng.choice([1, 4]),
         batch_records=rng.choice([5, 20, 100]),
-        is_stateful=rng.random() < 0.5,
     )
 
 
