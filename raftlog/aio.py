@@ -252,7 +252,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         sink: str | None,
         group: str,
         fn: Callable[..., Any],
-        workers: int = 1,
+        workers: int | tuple[int, int] = 1,
         until: Literal["end", "drain"] | None = None,
         **settings: Unpack[ProcessSettings],
     ) -> Processing:

@@ -73,7 +73,7 @@ def _check_options(options: StartOptions) -> None:
         raise ConfigError(f"tls must be 'auto' or None, got {options.tls!r}")
     name: object = options.name
     if not isinstance(name, str):
-        raise ConfigError(f"the cluster's name (the first argument) must be a string, got {name!r}")
+        raise ConfigError(f"name (the first argument, the cluster's name) must be a string, got {name!r}")
     if options.brokers:
         check_count(options.brokers, "brokers")
     check_count(options.brokers_per_node, "brokers_per_node")

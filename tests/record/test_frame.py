@@ -129,7 +129,7 @@ def test_skipping_the_check_skips_only_the_crc() -> None:
     wrong[-1] ^= 1
     assert parse_frame(wrong, check=False).index == 2
     assert [header.index for header, _ in iter_frames(wrong, check=False)] == [2]
-    with pytest.raises(CorruptFrame, match=r"crc .* at index 2"):
+    with pytest.raises(CorruptFrame, match=r"at index 2 has crc"):
         list(iter_frames(wrong))
 
 
