@@ -47,7 +47,9 @@ def test_a_folder_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("no folder")
     result = check((tmp_path / "file" / "archive").as_uri())
     assert result.exit_code == 1
-    assert result.stderr.startswith(f"create an object: failed: cannot access the archive file://{tmp_path}/file/archive")
+    assert result.stderr.startswith(
+        f"create an object: failed: cannot access the archive file://{tmp_path}/file/archive"
+    )
     assert len(result.stderr.splitlines()) == 1
 
 
