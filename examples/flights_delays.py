@@ -35,7 +35,7 @@ _, axes = plt.subplots(figsize=(12, 4), layout="constrained")
 for name in ("EWR", "JFK", "LGA"):
     rows = [window for key, window in windows if key == name.encode()]
     hours = [datetime.fromtimestamp(row["start"] / 1000, UTC) for row in rows]
-    axes.plot(hours, [row["value"][1] / row["value"][0] for row in rows], ".", label=name)
+    axes.plot(hours, [row["value"][1] / row["value"][0] for row in rows], ".", label=name)  # type: ignore[arg-type]
 axes.set(title="Mean departure delay in each hour", ylabel="minutes")
 axes.legend()
 plt.savefig("delays.png")
