@@ -520,7 +520,7 @@ def test_group_operations_without_a_group_raise() -> None:
                 {"group": GROUP, "semantics": "at-least-once", "enable_auto_commit": True},
                 {"group": GROUP, "assign": [(TOPIC, 0)]},
                 {"group": GROUP, "session_timeout_ms": 2_000_000},
-                {"group": GROUP, "assignor": "range"},
+                {"group": GROUP, "assignor": "no such assignor"},
             ):
                 with pytest.raises(ConfigError):
                     world.admin.consumer(TOPIC, **settings)
