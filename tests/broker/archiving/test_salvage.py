@@ -111,6 +111,20 @@ def test_a_copy_may_lag_behind_a_clean_stop() -> None:
     assert there.write("orders", [11]) == [10 + GAP_OFFSETS]
 
 
+def test_a_copy_that_predates_a_gap_in_the_original_reuses_the_offsets_after_that_gap() -> None:
+    """docs/SEMANTICS.md states this limit: nothing in the copy shows what the original did later."""
+    first = with_orders()
+    first.kill()
+    objects = first.store.objects
+    objects.update({name.replace("a/", "b/", 1): each for name, each in objects.items()})
+    second = first.next()
+    second.restore()
+    assert second.write("orders", [10]) == [10 + GAP_OFFSETS]
+    there = second.next(url="sim://b")
+    there.restore()
+    assert there.write("orders", [11]) == [10 + GAP_OFFSETS]
+
+
 def test_a_partition_omitted_from_the_cut_is_reported() -> None:
     first = with_orders()
     left_out = ((first.topic_id("orders"), 0),)
