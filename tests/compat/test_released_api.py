@@ -10,6 +10,7 @@ import copy
 import json
 import pickle
 import pickletools
+import re
 import subprocess
 import sys
 import warnings
@@ -19,7 +20,7 @@ from typing import Any
 import pytest
 from json_fields import OFFLINE, ONLINE, command_of, json_fields
 from released import ARCHIVES
-from surface import RETURNED, by_name, surface, takes
+from surface import MODULES, RETURNED, by_name, surface, takes
 from travellers import content, travellers
 
 RELEASES = {
@@ -276,3 +277,9 @@ def test_incompatible_signature_changes_are_detected(now: str, problem: list[str
     exec("def was(a, b=1, *, c=2): ...\n" + now, functions)
     found = broken_arguments(described(functions["was"]), described(functions["f"]))
     assert [text[: len(start)] for text, start in zip(found, problem, strict=True)] == problem
+
+
+def test_every_module_that_the_manual_calls_stable_is_recorded() -> None:
+    page = (Path(__file__).parents[2] / "docs" / "COMPATIBILITY.md").read_text()
+    promise = page.partition("**The Python API.**")[2].partition("\n- ")[0]
+    assert sorted(re.findall(r"`(raftlog[.\w]*)`", promise)) == sorted(MODULES)
