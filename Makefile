@@ -56,6 +56,9 @@ WORKERS := -n $(shell n=$$(($$(nproc) * 3 / 2)); echo $$((n < 8 ? n : 8)))
 # own modules are compiled in advance, because its processes wait only 15 seconds for each other to start.
 unexport PYTHONDONTWRITEBYTECODE
 
+# Without this, the last line of a piece of `make test-all` would be make's own, and not the result.
+MAKEFLAGS += --no-print-directory
+
 .DEFAULT_GOAL := help
 .PHONY: help setup demo semantics total-loss test test-all test-summary lowest lowest-others lowest-tables fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world platform maintenance autoscaler kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
 
@@ -90,8 +93,8 @@ total-loss: $(READY)  ## Run an exactly-once pipeline on Ray, and destroy every 
 
 # The tests on Ray often wait for processes to start, so they share the cores with the static checks.
 test: $(READY)  ## Run what must pass before a change is merged: static checks, quick tests, and the main guarantees on Ray
-	@$(MAKE) --no-print-directory --jobs=3 --output-sync=target on-ray $(STATIC)
-	@$(MAKE) --no-print-directory quick
+	@$(MAKE) --jobs=3 --output-sync=target on-ray $(STATIC)
+	@$(MAKE) quick
 
 test-all: $(READY)  ## Run all tests, for hours. A second call continues where the first stopped (KEEP=, ONLY=)
 	@$(ALL_TESTS)
@@ -100,7 +103,7 @@ test-summary: $(READY)  ## Show which pieces of `make test-all` have passed, and
 	@$(ALL_TESTS) --summary
 
 static: $(READY)  ## Check style, types, layers, dependencies, the manual's links, and the Raft core's branch coverage
-	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target $(STATIC)
+	@$(MAKE) --jobs=2 --output-sync=target $(STATIC)
 
 lint: $(READY)  ## Check formatting and style (ruff), and the project's own rules in tests/style
 	$(SAY) "ruff: format and lint"
@@ -159,7 +162,7 @@ ifeq ($(RAY),yes)
 endif
 
 platform: $(READY)  ## Test node maintenance as Kubernetes does it (PLATFORM_SEEDS=), and Ray's autoscaler
-	@$(MAKE) --no-print-directory maintenance autoscaler
+	@$(MAKE) maintenance autoscaler
 
 maintenance: $(READY)
 ifeq ($(RAY),yes)
@@ -185,7 +188,7 @@ $(LOWEST)/.ready: pyproject.toml | $(READY)
 	@touch $@
 
 lowest: $(LOWEST)/.ready  ## Test the main paths with the lowest dependency versions that pyproject.toml allows
-	@$(MAKE) --no-print-directory lowest-others lowest-tables
+	@$(MAKE) lowest-others lowest-tables
 
 lowest-others lowest-tables: export RAY_AUTH_MODE := token
 lowest-others lowest-tables: export RAY_AUTH_TOKEN := $(TOKEN)
@@ -198,7 +201,7 @@ lowest-tables: $(LOWEST)/.ready
 	@$(LOWEST)/tables/bin/python -m pytest -q -W ignore::DeprecationWarning tests/data/tables/test_delta.py
 
 simulate: $(READY)  ## Simulate 500 clusters under faults (SEEDS=, ARGS=), and check that every planted bug is found
-	@$(MAKE) --no-print-directory seeds planted
+	@$(MAKE) seeds planted
 
 seeds: $(READY)
 	$(SAY) "simulation: $(SEEDS) seeds"
@@ -217,7 +220,7 @@ world: $(READY)  ## Stress real brokers with a random mix of all features and fa
 	@$(BIN)/python -m tests.world --seed $(SEED) --minutes $(MINUTES) $(ARGS)
 
 jepsen: $(READY)  ## Run Jepsen's Kafka workload: plain, with transactions and TLS, and under stress (needs Java and Maven; JARS=)
-	@$(MAKE) --no-print-directory jepsen-plain jepsen-tls jepsen-world
+	@$(MAKE) jepsen-plain jepsen-tls jepsen-world
 
 jepsen-plain: $(READY)
 	$(SAY) "Jepsen"
@@ -256,12 +259,12 @@ endif
 
 release: surface  ## Run all tests and benchmarks, build the packages and create a tag, without publishing anything (URL=)
 	@$(STEP) check --url "$$URL"
-	@$(MAKE) --no-print-directory release-needs
-	@$(MAKE) --no-print-directory test-all KEEP=no ONLY=
-	@$(MAKE) --no-print-directory bench-check
-	@$(MAKE) --no-print-directory bench
+	@$(MAKE) release-needs
+	@$(MAKE) test-all KEEP=no ONLY=
+	@$(MAKE) bench-check
+	@$(MAKE) bench
 	@$(STEP) figures
-	@$(MAKE) --no-print-directory installs
+	@$(MAKE) installs
 	@$(STEP) tag
 
 format: $(READY)  ## Format the code and fix what ruff can fix

@@ -47,7 +47,7 @@ def pythons() -> list[str]:
 
 
 def run(*command: str | Path, given: str | None = None, cwd: Path = ROOT) -> str:
-    """Run a command and return its standard output. Raise Refused if it fails."""
+    """Run a command and return its standard output. Raise ReleaseError if it fails."""
     done = subprocess.run(command, cwd=cwd, input=given, capture_output=True, text=True, check=False)
     if done.returncode:
         raise ReleaseError(f"`{shlex.join(map(str, command))}` failed:\n{done.stdout}{done.stderr}")

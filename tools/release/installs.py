@@ -48,7 +48,7 @@ def rows() -> list[str]:
 
 
 def check_needs() -> None:
-    """Raise Refused if this machine or clone cannot run the whole test matrix and all upgrade tests."""
+    """Raise ReleaseError if this machine or clone cannot run the whole test matrix and all upgrade tests."""
     _check_no_ray()
     _upgrade_commands()
     for python in pythons():
@@ -168,7 +168,7 @@ class _UserEnvironment:
                     os.killpg(process.pid, signal.SIGKILL)
 
     def expect(self, command: Sequence[str | Path], *texts: str) -> None:
-        """Run a command, and raise Refused unless it succeeds and prints all of ``texts``."""
+        """Run a command, and raise ReleaseError unless it succeeds and prints all of ``texts``."""
         with self.process(command) as process:
             try:
                 printed = process.communicate(timeout=_COMMAND_TIMEOUT_S)[0]
