@@ -129,9 +129,9 @@ def kafka_ratios(results: Results) -> str:
 
     version = results["kafka"]["conditions"]["versions"]["Kafka"]
     return paragraph(
-        f"With the same Kafka client and three replicas on one machine, raftlog has {span('synced')} times "
-        f"the throughput of Kafka {version} when both sync before they acknowledge, and {span('unsynced')} "
-        "times when neither does."
+        f"With the same Kafka client and three replicas on one machine, and no network delay, raftlog has "
+        f"{span('synced')} times the throughput of Kafka {version} when both sync before they acknowledge, "
+        f"and {span('unsynced')} times when neither does."
     )
 
 

@@ -238,13 +238,14 @@ def start(
         tls: "auto" requires TLS on all connections, with certificates signed by the cluster's own certificate
             authority. The setting is persistent, and also applies to a cluster that is already running. See
             docs/SECURITY.md.
-        archive: a folder in an object store, such as ``s3://bucket/folder``, to which older records move when
-            the brokers' disks need room. Defaults to the environment variable RAFTLOG_ARCHIVE. A cluster that
-            already has an archive keeps it. If the disks are empty, the cluster is restored from the archive
-            to its state at the last shutdown. See docs/ARCHIVE.md.
-        take_over: restore from the archive even though the cluster that uses it was not shut down cleanly.
-            Use this only if that cluster is gone. If the disks have data, start even though the archive is
-            unreachable, is empty, or belongs to another cluster.
+        archive: a folder in an object store, such as ``s3://bucket/folder``, to which the cluster copies its
+            data continuously, so that older records can be removed from the brokers' disks. Defaults to the
+            environment variable RAFTLOG_ARCHIVE. A cluster that already has an archive keeps it. If the disks
+            are empty, the cluster is restored from the archive's newest snapshot. See docs/ARCHIVE.md.
+        take_over: restore from the archive at once. Without this argument, a restore after a crash first
+            waits for up to two minutes, to check that the previous cluster has stopped. Use it only if that
+            cluster is gone. If the disks have data, start even though the archive is unreachable, is empty,
+            or belongs to another cluster.
         cut: restore from the archive cut (cluster snapshot) with this number instead of the newest one.
             ``raftlog archive cuts`` lists the cuts.
         move_archive: switch to the archive at this URL, such as a copy of the current one. Pass "none" to

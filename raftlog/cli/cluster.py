@@ -97,14 +97,15 @@ def start(
         typer.Option(
             envvar="RAFTLOG_ARCHIVE",
             metavar="URL",
-            help="Archive older records in this folder of an object store, such as s3://bucket/folder.",
+            help="Copy the cluster's data continuously to this folder of an object store, such as "
+            "s3://bucket/folder. If the disks are empty, restore the cluster from there.",
         ),
     ] = None,
     take_over: Annotated[
         bool,
         flag_option(
             "--take-over",
-            help="Restore from the archive even though the cluster that used it was not shut down, or "
+            help="Restore from the archive without first checking that the previous cluster has stopped, or "
             "start from the disks even though the archive is unreachable.",
         ),
     ] = False,
