@@ -61,7 +61,7 @@ def test_pipeline_writes_through_the_catalog(log: raftlog.Log, catalog: Catalog)
     def rows(branch: str = "main") -> list[tuple[Any, ...]]:
         table = catalog.load_table("shop.orders")
         found = table.scan(snapshot_id=table.refs()[branch].snapshot_id).to_arrow().to_pylist()
-        return sorted((each["id"], each.get("price")) for each in found)
+        return sorted((each["id"], each.get("price"), each.get("price__double")) for each in found)
 
     send(log, name, (1, {"id": 1}), (2, {"id": 2}))
     late = raftlog.read_topic(name, schema="json", record_columns=[], log=log)
@@ -74,8 +74,8 @@ def test_pipeline_writes_through_the_catalog(log: raftlog.Log, catalog: Catalog)
     run()
     catalog.load_table("shop.orders").manage_snapshots().rollback_to_snapshot(first).commit()
     run()
-    assert rows() == [(1, None), (2, None), (3, 10)]
+    assert rows() == [(1, None, None), (2, None, None), (3, 10, None)]
     expire(catalog.load_table("shop.orders"))
     send(log, name, (1, None), (2, {"id": 2, "price": 10.5}))
     run(key="id", branch="audit")
-    assert (rows("audit"), len(rows())) == ([(2, 10.5), (3, 10)], 3)
+    assert (rows("audit"), len(rows())) == ([(2, None, 10.5), (3, 10, None)], 3)
