@@ -137,7 +137,7 @@ class Producer(Handle):
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> BatchDelivery:
-        """Buffer many records at once, which is several times faster than calling ``send`` for each.
+        """Buffer many records at once, which is much faster than calling ``send`` for each.
 
         Without keys, whole batches go to the partitions in rotation. With keys, each record goes to its key's
         partition. All records get the same timestamp, and no headers.
