@@ -13,7 +13,7 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any, Final
 
@@ -246,8 +246,32 @@ class _RayHostedBroker(Broker):
         return open_bucket(url, exists=True)
 
 
+async def _stop_with_node(broker: Broker, stop: Callable[[], Awaitable[None]]) -> None:
+    """Close the broker cleanly before its node stops, and exit, because the node waits for its actors."""
+
+    def leads() -> bool:
+        return any(
+            replica.staged is not None and len(replica.node.conf.voters) > 1
+            for replica in broker.replicas
+            if replica is not broker.metadata.replica
+        )
+
+    place = broker.place
+    await wait_until_node_stops(place.node_id, is_transient=place.is_transient, leads=leads)
+    try:
+        await stop()
+        logger.info("broker %d has stopped cleanly, because its node is stopping", broker.broker_id)
+    except (RaftlogError, OSError):
+        logger.exception("broker %d did not stop cleanly", broker.broker_id)
+    os._exit(0)
+
+
 class BrokerHost:
     """Implements the broker actor, which hosts one broker from :meth:`start` until the process exits.
+
+    Never add, rename or remove a method of this class, not even a private one. Ray's pickle of an actor class
+    names all of its methods. If the caller's release lacks one of them, every call with arguments fails,
+    which breaks rolling upgrades and rollbacks.
 
     Args:
         launch: The broker's id, location and settings.
@@ -311,9 +335,7 @@ class BrokerHost:
     async def had_archive(self) -> bool:
         """Return whether the cluster has an archive.
 
-        Nothing calls this method any more, but it must stay, like every method of a released actor. Ray's
-        pickle of an older broker's actor class lists all its methods. If one of them is missing from this
-        class, every call with arguments to that older broker fails.
+        Nothing calls this method any more, but it must stay, like every other method of this class.
         """
         return bool(await self.archive())
 
@@ -395,29 +417,10 @@ class BrokerHost:
             await asyncio.to_thread(record_data_dir, launch.cluster, cluster_id, launch.data_dir, archive)
         self._tunnels = Tunnels(self._broker.server.accept)
         self._export_metrics(self._broker, disk)
-        self._drain_watch = asyncio.create_task(self._stop_with_node(self._broker))
+        self._drain_watch = asyncio.create_task(_stop_with_node(self._broker, self.stop))
         gc.collect()
         gc.freeze()
         return self._info(self._broker)
-
-    async def _stop_with_node(self, broker: Broker) -> None:
-        """Close the broker cleanly before its node stops, and exit, because the node waits for its actors."""
-
-        def leads() -> bool:
-            return any(
-                replica.staged is not None and len(replica.node.conf.voters) > 1
-                for replica in broker.replicas
-                if replica is not broker.metadata.replica
-            )
-
-        place = broker.place
-        await wait_until_node_stops(place.node_id, is_transient=place.is_transient, leads=leads)
-        try:
-            await self.stop()
-            logger.info("broker %d has stopped cleanly, because its node is stopping", broker.broker_id)
-        except (RaftlogError, OSError):
-            logger.exception("broker %d did not stop cleanly", broker.broker_id)
-        os._exit(0)
 
     def _note_progress(self, recovered: int, replicas: int) -> None:
         self._recovery_progress = f"{recovered} of {replicas} replicas are recovered"

@@ -1,11 +1,13 @@
 """Checks that the actors keep the methods that released versions expect.
 
 During a rolling upgrade, the new release loads Ray's pickles of the old actor classes, and old programs load
-those of the new classes. Each pickle names every method. If one method is unknown, Ray rejects every call
-that has arguments.
+those of the new classes. So does an old metadata actor during a rollback. Each pickle names every method. If
+one method is unknown, Ray rejects every call that has arguments.
 """
 
 from __future__ import annotations
+
+import inspect
 
 import pytest
 
@@ -20,11 +22,6 @@ RELEASED = {
 
 
 @pytest.mark.parametrize("actor", RELEASED)
-def test_no_released_method_of_a_lasting_actor_is_gone(actor):
-    assert [name for name in RELEASED[actor].split() if not hasattr(actor, name)] == []
-
-
-def test_the_metadata_actor_has_no_method_that_old_programs_lack():
-    assert {name for name in vars(MetadataHost) if not name.startswith("_")} == set(
-        RELEASED[MetadataHost].split()
-    )
+def test_a_lasting_actor_has_exactly_the_released_methods_including_private_ones(actor):
+    methods = {name for name, _ in inspect.getmembers(actor, inspect.isroutine) if not name.startswith("__")}
+    assert methods == set(RELEASED[actor].split())

@@ -1,9 +1,12 @@
-"""A cluster of the last release is upgraded node by node on a real Ray, by the steps in docs/CHANGE.md."""
+"""Upgrades a cluster of the last release node by node on a real Ray, and rolls it back, as docs/CHANGE.md
+describes.
+"""
 
 from __future__ import annotations
 
 import json
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -51,23 +54,52 @@ class Upgrade:
         self.of(release).raftlog("produce", "orders", input="".join(f"{each}\n" for each in numbers))
         self.written += numbers
 
-    def until_healthy(self) -> None:
-        until("all is healthy", lambda: self.of(self.new).run("raftlog", "health").returncode == 0)
+    def replace_head(self, release: str) -> None:
+        self.nodes.kill(0)
+        self.start(0, release)
+        until(
+            "the metadata actor is back",
+            lambda: self.of(self.old).run("raftlog", "rebalance").returncode == 0,
+        )
+
+    def replace_worker(self, node: int, release: str) -> None:
+        """Restart a node with this release, and write records while it is down."""
+        self.nodes.kill(node)
+        self.write(self.old)
+        self.start(node, release)
+        until("all is healthy", lambda: self.of(release).run("raftlog", "health").returncode == 0)
 
 
-def test_programs_of_both_releases_work_during_the_upgrade(tmp_path, monkeypatch):
+@pytest.fixture
+def upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Upgrade]:
     monkeypatch.chdir(tmp_path)  # Ray's processes would import the package in the current folder
     with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as sessions:
         upgrade = Upgrade(tmp_path, sessions)
         try:
-            _upgrade(upgrade, (tmp_path / "archive").as_uri())
-            _start_from_a_cut(upgrade, (tmp_path / "archive").as_uri())
+            yield upgrade
         finally:
             upgrade.nodes.kill()
 
 
-def _upgrade(upgrade: Upgrade, archive: str) -> None:
-    old, new, of = upgrade.old, upgrade.new, upgrade.of
+def test_programs_of_both_releases_work_during_the_upgrade(upgrade, tmp_path):
+    archive = (tmp_path / "archive").as_uri()
+    _start_old_cluster(upgrade, archive)
+    _upgrade(upgrade)
+    _start_from_a_cut(upgrade, archive)
+
+
+def test_an_upgrade_can_be_rolled_back_until_the_feature_level_is_raised(upgrade, tmp_path):
+    _start_old_cluster(upgrade, (tmp_path / "archive").as_uri())
+    for release in (upgrade.new, upgrade.old):
+        upgrade.replace_head(release)
+        for node in WORKERS:
+            upgrade.replace_worker(node, release)
+        upgrade.write(release)
+        assert upgrade.of(release).values("orders") == upgrade.written
+
+
+def _start_old_cluster(upgrade: Upgrade, archive: str) -> None:
+    old, of = upgrade.old, upgrade.of
     assert of(old).run("python", "-c", "import raftlog; print(raftlog.__file__)").stdout.startswith(old)
     for node in WORKERS:
         upgrade.start(node, old)
@@ -76,18 +108,16 @@ def _upgrade(upgrade: Upgrade, archive: str) -> None:
     of(old).raftlog("topics", "create", "orders", "-p", "3", "-r", "3")
     upgrade.write(old)
 
-    upgrade.nodes.kill(0)
-    upgrade.start(0, new)
-    until("the metadata actor is back", lambda: of(old).run("raftlog", "rebalance").returncode == 0)
+
+def _upgrade(upgrade: Upgrade) -> None:
+    old, new, of = upgrade.old, upgrade.new, upgrade.of
+    upgrade.replace_head(new)
     for release, message in ((old, "runs already"), (new, "already running")):
         assert message in of(release).raftlog("start", *DATA)
         upgrade.write(release)
     for node in WORKERS:
         assert of(new).run("raftlog", "upgrade").stdout.count(f"level {FEATURE_LEVEL_MAX}") == 0
-        upgrade.nodes.kill(node)
-        upgrade.write(old)
-        upgrade.start(node, new)
-        upgrade.until_healthy()
+        upgrade.replace_worker(node, new)
     assert f"feature level {FEATURE_LEVEL_MAX}" in of(new).raftlog("upgrade")
     upgrade.write(old)
     assert of(old).values("orders") == of(new).values("orders") == upgrade.written
