@@ -85,7 +85,7 @@ def section(part: str, content: Callable[[Figures], str]) -> Block:
     def render(results: Results) -> str:
         found = results[part]["conditions"]
         versions = ", ".join(f"{_NAMES.get(name, name)} {each}" for name, each in found["versions"].items())
-        source = paragraph(f"*Measured by the part `{part}` on {found['date']}, with {versions}.*")
+        source = paragraph(f"*Measured with `make bench ARGS={part}` on {found['date']}, with {versions}.*")
         return f"{content(results[part]['figures'])}\n\n{source}"
 
     return Block((part,), render)

@@ -40,7 +40,9 @@ class Environment:
     """
 
     cluster: str = "default"
-    """RAFTLOG_CLUSTER: the cluster's name."""
+    """RAFTLOG_CLUSTER: the cluster that ``connect`` and the command line use by default. The functions
+    ``start`` and ``shutdown`` ignore this variable, and log a warning if it names another cluster.
+    """
     data_dir: Path | None = None
     """RAFTLOG_DATA_DIR: where brokers keep their data."""
     state_dir: Path | None = None
