@@ -28,7 +28,7 @@ def test_a_topic_is_altered_while_it_is_written_to(run: Run, cluster: LocalClust
         producer.send("grows", b"before", key=b"k").result(PATIENCE_S)
         refused = run("topics", "alter", "grows", "--partitions", "4")
         assert refused.exit_code == 1
-        assert "set --allow-key-reorder if" in refused.stderr
+        assert "Set --allow-key-reorder if" in refused.stderr
         assert "4 partitions" in ok(
             run("topics", "alter", "grows", "--partitions", "4", "--allow-key-reorder", "-r", "2")
         )
