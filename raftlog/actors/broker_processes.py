@@ -405,15 +405,14 @@ class RayBrokerProcesses:
         Raises:
             RequestTimeout: A node did not respond.
             DataDirError: A node cannot read its data directory.
+            IncompatibleVersion: The data was written by a newer release.
         """
         node_of_broker = {broker_id: probe.node_id for probe in probes for broker_id in probe.identities}
         if not node_of_broker:
             return {}
         brokers: dict[str, list[int]] = {}
-        for (
-            broker_id,
-            node_id,
-        ) in node_of_broker.items():  # if several nodes share a directory, only one reads it
+        # If several nodes share a directory, only one of them reads it.
+        for broker_id, node_id in node_of_broker.items():
             brokers.setdefault(node_id, []).append(broker_id)
         here, data_dir = ray.get_runtime_context().get_node_id(), self.spec.data_dir
         pending = [
@@ -429,6 +428,8 @@ class RayBrokerProcesses:
                 f"a Ray node did not read its brokers' metadata logs within {FIRST_CALL_TIMEOUT_S:g} s"
             ) from None
         except RayError as error:
+            if isinstance(cause := getattr(error, "cause", None), IncompatibleVersion):
+                raise cause from None
             raise DataDirError(f"cannot read the metadata logs in {data_dir}: {error}") from error
         return {broker_id: log for answer in answers for broker_id, log in answer.items()}
 

@@ -15,9 +15,10 @@ from raftlog.broker.bootstrap.founding import choose_plan
 from raftlog.broker.broker import Broker
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.client.log import Log
-from raftlog.errors import ForeignDataDir, LogTruncated, OutOfOrderSequence
+from raftlog.errors import ForeignDataDir, IncompatibleVersion, LogTruncated, OutOfOrderSequence
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import TopicPartition
+from raftlog.state.metadata import FEATURE_LEVEL_MAX, MetadataState
 from raftlog.storage import store
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
 from raftlog.testing.local_cluster import LocalCluster
@@ -238,3 +239,25 @@ def test_a_damaged_copy_is_kept(three: Path) -> None:
             written = producer.send("orders", b"next", partition=partition).result(PATIENCE_S)
         assert written.offset == end + GAP_OFFSETS
         wait_for_replicas(cluster, "orders", [1])
+
+
+def test_data_of_a_newer_release_is_rejected_and_left_unchanged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with LocalCluster(3, data_dir=tmp_path) as cluster:
+        cluster.log.create_topic("orders")
+        until_level(cluster.log)
+    monkeypatch.setattr(MetadataState, "level_max", FEATURE_LEVEL_MAX - 1)
+    before = digest(tmp_path)
+    with (
+        pytest.raises(IncompatibleVersion, match="written by a newer release"),
+        LocalCluster(3, data_dir=tmp_path),
+    ):
+        pass
+    assert digest(tmp_path) == before
+    lose(tmp_path, 1, 2)
+    before = digest(tmp_path)
+    result = recover("--yes", data_dirs=[tmp_path])
+    assert result.exit_code == 1
+    assert "written by a newer release" in result.stderr
+    assert digest(tmp_path) == before

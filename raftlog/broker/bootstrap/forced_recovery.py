@@ -30,6 +30,7 @@ from raftlog.broker.bootstrap.loss_assessment import (
     assess,
     metadata_source,
 )
+from raftlog.broker.bootstrap.metadata_logs import read_image
 from raftlog.broker.bootstrap.new_timeline import LogEnd, gap_entries, timeline_first_entries
 from raftlog.broker.partitions.replica_spec import replica_spec
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
@@ -53,7 +54,7 @@ from raftlog.state.metadata_commands import (
 )
 from raftlog.storage.disk import Disk
 from raftlog.storage.identity import Identity, store_identity
-from raftlog.storage.offline import OfflineStore, entries_above, read_offline
+from raftlog.storage.offline import OfflineStore, read_offline
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.store import BrokerStore
 from raftlog.util.ensure import ensure
@@ -145,10 +146,7 @@ async def _newest_metadata(stores: Mapping[int, OfflineStore], disks: Mapping[in
     """Return the metadata state after applying all entries of the most recent log, committed or not."""
     source = metadata_source(stores)
     replica = stores[source].replicas[stores[source].identity.metadata_replica]
-    snapshot = replica.snapshot
-    image = MetadataState() if snapshot is None else MetadataState.restore(snapshot.data)
-    async for entry in entries_above(disks[source], replica, image.applied_index):
-        image.apply(entry)
+    image = await read_image(disks[source], replica)
     if not image.cluster_id:
         raise RecoveryRefused(
             "the metadata group has never committed anything, so the cluster has no data to recover"

@@ -22,10 +22,11 @@ import msgspec
 
 from raftlog.broker.metadata.metadata_replica import metadata_spec
 from raftlog.broker.replication.timelines import lacks_timeline_start
-from raftlog.errors import RaftlogError
+from raftlog.errors import IncompatibleVersion, RaftlogError
 from raftlog.raft.confstack import ConfStack
 from raftlog.raft.quorum import VoteResult, is_voter, vote_result, voter_ids
 from raftlog.raft.types import ConfState
+from raftlog.state.command import UnknownToRelease
 from raftlog.state.metadata import MetadataState
 from raftlog.storage.disk import Disk
 from raftlog.storage.identity import Identity, find_identity
@@ -77,6 +78,7 @@ async def read_metadata_log(disk: Disk) -> MetadataLog:
     Raises:
         DataDirError: The directory has no identity.
         DamagedData: The directory's identity file is corrupt.
+        IncompatibleVersion: The log was written by a newer release.
     """
     identity = await find_identity(disk)
     assert identity is not None, "the directory must have been bootstrapped"
@@ -87,6 +89,8 @@ async def read_metadata_log(disk: Disk) -> MetadataLog:
         if replica is None and identity.incarnation:
             return MetadataLog(identity.metadata_replica)
         return await _describe(disk, identity, replica)
+    except IncompatibleVersion:
+        raise
     except (RaftlogError, OSError) as error:
         logger.warning("the metadata of broker %d cannot be read yet: %s", identity.broker_id, error)
         return MetadataLog(identity.metadata_replica)
@@ -124,12 +128,18 @@ async def read_image(disk: Disk, replica: RecoveredReplica) -> MetadataState:
 
     Raises:
         DamagedData: The log is corrupt.
-        UnknownToRelease: The log was written by a newer release.
+        IncompatibleVersion: The log was written by a newer release.
     """
     snapshot = replica.snapshot
-    image = MetadataState() if snapshot is None else MetadataState.restore(snapshot.data)
-    async for entry in entries_above(disk, replica, image.applied_index):
-        image.apply(entry)
+    try:
+        image = MetadataState() if snapshot is None else MetadataState.restore(snapshot.data)
+        async for entry in entries_above(disk, replica, image.applied_index):
+            image.apply(entry)
+    except UnknownToRelease as error:
+        raise IncompatibleVersion(
+            f"the cluster's data was written by a newer release of raftlog: {error}",
+            hint="install that release again, because a cluster cannot be downgraded after `raftlog upgrade`",
+        ) from error
     return image
 
 
