@@ -315,7 +315,9 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_soon_threadsafe(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> Handle:
-        if threading.get_ident() != self._thread:
+        # After the simulation has ended, any thread may garbage-collect its objects, whose finalizers can
+        # call this method. Such callbacks are discarded.
+        if threading.get_ident() != self._thread and not self.is_closed():
             self._refuse("a call from another thread")
         return self.call_soon(callback, *args, context=context)
 

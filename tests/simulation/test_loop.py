@@ -391,6 +391,14 @@ def test_real_io_and_real_clocks_are_rejected(loop: SimLoop) -> None:
     assert "another thread" in str(failures[0])
 
 
+def test_a_closed_loop_discards_calls_from_finalizers_in_other_threads(loop: SimLoop) -> None:
+    loop.close()
+    called: list[int] = []
+    with ThreadPoolExecutor(1) as other:
+        other.submit(loop.call_soon_threadsafe, called.append, 1).result()
+    assert called == []
+
+
 def test_standard_asyncio_works_on_the_simulated_loop(loop: SimLoop) -> None:
     async def main() -> list[str]:
         queue: asyncio.Queue[str] = asyncio.Queue(1)
