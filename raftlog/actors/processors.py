@@ -28,6 +28,7 @@ from raftlog.client.processing.supervisor import Report, Supervisor, WorkerLost
 from raftlog.client.processing.sync_processing import ThreadProcessing
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.errors import Closed, RequestTimeout
+from raftlog.net.network import ignore_exception
 
 if TYPE_CHECKING:
     from raftlog.client.log import Log
@@ -141,7 +142,10 @@ class ActorWorker:
 def _check_ray() -> None:
     """Raise Closed after ``ray.shutdown()``, because any further call would start a new Ray instance."""
     if not ray.is_initialized():
-        raise Closed("Ray was shut down while the workers of log.process were running")
+        raise Closed(
+            "Ray was shut down while the workers of log.process were running",
+            hint="stop the processing before you call ray.shutdown()",
+        )
 
 
 class ActorProcessing(Processing):
@@ -179,6 +183,8 @@ class ActorProcessing(Processing):
         self._supervisor = Supervisor(work, workers, launch, self._measure, self._recommit)
         self._loop = asyncio.new_event_loop()
         self._run = self._loop.create_task(self._supervisor.run())
+        # The supervisor logs its error in one line, so asyncio need not if the program never calls wait().
+        self._run.add_done_callback(ignore_exception)
         self._ended: concurrent.futures.Future[None] = concurrent.futures.Future()
         threading.Thread(target=self._supervise, name=f"raftlog-{work.group}", daemon=True).start()
 

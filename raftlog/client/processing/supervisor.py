@@ -136,6 +136,8 @@ class Supervisor:
                 self._changed.clear()
                 await self._dismiss_unneeded()
                 await self._changed.wait()
+        except Exception as error:  # noqa: BLE001  it is raised below, unless there was an earlier one
+            self._fail(error)
         finally:
             for slot in self._slots.values():
                 slot.worker.kill()
@@ -152,10 +154,14 @@ class Supervisor:
         try:
             await job
         except Exception as error:  # noqa: BLE001  run() raises it, and user code may have raised anything
-            if self._error is None:
-                log.warning("group %s: log.process stops because of an error: %s", self._work.group, error)
-                self._error = error
-            self.stop()
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        """Stop the pipeline. Log the first error, and keep it for :meth:`run` to raise."""
+        if self._error is None:
+            log.warning("group %s: log.process stops because of an error: %s", self._work.group, error)
+            self._error = error
+        self.stop()
 
     async def _dismiss_unneeded(self) -> None:
         slots = list(self._slots.values())
@@ -251,8 +257,8 @@ class Supervisor:
 
     def _warn_unplaced(self, slot: _Slot) -> None:
         log.warning(
-            "group %s: Ray has not placed worker %d within %.0f s. It needs %s, and stays requested while "
-            "%d workers continue",
+            "group %s: Ray has not placed worker %d within %.0f s. It needs %s. raftlog keeps waiting for "
+            "it; workers that are running: %d",
             *(self._work.group, slot.number, UNPLACED_WARNING_S, slot.worker.resources, self.stats.workers),
         )
 

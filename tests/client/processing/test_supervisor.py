@@ -194,3 +194,17 @@ def test_failures_without_progress_end_the_pipeline(pool: Pool, failure: Excepti
     pool.sizes(60)
     assert str(failure) in str(pool.run.result())
     assert (len(pool.workers), pool.alive) == (workers, [])
+
+
+def test_an_error_while_a_worker_is_dismissed_is_logged_and_raised(pool, monkeypatch, caplog):
+    async def fail(_: FakeWorker) -> None:
+        raise OSError("Ray is gone")
+
+    monkeypatch.setattr(FakeWorker, "stop", fail)
+    pool.start((2, 2))
+    pool.sizes(3)
+    pool.supervisor.stop()
+    pool.sizes(1)
+    assert str(pool.run.result()) == "Ray is gone"
+    assert caplog.text.count("log.process stops because of an error: Ray is gone") == 1
+    assert pool.alive == []
