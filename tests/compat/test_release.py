@@ -102,10 +102,10 @@ def test_release_creates_a_tag_or_changes_nothing(tmp_path: Path) -> None:
     assert "has not tested" in step("figures").stderr
     assert "has not tested" in step("tag").stderr
     assert step("check").returncode == 0
-    readme = clone / "README.md"
-    readme.write_text(re.sub(r"(?m)^\| both synced .*\n", "", readme.read_text()))
-    assert "missing in kafka-ratios in README.md" in step("figures").stderr
-    git("checkout", "README.md")
+    page = clone / "docs/PERFORMANCE.md"
+    page.write_text(re.sub(r"(?m)^\| `consume`, 100 B .*\n", "", page.read_text()))
+    assert "missing in kafka in docs/PERFORMANCE.md" in step("figures").stderr
+    git("checkout", "docs/PERFORMANCE.md")
     git("tag", "v0.9.0")
     assert "add v0.9.0 to tools/release/earlier.py" in step("check").stderr
     git("tag", "--delete", "v0.9.0")
