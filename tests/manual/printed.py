@@ -25,6 +25,9 @@ These comments may stand anywhere:
 
 ``<!-- needs Ray -->``
     The page's programs use Ray tasks, actors or libraries, so the test starts a Ray cluster for them.
+``<!-- needs brokers on Ray -->``
+    Other processes look the cluster up by name, which cannot find a LocalCluster. The page runs only in the
+    test that goes through all pages on one real cluster.
 ``<!-- cluster: brokers=4, kafka=True -->``
     The arguments of the page's LocalCluster, which otherwise has three brokers.
 ``<!-- before: … -->``
@@ -140,6 +143,10 @@ def steps(text: str) -> list[Command | Program | Cause]:
 
 def needs_ray(text: str) -> bool:
     return "needs Ray" in manual.parts(text)
+
+
+def needs_brokers_on_ray(text: str) -> bool:
+    return "needs brokers on Ray" in manual.parts(text)
 
 
 def cluster_options(text: str) -> dict[str, Any]:

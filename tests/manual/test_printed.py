@@ -21,6 +21,7 @@ ON_RAY = [pytest.mark.ray, pytest.mark.filterwarnings("ignore")]
 PAGES = [
     pytest.param(page, id=manual.name_of(page), marks=ON_RAY if printed.needs_ray(manual.read(page)) else ())
     for page in manual.hand_written()
+    if not printed.needs_brokers_on_ray(manual.read(page))
 ]
 
 
