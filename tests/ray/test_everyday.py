@@ -28,6 +28,14 @@ def data_dir(ray_session: None, tmp_path_factory: pytest.TempPathFactory) -> str
     return str(tmp_path_factory.mktemp("everyday"))
 
 
+def create_numbers(log: raftlog.Log, topic: str) -> None:
+    """Create a test's own input, because ``make test-all`` may run the tests of this file separately."""
+    log.create_topic(topic, partitions=2)
+    with log.producer() as producer:
+        for number in range(2 * COUNT):
+            producer.send(topic, b"%d" % number, partition=number % 2)
+
+
 def test_a_leader_is_killed_and_the_cluster_recovered_from_its_data(data_dir: str) -> None:
     with raftlog.start(CLUSTER, brokers=3, data_dir=data_dir) as log:
         log.create_topic("kept", partitions=2)
@@ -53,10 +61,9 @@ def test_a_leader_is_killed_and_the_cluster_recovered_from_its_data(data_dir: st
 
 def test_every_record_is_processed_once_by_workers(data_dir: str) -> None:
     log = raftlog.start(CLUSTER, data_dir=data_dir)
+    create_numbers(log, "raw")
     log.create_topic("processed", partitions=2)
-    log.process(
-        "kept", "processed", "g", lambda record: b"<%s>" % record.value, workers=2, until="end"
-    ).wait()
+    log.process("raw", "processed", "g", lambda record: b"<%s>" % record.value, workers=2, until="end").wait()
     assert Counter(values_of(log, "processed")) == Counter(b"<%d>" % number for number in range(2 * COUNT))
 
 
@@ -91,8 +98,9 @@ def test_tasks_and_actors_look_things_up_in_a_table(data_dir: str) -> None:
 
 def test_ray_data_reads_and_writes_topics(data_dir: str) -> None:
     log = raftlog.start(CLUSTER, data_dir=data_dir)
+    create_numbers(log, "plain")
     log.create_topic("doubled", partitions=2)
-    values = raftlog.read_topic("kept", log=log).map(lambda row: {"value": b"%d" % (2 * int(row["value"]))})
+    values = raftlog.read_topic("plain", log=log).map(lambda row: {"value": b"%d" % (2 * int(row["value"]))})
     raftlog.write_topic(values, "doubled", value="value", log=log)
     assert sorted(map(int, values_of(log, "doubled"))) == [*range(0, 4 * COUNT, 2)]
     log.close()
