@@ -288,7 +288,8 @@ def models(figures: Figures) -> str:
         f"**Added latency.** At 50 records a second, a result can be read {added_ms} ms after its input at "
         "the median, not counting the model's own 5 ms.",
         "**Calls to a service.** An `async` function that waits 100 ms, with `threads=128`, handles "
-        f"{number(figures['waits']['records_per_s'])} records a second, of at most 1,280.",
+        f"{number(figures['waits']['records_per_s'])} records a second. Without any overhead, 128 "
+        "concurrent calls would handle 1,280.",
     ]
     return "\n".join(
         textwrap.fill(each, PAGE_WIDTH, initial_indent="- ", subsequent_indent="  ") for each in items
