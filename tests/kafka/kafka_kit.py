@@ -42,10 +42,11 @@ def decode(name: str, version: int, content: bytes) -> tuple[int, Any]:
 class Client:
     """A blocking connection to a Kafka listener."""
 
+    client_id = "test"
+
     def __init__(self, servers: str) -> None:
         host, port = servers.split(",")[0].rsplit(":", 1)
         self.socket = socket.create_connection((host, int(port)), 60)
-        self.client_id = "test"
 
     def send(self, data: bytes) -> None:
         self.socket.sendall(data)

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 import pytest
+from waiting import PATIENCE_S
 
 from raftlog.testing import LocalCluster
 from tests.kafka.other_languages import Client
@@ -96,13 +97,12 @@ def test_leader_dies_while_other_clients_write(cluster: LocalCluster, client: Cl
         leader = cluster.log.describe_topic(topic).partitions[0].leader
         cluster.kill_broker(leader)
         try:
-            if (
-                name != "platformatic"
-            ):  # its idempotent producer asks for a new leader when the old one is back
-                assert writer.wait() == 0
+            # Platformatic's idempotent producer looks for the new leader only once the old one is back.
+            if name != "platformatic":
+                assert writer.wait(PATIENCE_S) == 0
         finally:
             cluster.restart_broker(leader)
-        assert writer.wait() == 0
+        assert writer.wait(PATIENCE_S) == 0
     found = read_native(cluster, topic)
     assert [each["value"] for each in found] == [f"value {n}" for n in range(count)]
 
