@@ -24,13 +24,19 @@ import uvloop
 from raftlog.broker.broker import BrokerPlace
 from raftlog.broker.coordinators import transaction_coordinator
 from raftlog.broker.start import start_broker
-from raftlog.broker.tuning import open_files
-from raftlog.broker.tuning.gc_tuning import raise_gc_thresholds
 from raftlog.config import BrokerConfig
 from raftlog.errors import ForeignDataDir, RaftlogError
 from raftlog.net.network import real_runtime
 from raftlog.storage.real_disk import RealDisk
 from tests.published.host import Place
+
+# This module also runs with the code of earlier releases.
+try:
+    from raftlog.broker.tuning.gc_tuning import raise_gc_thresholds
+    from raftlog.broker.tuning.open_files import raise_open_file_limit
+except ModuleNotFoundError:  # These are the names up to release 1.0.
+    from raftlog.broker.bootstrap.garbage import collect_rarely as raise_gc_thresholds
+    from raftlog.broker.bootstrap.open_files import raise_limit as raise_open_file_limit
 
 READY = "the broker is ready"
 EXIT_FAILED = 3
@@ -65,7 +71,7 @@ def set_wall_clock(offset_file: Path) -> None:
 
 async def serve(data: Path, place: BrokerPlace, config: BrokerConfig) -> int:
     sys.setswitchinterval(0.0002)
-    open_files.raise_open_file_limit()
+    raise_open_file_limit()
     raise_gc_thresholds()
     stopped = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
