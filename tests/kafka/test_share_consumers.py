@@ -167,5 +167,6 @@ def test_leader_dies_while_share_consumers_work(cluster: LocalCluster) -> None:
         until("everything is done", lambda: has(COUNT))
     finally:
         cluster.restart_broker(leader)
+    # Acknowledgements that were sent to the dead leader are lost, so keep polling for the redeliveries.
+    until("all of it is committed", lambda: has(COUNT) and waiting(cluster, "moved") == 0)
     consumer.close()
-    until("all of it is committed", lambda: waiting(cluster, "moved") == 0)
