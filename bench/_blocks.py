@@ -285,8 +285,8 @@ def models(figures: Figures) -> str:
         f"Ray Data's `map_batches` embeds {theirs}, and computes the same vectors.",
         f"**Utilization.** A worker with a backlog spends {busy:.0%} of its time inside a model that takes "
         "50 ms for each batch.",
-        f"**Added latency.** At 50 records a second, a result can be read {added_ms} ms after its input at "
-        "the median, not counting the model's own 5 ms.",
+        "**Added latency.** At 50 records a second, the median time from sending a record to reading its "
+        f"result is {added_ms} ms, plus the 5 ms that the model itself takes.",
         "**Calls to a service.** An `async` function that waits 100 ms, with `threads=128`, handles "
         f"{number(figures['waits']['records_per_s'])} records a second. Without any overhead, 128 "
         "concurrent calls would handle 1,280.",
@@ -309,9 +309,9 @@ def state(figures: Figures) -> str:
     ]
     load = figures["load"]["raftlog"]
     loading = paragraph(
-        f"A worker that takes over {figures['load_keys']:,} keys with small values loads "
-        f"{mid(load['per_s'], 2)} keys a second, and needs {mid(load['bytes_per_key'], 2)} bytes of memory "
-        "for each."
+        "A worker loads a partition's state when it is assigned that partition. With a state of "
+        f"{figures['load_keys']:,} keys and small values, the worker loads {mid(load['per_s'], 2)} keys a "
+        f"second, and needs {mid(load['bytes_per_key'], 2)} bytes of memory for each key."
     )
     return (
         table(["", "records/s", "records per second of the worker's processor time"], rows) + "\n\n" + loading
@@ -334,7 +334,7 @@ def queues(figures: Figures) -> str:
 
     done = f"done by {figures['workers']} workers"
     rates = table(
-        ["tasks/s, higher is better", "enqueued", done, "done, with a stored result"],
+        ["tasks/s, higher is better", "enqueued", done, "done, and the return value stored"],
         rows(3, "put_per_s", "done_per_s", "results_per_s"),
     )
     times = table(
@@ -413,8 +413,8 @@ def sizing(figures: Figures) -> str:
     ]
     others = paragraph(
         f"The metadata actor, of which a cluster has one, uses {mid(rest['metadata_actor_mb'], 2)} MB. "
-        f"At the highest load, each replica stores {median(loads[-1]['stored_share']):.2f} bytes for each "
-        "byte of values, including keys and after compression."
+        "At the highest load, the compressed records on each replica, keys included, take "
+        f"{median(loads[-1]['stored_share']):.2f} times the size of the uncompressed values."
     )
     return f"{table(titles, rows)}\n\n{others}"
 
@@ -423,7 +423,7 @@ def partitions(figures: Figures) -> str:
     """Show the costs of many partitions."""
     titles = {
         "created_s": "seconds to create the topic, until all partitions have a leader",
-        "restart_s": "seconds to restart all brokers after SIGKILL, until the same holds",
+        "restart_s": "seconds to restart all brokers after SIGKILL, until all partitions have a leader",
         "kb_per_replica": "memory for each replica, KB",
         "idle_percent": "processor use of the busiest broker while idle, % of a core",
     }
