@@ -525,7 +525,10 @@ def _retire_surplus_brokers(
         neighbours = on_node.get(image.brokers[broker_id].node_id, ())
         if state is BrokerState.DRAINING and is_empty and len(neighbours) >= share:
             yield RemoveEmptyBroker(broker_id)
-    surplus = [max(brokers) for brokers in on_node.values() if len(brokers) > share]
+    # Until a broker has registered, the metadata may name a node on which it does not run. A drain is not
+    # undone, so count a broker only if its node also reports its data.
+    confirmed = [node.disks.intersection(on_node.get(node.id, ())) for node in nodes]
+    surplus = [max(brokers) for brokers in confirmed if len(brokers) > share]
     is_stable = not observed.is_joining and len(nodes) == len(observed.nodes)
     if not surplus or not is_stable or set(states.values()) != {BrokerState.ALIVE}:
         return

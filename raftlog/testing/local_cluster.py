@@ -180,6 +180,8 @@ class LocalCluster:
         for number in range(self._count - len(members)):
             await self._add_empty_broker(number)
         self._share_addresses()
+        for broker in self._brokers.values():
+            await broker.ready()
         await self._apply_security_settings()
         client = ClusterClient(real_runtime(), self.bootstrap, "controller", role="controller")
         controller = Controller(
@@ -217,7 +219,8 @@ class LocalCluster:
         addresses = tuple(broker.address[1:] for broker in self._brokers.values())
         plan = JoiningPlan(self._plan.cluster_id, self._plan.cluster_name, self._plan.secret, addresses)
         disk = RealDisk(folder)
-        identity = await join(real_runtime(), disk, plan, node_id=f"local-{number}")
+        # The broker's node is named after its id, which is not known yet, so use a name that no node has.
+        identity = await join(real_runtime(), disk, plan, node_id=folder.name)
         await disk.close()
         folder.rename(self._folder(identity.broker_id))
         await self._start_one(identity.broker_id)

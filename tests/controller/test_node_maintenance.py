@@ -83,6 +83,15 @@ def test_the_second_broker_of_a_node_is_drained_and_then_removed():
     assert decide(state, observed, 0, POLICY) == [RemoveEmptyBroker(3)]
 
 
+@pytest.mark.parametrize("stale_node", ["n2", "gone"])
+def test_a_broker_that_has_not_registered_its_new_node_is_not_drained(stale_node):
+    state = image(4, *BALANCED)
+    put_on(state, 2, stale_node)
+    put_on(state, 3, stale_node)
+    observed = seen(state, nodes=nodes(Node("n3", disks=frozenset({3}))))
+    assert DrainBroker(3) not in decide(state, observed, 0, POLICY)
+
+
 def test_a_second_broker_stays_if_a_topic_needs_it_for_its_replicas():
     state = image(3, *BALANCED)
     put_on(state, 2, "n1")

@@ -118,6 +118,14 @@ def test_a_wiped_directory_is_a_new_broker_in_the_place_of_the_old_one(tmp_path:
     assert founded == ["broker-0", "broker-2", "broker-3"]
 
 
+def test_added_brokers_are_registered_on_their_own_nodes_when_start_returns(tmp_path: Path) -> None:
+    with LocalCluster(1, data_dir=tmp_path):
+        pass
+    with LocalCluster(3, data_dir=tmp_path) as cluster:
+        brokers = cluster.log.describe_cluster().brokers
+    assert [(each.node_id, each.state) for each in brokers] == [(f"local-{n}", "alive") for n in range(3)]
+
+
 def test_a_temporary_cluster_leaves_nothing() -> None:
     with LocalCluster() as cluster:
         folder = cluster.data_dir
