@@ -29,7 +29,7 @@ class Exposed:
         self._buckets = Counter()
         self.values = {}
 
-    def show(self, samples):
+    def publish(self, samples):
         values = {}
         for metric, numbers, tags in samples:
             named = dict(zip(metric.tags, tags, strict=True))
