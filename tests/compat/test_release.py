@@ -18,8 +18,8 @@ from tools.release.description import repository_of, rewrite_links
 
 URL = "https://example.org/owner/raftlog"
 SHORT_STEPS = """#!/bin/sh
-echo "$2" >> ../steps
-case "$2" in
+echo "$1" >> ../steps
+case "$1" in
   "$FAILING") exit 1 ;;
   bench) echo "measured" >> docs/PERFORMANCE.md ;;
   installs) exec make packages ;;
