@@ -149,4 +149,4 @@ def test_gpu_nodes_get_no_broker_and_scale_back_to_zero(environment: dict[str, s
         assert brokers() == before
         assert len(list(tmp_path.glob("disks/*/broker-*"))) == CPU_NODES
         writer.check()
-        raftlog("health")
+        until_passes(lambda: raftlog("health"))  # a replica can lag briefly while the writer runs
