@@ -8,7 +8,6 @@ from typing import Any
 
 import pyarrow as pa
 import pyarrow.parquet
-from deltalake import DeltaTable
 from pyiceberg.catalog import Catalog, load_catalog
 
 import raftlog
@@ -37,6 +36,9 @@ class Lake:
             files = [read_data_file(table, each, table.schema()) for each in table.scan().plan_files()]
             return pa.concat_tables(files, promote_options="permissive")  # a scan would lose null lists
         if self.kind == "delta":
+            # Imported here, because one environment of `make lowest` tests Iceberg without deltalake.
+            from deltalake import DeltaTable
+
             return DeltaTable(self.name).to_pyarrow_table()
         files = [pyarrow.parquet.read_table(each) for each in raftlog.parquet_files(self.name)]
         return pa.concat_tables(files, promote_options="permissive")
