@@ -1,4 +1,4 @@
-"""Files of the repository that the manual names are there."""
+"""Checks that the files named in the manual, and the tests named in `make lowest`, exist."""
 
 from __future__ import annotations
 
@@ -25,3 +25,10 @@ def test_named_files_exist(page: Path) -> None:
 
 def test_the_pattern_finds_names() -> None:
     assert sum(len(NAMED.findall(manual.read(page))) for page in PAGES) > 50
+
+
+def test_the_tests_that_make_lowest_runs_exist() -> None:
+    for line in (ROOT / "tests/compat/main_paths.txt").read_text(encoding="utf-8").splitlines():
+        file, _, test = line.partition("::")
+        source = (ROOT / file).read_text(encoding="utf-8")
+        assert not test or f"def {test}(" in source, line
