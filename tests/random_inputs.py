@@ -26,7 +26,7 @@ def examples(count: int) -> int:
 
     The profile of ``make test`` draws the same examples every time, so additional ones find little there.
     """
-    return count // 4 if settings.get_current_profile_name() == "same" else count
+    return count // 4 if settings.default is settings.get_profile("same") else count
 
 
 def inputs(count: int, *, parts: int = 1) -> int:
