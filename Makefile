@@ -194,7 +194,9 @@ lowest-others lowest-tables: export RAY_AUTH_MODE := token
 lowest-others lowest-tables: export RAY_AUTH_TOKEN := $(TOKEN)
 lowest-others: $(LOWEST)/.ready
 	$(SAY) "pytest: the main paths with the lowest versions"
-	@$(LOWEST)/others/bin/python -m pytest -q -W ignore::DeprecationWarning @tests/compat/main_paths.txt
+	@# Old versions of Hypothesis wrongly warn about their own random generator after gc.freeze().
+	@$(LOWEST)/others/bin/python -m pytest -q -W ignore::DeprecationWarning -W 'ignore:It looks like `register_random`' \
+	  @tests/compat/main_paths.txt
 
 lowest-tables: $(LOWEST)/.ready
 	$(SAY) "pytest: Delta tables with the lowest versions"
