@@ -186,6 +186,8 @@ MUTATIONS: Final = (
         "self._disk.begin_commit(parts, ",
         "parts[1:] and self._loop.create_task(self._disk.write(parts[1:], sync=False)); "
         "self._disk.begin_commit(parts[:1], ",
+        ("blackout", "power cut"),
+        {"large_values": 0.4},
     ),
     Mutation(
         "term and vote are not recovered",
