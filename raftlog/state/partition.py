@@ -723,7 +723,9 @@ class PartitionState:
         written = self.open.pop(producer_id, None)
         self.queues.end(producer_id, commit=marker.commit)
         self.next_offset = offset + 1
-        if written is not None and not marker.commit:
+        # AdmitProducer opens a transaction before its first batch, and that batch may never be appended. The
+        # transaction then has no records for readers to skip.
+        if written is not None and written.first_offset < offset and not marker.commit:
             self.aborted.append(
                 AbortedRange(
                     producer_id, written.epoch, written.first_offset, offset, self.last_stable_offset

@@ -49,6 +49,20 @@ def header(sequence: int, epoch: int = 0, count: int = 1) -> BatchHeader:
     return check_batch(encoded)
 
 
+@pytest.mark.parametrize("commit", [False, True])
+def test_an_admitted_transaction_can_end_before_its_first_batch(group: Group, commit: bool) -> None:
+    group.produce(2, A, 0, 0, txn=True)
+    assert marker(group, 0)
+    admitted(group, 1)
+    assert marker(group, 1, commit=commit)
+    assert group.state.last_stable_offset == 4
+    assert group.state.aborted_in(0, 4) == []
+    admitted(group, 2)
+    assert group.produce(1, A, 0, 2, txn=True) == 4
+    for position in range(len(group.entries)):
+        assert group.replay(position) == group.state
+
+
 def test_an_admitted_producer_continues_its_sequence(group: Group) -> None:
     group.produce(2, A, 0, 0, txn=True)
     assert marker(group, 0)
