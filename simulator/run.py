@@ -22,6 +22,9 @@ SHRINK_RUNS_MAX: Final = 40
 CPU_SECONDS_MAX: Final = 120.0
 """A run takes 2 to 20 seconds, and as much more for every 15 brokers. The limit ends a run whose code loops
 within a single callback."""
+TOTAL_LOSS_CPU_FACTOR: Final = 4
+"""Runs with a total loss get this multiple of the limit. Their clients commit transactions without a pause,
+so a cluster with fast disks does much more work in the same virtual time."""
 
 
 class CpuTimeExceeded(KeyboardInterrupt):
@@ -90,7 +93,8 @@ def run_once(profile: Profile) -> Result:
     begin = time.process_time()
     workload = Workload(profile)
     try:
-        with cpu_limit(CPU_SECONDS_MAX * max(1, profile.brokers // 15)):
+        factor = max(TOTAL_LOSS_CPU_FACTOR if profile.total_loss else 1, profile.brokers // 15)
+        with cpu_limit(CPU_SECONDS_MAX * factor):
             workload.run()
     except Violation as error:
         _judge(result, Verdict.CORRECTNESS, error)
