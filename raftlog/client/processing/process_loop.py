@@ -39,6 +39,7 @@ from raftlog.client.processing.transformer import LOGGED_DEAD_LETTERS_MAX, Item,
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.errors import Closed, CommitInDoubt, DeliveryFailed, RaftlogError, UnknownTopic
+from raftlog.record.worker_status import Activity
 
 log = logging.getLogger("raftlog.client")
 
@@ -106,6 +107,10 @@ class ProcessLoop:
     def busy_s(self) -> float:
         """Return for how long the worker has been busy so far. Must be called on the event loop."""
         return self._calls.busy_s(asyncio.get_running_loop().time()) + self._writing_s
+
+    def activity(self) -> Activity:
+        """Return what the worker is doing. Must be called on the event loop."""
+        return Activity()
 
     async def run(self) -> ProcessStats:
         """Process batches until stopped or, with ``until="end"``, until all records present at the start are
