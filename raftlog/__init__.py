@@ -498,6 +498,8 @@ def write_topic(
     With "at-least-once", each task writes its own rows as soon as it can. This is faster if many nodes
     produce more data than one process can send.
 
+    If the Dataset has a boolean column ``_tombstone``, the rows in which it is true become tombstones.
+
     Args:
         ds: the Dataset.
         topic: the name of the topic, which must exist.

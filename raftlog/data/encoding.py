@@ -12,8 +12,10 @@ from random import Random
 from time import time_ns
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
+import pyarrow.compute as pc
+
 from raftlog.client.extension import RECORD_OVERHEAD, too_large
-from raftlog.data.naming import TOMBSTONE
+from raftlog.data.naming import TOMBSTONE_COLUMN, column_for
 from raftlog.data.typed import keys_of, values_of
 from raftlog.errors import ConfigError, InvalidRecord, UnknownPartition
 from raftlog.record.arrow import Integers, np, pa
@@ -23,7 +25,7 @@ from raftlog.record.batch import BATCH_HEADER_BYTES, compression_named
 from raftlog.record.codec import NO_TIMESTAMP
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.rows import Rows
-from raftlog.schemas.value_schema import ValueSchema
+from raftlog.schemas.value_schema import ValueSchema, spread
 
 if TYPE_CHECKING:
     from raftlog.data.lineage import Origin
@@ -117,7 +119,7 @@ def encode(table: pa.Table, layout: Layout) -> Iterator[Batch]:
 
 def _rows(table: pa.Table, layout: Layout) -> ArrowRows:
     """Extract the values, keys, timestamps and headers of the records from the table's columns."""
-    values = _values(table, layout) if layout.value is None else _bytes(table, layout.value, "value")
+    values = _values(table, layout)
     keys = None if layout.key is None else _keys(table, layout, layout.key)
     now_ms = time_ns() // 1_000_000
     timestamps: int | Integers = now_ms
@@ -132,17 +134,57 @@ def _rows(table: pa.Table, layout: Layout) -> ArrowRows:
 
 
 def _values(table: pa.Table, layout: Layout) -> pa.LargeBinaryArray:
-    """Encode the table's columns as record values, using the layout's schema."""
-    others = [layout.key, layout.partition, layout.headers, layout.timestamp]
+    """Return the record value of each row, which is null for a tombstone."""
     # Drivers of older releases send layouts without ``origin``.
     origin: Origin | None = getattr(layout, "origin", None)
-    if origin is None or origin.naming is None:
+    record = {} if origin is None or origin.naming is None else origin.naming.record
+    was_read = TOMBSTONE_COLUMN in record
+    marks = _tombstone_marks(table, layout, was_read)
+    if layout.value is not None:
+        values = _bytes(table, layout.value, "value")
+        return values if marks is None else pc.if_else(marks, pa.scalar(None, values.type), values)
+    others = [layout.key, layout.partition, layout.headers, layout.timestamp, TOMBSTONE_COLUMN]
+    others += [column for column, name in record.items() if column != name]
+    if origin is not None:
+        table = origin.restore(table, {} if layout.schema is None else None)
+    if marks is None:
         return values_of(table, layout.schema, others)
-    others += [column for column, name in origin.naming.record.items() if column != name]
-    marks = f"_{TOMBSTONE}"
-    tombstones = marks if marks in others and marks in table.column_names else None
-    rows = origin.restore(table, {} if layout.schema is None else None)
-    return values_of(rows, layout.schema, others, tombstones)
+    if marks.all():  # These rows need none of the schema's columns.
+        return pa.nulls(len(marks), pa.large_binary())
+    # A read marks every tombstone, so an unmarked row is not one even if all of its fields are null.
+    values = values_of(
+        table.filter(~marks) if marks.any() else table, layout.schema, others, infers_tombstones=not was_read
+    )
+    return spread(values, ~marks) if marks.any() else values
+
+
+def _tombstone_marks(table: pa.Table, layout: Layout, was_read: bool) -> np.ndarray | None:
+    """Return a mask of the rows that the column ``_tombstone`` marks, or None if there is no such column.
+
+    Args:
+        was_read: True if the column comes from the ``record_columns`` of a read.
+
+    Raises:
+        InvalidRecord: The column is not boolean.
+    """
+    if TOMBSTONE_COLUMN not in table.column_names:
+        return None
+    # The column describes the input records here, and the program has computed the values itself.
+    if was_read and layout.value is not None:
+        return None
+    fields = [] if layout.schema is None else [each.name for each in layout.schema.kind]
+    if not was_read and any(
+        column_for(name, fields, table.column_names) == TOMBSTONE_COLUMN for name in fields
+    ):
+        return None  # The user's schema declares the column as a field of the value.
+    column = table.column(TOMBSTONE_COLUMN)
+    if not (pa.types.is_boolean(column.type) or pa.types.is_null(column.type)):
+        raise InvalidRecord(
+            f"the column {TOMBSTONE_COLUMN!r} marks tombstones and must be boolean, but has type "
+            f"{column.type}: cast or rename it"
+        )
+    marks: np.ndarray = column.cast(pa.bool_()).fill_null(False).to_numpy()
+    return marks
 
 
 def _keys(table: pa.Table, layout: Layout, name: str) -> pa.LargeBinaryArray:

@@ -24,6 +24,8 @@ VALUE: Final = "_value"
 RAW_KEY: Final = "_raw_key"
 """The column that holds the raw bytes of a key that does not match its schema."""
 TOMBSTONE: Final = "tombstone"
+TOMBSTONE_COLUMN: Final = "_tombstone"
+"""The boolean column that marks the rows which delete their key."""
 RECORD: Final = (*SCHEMA.names, TOMBSTONE)
 """The attributes of a record that can be read as columns."""
 PREFIX: Final = "value_"

@@ -277,7 +277,7 @@ def _error(table: pa.Table, row: int, reason: str) -> DeserializationError:
 
 
 def values_of(
-    table: pa.Table, schema: ValueSchema | None, others: Sequence[str | None], tombstones: str | None = None
+    table: pa.Table, schema: ValueSchema | None, others: Sequence[str | None], infers_tombstones: bool = True
 ) -> pa.LargeBinaryArray:
     """Encode the rows of a table as record values.
 
@@ -287,7 +287,8 @@ def values_of(
         schema: The schema to encode with, or None to write JSON objects that contain all columns.
         others: The columns that hold other parts of the record, such as the key. They are left out of JSON
             objects.
-        tombstones: The boolean column that marks tombstones, if there is one.
+        infers_tombstones: If true, a row whose fields are all null becomes a tombstone, provided that the
+            schema has a required field.
 
     Raises:
         ConfigError: A column is missing, or has a type that JSON cannot represent.
@@ -314,13 +315,14 @@ def values_of(
             default = schema.defaults.get(field.name, pa.scalar(None, field.type))
             parts.append(pa.array([default.as_py()] * table.num_rows, field.type))
     fields = [kind.field(number) for number in range(kind.num_fields)]
-    columns = pa.StructArray.from_arrays(parts, fields=fields)
+    if fields:
+        columns = pa.StructArray.from_arrays(parts, fields=fields)
+    else:  # Without any field, ``from_arrays`` cannot know the number of rows.
+        columns = pa.array([{}] * table.num_rows, kind)
     raw = _raw_values(table)
-    without = np.full(len(columns), bool(schema.required and given))
+    without = np.full(len(columns), bool(infers_tombstones and schema.required and given))
     for part in given:
         without &= part.is_null().to_numpy(zero_copy_only=False)
-    if tombstones is not None:
-        without = table.column(tombstones).fill_null(False).to_numpy()
     written = ~without if raw is None else ~without & raw.is_null().to_numpy(zero_copy_only=False)
     if written.all():
         return schema.encode(columns)

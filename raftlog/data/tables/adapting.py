@@ -187,15 +187,15 @@ def _aliases(
     def take(name: str, kind: pa.DataType) -> None:
         taken.add(stored_name(name))
         if rules.has_dotted_paths:
-            prefixes.update(_prefixes(name))
-            parents.update([name] if kind.num_fields else [])
+            prefixes.update(map(stored_name, _prefixes(name)))
+            parents.update([stored_name(name)] if kind.num_fields else [])
 
     for name, kind in present.items():
         take(name, kind)
     aliases = {}
     for name in sorted(new, key=lambda each: each not in kept):
-        is_ambiguous = not parents.isdisjoint(_prefixes(name)) or (
-            fields[name].num_fields and name in prefixes
+        is_ambiguous = not parents.isdisjoint(map(stored_name, _prefixes(name))) or (
+            fields[name].num_fields and stored_name(name) in prefixes
         )
         if name not in kept and (
             not name or alias_of(name) in present or stored_name(name) in taken or is_ambiguous
@@ -208,7 +208,7 @@ def _aliases(
 
 
 def _prefixes(name: str) -> list[str]:
-    return [name[:place] for place, character in enumerate(name) if character == "."]
+    return [name[:place] for place, character in enumerate(name) if character == "." and place]
 
 
 # -- values --------------------------------------------------------------------------------------------------

@@ -31,8 +31,9 @@ try:
     from pyiceberg.catalog import Catalog, load_catalog
     from pyiceberg.expressions import AlwaysTrue
     from pyiceberg.io.pyarrow import UnsupportedPyArrowTypeException
-    from pyiceberg.schema import make_compatible_name, sanitize_column_names
+    from pyiceberg.schema import sanitize_column_names
 
+    from raftlog.data.tables.iceberg_names import compared_name, warn_of_case_collisions
     from raftlog.data.tables.iceberg_positions import MAIN, OffsetStore, head_of
     from raftlog.data.tables.iceberg_removal import Removal, read_rows
 except ImportError as error:
@@ -126,7 +127,7 @@ class IcebergTable:
     rules = TableRules(
         widenings=((pa.int32(), pa.int64()), (pa.float32(), pa.float64())),
         omits_empty_siblings=True,
-        stored_name=make_compatible_name,
+        stored_name=compared_name,
         has_dotted_paths=True,
     )
 
@@ -200,6 +201,7 @@ class IcebergTable:
                 f"{self.branch!r} is a tag of table {self.name}, not a branch: rows can only be written "
                 "to a branch"
             )
+        warn_of_case_collisions(self.name, table.schema())
         return table
 
     def positions(self, step: Step) -> Positions:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from random import Random
 from typing import Any
 from uuid import UUID
@@ -11,6 +12,7 @@ import pyarrow as pa
 import pytest
 from deltalake import DeltaTable
 
+from raftlog.data.tables import iceberg_names
 from raftlog.errors import InvalidRecord
 from raftlog.schemas.siblings import alias_of, base_of
 from tests.data.tables.local_kit import Feed, LocalDataset, kinds
@@ -118,6 +120,8 @@ def test_struct_keeps_its_names_beyond_the_limit_for_maps(feed: Feed, through: A
     [
         ("delta", {"Accept": 1}, "accept"),
         ("iceberg", {"http": {"method": 1}}, "http.method"),
+        ("iceberg", {"http": {"method": 1}}, "HTTP.method"),
+        ("iceberg", {"userId": 1}, "userID"),
         ("iceberg", {"a b": 1}, "a_x20b"),
         ("iceberg", {"a": 1}, ""),
     ],
@@ -129,6 +133,27 @@ def test_name_that_the_table_cannot_have_gets_an_alias(feed: Feed, first: Any, n
     feed.step({"id": 3, name: 3.0})
     alias = alias_of(name)
     assert stored(feed)[1:] == [{"id": 2, alias: 2, "in": [{alias: 2}]}, {"id": 3, alias: 3}]
+
+
+@kinds("iceberg")
+@pytest.mark.parametrize("key", [None, "id"])
+def test_existing_names_that_differ_in_case_are_written_until_one_is_renamed(
+    feed: Feed, key: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Release 1.1 created such tables."""
+    iceberg_names._warn_once.cache_clear()
+    both = {"userId": pa.int64(), "userID": pa.int64()}
+    table = pa.schema({"id": pa.int64(), **both, "in": pa.struct(both)})
+    values = {"userId": 1, "userID": 2}
+    feed.step({"id": 1, **values, "in": values}, create=table, key=key)
+    assert stored(feed) == [{"id": 1, **values, "in": values}]
+    renames = re.findall(r"rename_column\('(.+?)', '(.+?)'\)", caplog.text)
+    assert len(renames) == 2
+    for rename in renames:
+        feed.lake.catalog.load_table(feed.lake.name).update_schema().rename_column(*rename).commit()
+    feed.step({"id": 2, **values, "in": values}, key=key)
+    renamed = {"userId": 1, alias_of("userID"): 2}
+    assert stored(feed) == [{"id": each, **renamed, "in": renamed} for each in (1, 2)]
 
 
 @kinds("delta")
