@@ -17,7 +17,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Final, Literal, Self, TypeAlias
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, InstanceOf, ValidationError
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    InstanceOf,
+    ValidationError,
+    ValidationInfo,
+    field_validator,
+)
 
 from raftlog import environment, kafka_settings
 from raftlog.compat.deprecation import warn_deprecated
@@ -325,9 +334,9 @@ class TopicConfig(Settings):
     client selects "interval" by creating a topic with a ``flush.ms`` of at most 60000 and no
     ``flush.messages``. "archive" is like "commit", but also waits until the record is in the archive.
     """
-    flush_interval_ms: Annotated[int, Field(ge=1, le=2**63 - 1)] = 1000
+    flush_interval_ms: Annotated[int, Field(ge=0, le=2**63 - 1)] = 1000
     """With ``flush="interval"``, records are synced within this time, which must be at most 60,000. With
-    other flush modes this setting has no effect.
+    other flush modes this setting has no effect, and Kafka's ``flush.ms=0`` is stored as 1.
     """
     unclean_leader_election: bool = False
     """What a partition with ``flush="interval"`` does when a majority of its replicas had a power failure and
@@ -404,6 +413,15 @@ class TopicConfig(Settings):
         """
         lag_ms = self.max_compaction_lag_ms
         return self.segment_ms if lag_ms is None or not self.is_compacted else min(self.segment_ms, lag_ms)
+
+    @field_validator("flush_interval_ms")
+    @classmethod
+    def _accept_immediate_flush(cls, interval_ms: int, info: ValidationInfo) -> int:
+        # Kafka's flush.ms=0 syncs every write, as all modes but "interval" do anyway. The value is stored as
+        # 1, because brokers and clients of older releases cannot read a topic's settings if it is 0.
+        if not interval_ms and info.data.get("flush") == "interval":
+            raise ValueError("must be at least 1 with flush='interval'; flush='commit' syncs every write")
+        return interval_ms or 1
 
     def _check(self) -> None:
         lag_max = self.max_compaction_lag_ms

@@ -260,7 +260,7 @@ def test_settings_are_made_from_mappings(wrong: object) -> None:
         (TopicConfig, "segment_bytes", 100),
         (TopicConfig, "max_message_bytes", 64 << 20),
         (TopicConfig, "flush", "never"),
-        (TopicConfig, "flush_interval_ms", 0),
+        (TopicConfig, "flush_interval_ms", -1),
         (ProducerConfig, "acks", "some"),
         (ProducerConfig, "acks", 2),
         (ProducerConfig, "acks", 1),
@@ -460,3 +460,11 @@ def test_a_retention_in_seconds_or_days_is_doubted() -> None:
     assert "only 10m4s800ms" in doubts[604_800]
     assert not any(TopicConfig(retention_ms=each).doubt for each in (None, 0, 5000, "1h", "7d", 86_400_001))
     assert "no effect" in TopicConfig(retention_ms="1d", cleanup_policy="compact").doubt
+
+
+def test_flush_ms_of_zero_is_stored_in_a_form_that_older_releases_accept() -> None:
+    assert TopicConfig.model_validate({"flush.ms": "0"}).model_dump(exclude_unset=True) == {
+        "flush_interval_ms": 1
+    }
+    with pytest.raises(ConfigError, match="at least 1 with flush='interval'"):
+        TopicConfig(flush="interval", flush_interval_ms=0)

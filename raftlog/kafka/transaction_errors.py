@@ -43,7 +43,8 @@ _CLIENTS_WITHOUT_EPOCH_BUMP: Final = re.compile(
       $                         # aiokafka, KafkaJS and Java before 2.4 send no name
     | kafka-python\s
     | apache-kafka-java\s2\.4\.
-    | (librdkafka\s|confluent-kafka-\w+\s|.*-rdkafka-)v?1\.  # librdkafka before 2.0, and its bindings
+    | (librdkafka\s|.*rdkafka-)v?1\.               # librdkafka before 2.0, and bindings that name its version
+    | confluent-kafka-\w+\s(?!.*rdkafka-)v?1\.     # other bindings, whose version is that of librdkafka
     """,
     re.VERBOSE,
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Iterator
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from raftlog.broker.coordinators.classic_groups import ClassicGroups
 from raftlog.errors import Busy
 from raftlog.kafka.apis import APIS
 from raftlog.kafka.entities import API_KEYS
+from raftlog.kafka.transaction_errors import can_recover_from_abort
 from raftlog.record.codec import encode_batch
 from raftlog.testing import LocalCluster
 from tests.kafka.kafka_kit import Client
@@ -474,3 +476,17 @@ def test_tools_abort_a_transaction(
         assert end(opened.epoch, commit=False) == ErrorCode.none
         transaction.abort()
     assert committed(cluster, topic) == ([b"first"], 0)
+
+
+@pytest.mark.parametrize(
+    ("software", "recovers"),
+    [
+        ("confluent-kafka-javascript 1.4.0-librdkafka-2.11.0", True),
+        ("confluent-kafka-python 2.3.0-rdkafka-2.3.0", True),
+        ("confluent-kafka-python 1.9.2-rdkafka-1.9.2", False),
+        ("confluent-kafka-go v1.9.2", False),
+        ("librdkafka 1.8.2", False),
+    ],
+)
+def test_bindings_are_judged_by_their_version_of_librdkafka(software: str, recovers: bool) -> None:
+    assert can_recover_from_abort(SimpleNamespace(client_id="c", software=software)) == recovers
