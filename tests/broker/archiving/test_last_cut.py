@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
+from raftlog.archive.ownership import save
+from raftlog.broker.archiving.restore.archive_restore import is_complete
+from raftlog.state.metadata import FEATURE_LEVEL_MAX
 from simulator.environment.sim_cluster import broker_name
+from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F401
 from tests.broker.archiving.test_cut_maker import Cutting
 
 PARTITIONS = 40
@@ -26,3 +32,46 @@ def test_partitions_are_saved_concurrently() -> None:
     host.cluster.run(host.cluster.brokers[0].save_groups(), node=broker_name(0), seconds=100.0)
     assert host.loop.time() - began < PARTITIONS * 0.1 / 2
     host.close()
+
+
+@pytest.mark.usefixtures("close_clusters")
+@pytest.mark.parametrize("policy", ["delete", "compact"])
+@pytest.mark.parametrize("delay_s", [0.0, 0.02, 0.03])
+def test_leader_that_moves_leaves_its_partition_to_the_next_attempt(policy: str, delay_s: float) -> None:
+    site = Site(7, brokers=3)
+    cluster, brokers = site.cluster, site.cluster.brokers
+    site.create("hops", cleanup_policy=policy)
+    site.write("hops", range(10))
+    site.save()
+    site.store.latency = (0.1, 0.1)
+    replicas = {
+        broker_id: next(each for each in broker.replicas if each.log.spec.topic_id == site.topic_id("hops"))
+        for broker_id, broker in brokers.items()
+    }
+    (old,) = (broker_id for broker_id, each in replicas.items() if each.staged is not None)
+    new = next(broker_id for broker_id in brokers if broker_id != old)
+    for broker in brokers.values():
+        broker.is_saving_for_shutdown = True
+
+    def save_on(broker_id: int):
+        return cluster.run(brokers[broker_id].save_groups(), node=broker_name(broker_id), seconds=100.0)
+
+    def move_leader() -> None:
+        replicas[old].node.transfer_leadership(replicas[new].log.spec.replica_id, brokers[old].now_ms())
+        brokers[old].mark(replicas[old])
+
+    tails = [save_on(broker_id) for broker_id in brokers if broker_id != old]
+    cluster.loop.call_later(delay_s, move_leader)
+    tails.append(save_on(old))
+    assert not site.run(is_complete(site.bucket, tails))
+    for backoff_s in (0.0, 0.5, 1.0, 2.0):  # The metadata actor repeats the attempt in this way.
+        cluster.loop.run_for(backoff_s)
+        tails = [save_on(broker_id) for broker_id in brokers]
+        if site.run(is_complete(site.bucket, tails)):
+            break
+    else:
+        pytest.fail("the partition was never saved")
+    site.run(save(site.bucket, cluster.plan.cluster_id, FEATURE_LEVEL_MAX, tails, 0))
+    restored = site.next()
+    assert restored.restore() == ()
+    assert restored.read("hops") == ([*range(10)], [])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import Any, Final
 
 from raftlog.archive.cuts import GroupToArchive, Tail, write_tail
@@ -10,8 +11,10 @@ from raftlog.broker.archiving.access.archive import Archive
 from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.replica import Replica
-from raftlog.errors import NotLeader
+from raftlog.errors import LeadershipLost, NotLeader, UnknownReplica
 from raftlog.storage.snapshot_file import LogSnapshot
+
+logger = logging.getLogger("raftlog.broker")
 
 _POLL_S: Final = 0.02
 _CONCURRENT_GROUPS: Final = 4
@@ -24,18 +27,32 @@ async def save_groups(archive: Archive, replicas: ReplicaTable) -> Tail:
 
     Clients should have disconnected first, because changes that they make in the meantime may be missed.
 
+    A group is left out if its leader moves during the call, or has only just moved. The caller must therefore
+    check that the files of all brokers together cover every group, and repeat the call if they do not.
+
     Raises:
         ArchiveUnavailable, ArchiveRefused: The upload failed.
         RaftlogError: A group cannot be saved right now.
     """
     limit = asyncio.Semaphore(_CONCURRENT_GROUPS)
 
-    async def save(replica: Replica[Any]) -> GroupToArchive:
+    async def save(replica: Replica[Any]) -> GroupToArchive | None:
         async with limit:
-            if isinstance(replica, PartitionReplica):
-                await replica.archiving.finish()
-            spec = replica.log.spec
-            return GroupToArchive(spec.topic_id, spec.partition, await _snapshot(replica))
+            try:
+                if isinstance(replica, PartitionReplica):
+                    await replica.archiving.finish()
+                snapshot = await _snapshot(replica)
+            except (NotLeader, LeadershipLost, UnknownReplica) as error:
+                logger.info("%s is left for its next leader to save: %s", replica.name, error)
+                return None
+            # A new leader may not have received the volume files that its predecessor has just committed. It
+            # has then not uploaded them, and a snapshot that lists them would lose their records.
+            if isinstance(replica, PartitionReplica) and not replica.archiving.upkeep.has_copies(
+                replica.machine.volumes
+            ):
+                logger.info("%s cannot be saved yet, because its volume files are changing", replica.name)
+                return None
+            return GroupToArchive(replica.log.spec.topic_id, replica.log.spec.partition, snapshot)
 
     tasks = [asyncio.ensure_future(save(each)) for each in replicas if each.staged is not None]
     try:
@@ -43,16 +60,17 @@ async def save_groups(archive: Archive, replicas: ReplicaTable) -> Tail:
     finally:
         for task in tasks:  # If one group fails, there will be no final snapshot, so stop the others.
             task.cancel()
-    return (await write_tail(archive.bucket, parts))[0]
+    return (await write_tail(archive.bucket, [each for each in parts if each is not None]))[0]
 
 
 async def _snapshot(replica: Replica[Any]) -> LogSnapshot:
-    """Wait until the replica's last entry is applied, and return a snapshot at that entry."""
+    """Wait until the replica's last entry is applied, and return a snapshot at that entry.
+
+    Raises:
+        NotLeader, UnknownReplica: The replica is no longer the leader.
+    """
+    replica.check_leading()
     while replica.machine.applied_index < replica.node.last_index:
-        if replica.staged is None:
-            raise NotLeader(
-                f"cannot save {replica.name} to the archive from this broker, because it has another "
-                "leader now"
-            )
         await asyncio.sleep(_POLL_S)
+        replica.check_leading()
     return replica.snapshot_at_log_end()
