@@ -67,10 +67,11 @@ class Bucket(Protocol):
         """
 
     def list(self, folder: str, after: str = "") -> AsyncIterator[Sequence[ListedObject]]:
-        """Yield the objects under ``folder`` in pages, sorted by name, starting after the name ``after``.
+        """Yield the objects under ``folder`` whose names sort after ``after``, in pages.
 
-        Objects that are written or removed during the listing may or may not be included. Stores disagree on
-        the order of ``a!`` and ``a/b``, so archives never use such names.
+        The objects may come in any order, as they do from S3 Express. Objects that are written or removed
+        during the listing may or may not be included. Stores disagree on whether ``a!`` sorts after ``a/b``,
+        so archives never use such names.
         """
 
     async def remove(self, names: Sequence[str]) -> None:

@@ -193,7 +193,8 @@ async def list_cuts(bucket: Bucket) -> list[ListedObject]:
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
-    return [each async for part in bucket.list(CUTS) for each in part if _CUT_NAME.fullmatch(each.name)]
+    found = [each async for part in bucket.list(CUTS) for each in part if _CUT_NAME.fullmatch(each.name)]
+    return sorted(found)
 
 
 async def newest_cut(bucket: Bucket) -> Cut | None:

@@ -27,6 +27,7 @@ import msgspec
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import (
     CLEAN_STOP,
+    CUTS,
     FIRST_CUT_S,
     RUNNING,
     TAKEOVER,
@@ -45,6 +46,10 @@ OVERDUE_AFTER_S: Final = 20
 """A cluster is considered dead when its next cut (cluster snapshot) is this many seconds overdue."""
 _POLL_INTERVAL_S: Final = 5.0
 _CREATE_ATTEMPTS_MAX: Final = 5
+_CREATE_BACKOFFS_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)
+"""The delays between attempts to create a cut while the store fails temporarily."""
+_CREATE_RETRY_FOR_S: Final = 30.0
+"""No further attempt begins after this time. It matters if the attempts time out instead of failing fast."""
 
 
 async def find_cut(
@@ -147,9 +152,8 @@ async def _age_s(bucket: Bucket, cut: Cut) -> float:
     await bucket.put(name, b"what time is it?")
     now_ms = max([each.modified_ms async for part in bucket.list(FOLDER) for each in part], default=0)
     await bucket.remove([name])
-    after = cut_name(cut.number - 1)
-    created_ms = [each.modified_ms async for part in bucket.list("cuts", after) for each in part][:1]
-    return (now_ms - created_ms[0]) / 1000 if created_ms else 0.0
+    later = [each async for part in bucket.list(CUTS, cut_name(cut.number - 1)) for each in part]
+    return (now_ms - min(later).modified_ms) / 1000 if later else 0.0
 
 
 async def check_archive_unused(bucket: Bucket, cluster_id: str) -> None:
@@ -311,10 +315,22 @@ async def try_create_cut(bucket: Bucket, cut: Cut) -> Cut | None:
     Returns:
         None on success, including the case that an earlier attempt had already created this same cut.
         Otherwise the other cut that has this number.
+
+    Raises:
+        ArchiveUnavailable: The store kept failing. The cut may have been created anyway.
     """
-    try:
-        await create_cut(bucket, cut)
-    except FileExistsError:
-        found = await read_cut(bucket, cut_name(cut.number))
-        return None if found.token == cut.token else found
-    return None
+    loop = asyncio.get_running_loop()
+    deadline_s, backoffs_s = loop.time() + _CREATE_RETRY_FOR_S, iter(_CREATE_BACKOFFS_S)
+    while True:
+        try:
+            await create_cut(bucket, cut)
+            return None
+        except FileExistsError:
+            found = await read_cut(bucket, cut_name(cut.number))
+            return None if found.token == cut.token else found
+        except ArchiveUnavailable:
+            # A retry is safe even if this attempt took effect, because the token then identifies the cut.
+            backoff_s = next(backoffs_s, None)
+            if backoff_s is None or loop.time() > deadline_s:
+                raise
+            await asyncio.sleep(backoff_s)

@@ -4,6 +4,7 @@ correctly.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -17,11 +18,20 @@ from raftlog.errors import ArchiveRefused, RaftlogError
 
 FOLDER: Final = "trials"
 _TEST_OBJECT_BYTES: Final = 1000
+_LISTED_OBJECTS: Final = 7
 _LIST_PAGES_MAX: Final = 10
 """The maximum number of listing pages to search for the oldest object."""
 _VERSIONING_ADVICE: Final = (
     "the bucket keeps versions, so removed objects remain stored and billed: add a life-cycle rule that "
     "removes noncurrent versions after a few days"
+)
+_SOFT_DELETE_ADVICE: Final = (
+    "by default, Google Cloud Storage keeps removed objects for seven days (soft delete) and bills them, "
+    "which adds about a week of all writes to the archive's size: check the bucket's soft delete policy"
+)
+_ORDER_ADVICE: Final = (
+    "the store does not sort its listings: do not read or restore this archive with raftlog 1.1 or older, "
+    "which would mistake an old cut (cluster snapshot) for the newest"
 )
 
 
@@ -43,10 +53,11 @@ class _StoreMisbehaved(Exception):
 async def check_bucket(bucket: Bucket) -> AsyncIterator[Step]:
     """Test the store, and yield the result of each step.
 
-    The test writes, reads, lists and removes one small object, and reads one byte of an old object. If the
-    first step fails, the others are skipped.
+    The test writes, reads, lists and removes a few small objects, and reads one byte of an old object. If
+    the first step fails, the others are skipped.
     """
     name, data = f"{FOLDER}/{token_hex(8)}", token_bytes(_TEST_OBJECT_BYTES)
+    others = [f"{name}-{number}" for number in range(_LISTED_OBJECTS)]
 
     async def create() -> None:
         await bucket.create(name, data)
@@ -66,13 +77,26 @@ async def check_bucket(bucket: Bucket) -> AsyncIterator[Step]:
         if found != (data, data[10:30]):
             raise _StoreMisbehaved("the store returned different bytes than were written")
 
-    async def list_() -> None:
-        async for part in bucket.list(FOLDER):
-            if any((each.name, each.size) == (name, len(data)) for each in part):
-                return
-        raise _StoreMisbehaved(
-            "the store accepted a test object, but does not list it with the size that was written"
-        )
+    async def list_() -> str:
+        await asyncio.gather(*(bucket.put(each, b"x") for each in others))
+        listed = await list_own()
+        if sorted((each.name, each.size) for each in listed) != [
+            (name, len(data)),
+            *((n, 1) for n in others),
+        ]:
+            raise _StoreMisbehaved(
+                "the store accepted test objects, but does not list each with the size that was written"
+            )
+        if sorted(each.name for each in await list_own(after=others[2])) != others[3:]:
+            raise _StoreMisbehaved(
+                "the store lists the wrong objects when it is asked for those after a name"
+            )
+        return "" if listed == sorted(listed) else _ORDER_ADVICE
+
+    async def list_own(after: str = "") -> list[ListedObject]:
+        return [
+            each async for part in bucket.list(FOLDER, after) for each in part if each.name.startswith(name)
+        ]
 
     async def replace() -> None:
         await bucket.put(name, data[:10])
@@ -80,14 +104,14 @@ async def check_bucket(bucket: Bucket) -> AsyncIterator[Step]:
             raise _StoreMisbehaved("the store returned the old content of an object that had been replaced")
 
     async def read_old() -> None:
-        found = [each async for each in _first_objects(bucket) if each.name != name]
+        found = [each async for each in _first_objects(bucket) if not each.name.startswith(name)]
         if found:
             with contextlib.suppress(FileNotFoundError):  # The object was removed after it was listed.
                 await bucket.read(min(found, key=lambda each: each.modified_ms).name, 0, 1)
 
     async def remove() -> None:
         try:
-            await bucket.remove([name])
+            await bucket.remove([name, *others])
         except ArchiveRefused as error:
             raise _StoreMisbehaved(
                 "the store rejected a deletion; grant the permission to delete, or old cuts pile up (a "
@@ -109,7 +133,14 @@ async def check_bucket(bucket: Bucket) -> AsyncIterator[Step]:
     yield await _run_step("read the oldest object there", read_old)
     yield await _run_step("replace it", replace)
     removed = await _run_step("remove it", remove)
-    yield msgspec.structs.replace(removed, advice=_VERSIONING_ADVICE if bucket.keeps_versions else "")
+    yield msgspec.structs.replace(removed, advice=_removal_advice(bucket))
+
+
+def _removal_advice(bucket: Bucket) -> str:
+    if bucket.keeps_versions:
+        return _VERSIONING_ADVICE
+    # Google's responses to object requests do not reveal the bucket's policy.
+    return _SOFT_DELETE_ADVICE if bucket.url.startswith("gs:") else ""
 
 
 async def _first_objects(bucket: Bucket) -> AsyncIterator[ListedObject]:
@@ -122,15 +153,16 @@ async def _first_objects(bucket: Bucket) -> AsyncIterator[ListedObject]:
             return
 
 
-async def _run_step(name: str, work: Callable[[], Awaitable[None]]) -> Step:
+async def _run_step(name: str, work: Callable[[], Awaitable[str | None]]) -> Step:
+    """Run one step, which may return advice."""
     start = time.monotonic()
-    problem = ""
+    problem = advice = ""
     try:
-        await work()
+        advice = await work() or ""
     except RaftlogError as error:
         problem = str(error) if error.hint != type(error).hint else error.message
     except OSError as error:
         problem = f"{type(error).__name__}: {error}"
     except _StoreMisbehaved as wrong:
         problem = str(wrong)
-    return Step(name, time.monotonic() - start, problem)
+    return Step(name, time.monotonic() - start, problem, advice)

@@ -40,6 +40,8 @@ _COLD_TIER_CODES: Final = ("InvalidObjectState", "BlobArchived")
 """Error codes for an object in a cold tier such as Glacier, from which it must be restored before it can be
 read.
 """
+_EXPIRED_CODES: Final = ("ExpiredToken", "TokenRefreshRequired")
+"""S3's error codes for temporary credentials that have expired. They come with status 400."""
 _WANTS_CHECKSUM: Final = re.compile(r"\b400\b.*(Content-MD5|x-amz-checksum)", re.DOTALL)
 _STATUS: Final = re.compile(r"status(?: code)?:? (\d{3})\b")
 _XML_ERROR: Final = re.compile(r"<Code>([^<]*)</Code>\s*<Message>([^<]*)</Message>")
@@ -82,6 +84,12 @@ def translate_error(bucket_url: str, name: str, error: Exception) -> RaftlogErro
             f"{place}: {_reason(error)}",
             hint="a life-cycle rule has moved the object to an archive tier: disable the rule, and "
             "restore the objects that it moved",
+        )
+    if any(code in words for code in _EXPIRED_CODES):
+        return ArchiveRefused(
+            f"{place}: the credentials have expired, and keys from environment variables are never renewed "
+            f"({_reason(error)})",
+            hint="give the nodes a cloud role or keys that do not expire, and restart Ray on them",
         )
     if isinstance(error, _PERMANENT_ERRORS) or _NOT_PERMITTED.search(words):
         return ArchiveRefused(f"{place}: {_reason(error)}")

@@ -14,6 +14,7 @@ from raftlog.state.metadata import FEATURE_LEVEL_MAX, METADATA_TOPIC_ID, Metadat
 from raftlog.state.partition import PartitionState
 from raftlog.state.restored import restored_state
 
+_SORTED_PAGE_MIN: Final = 20
 _LISTED_NAMES_MAX: Final = 20
 
 
@@ -149,14 +150,16 @@ async def list_clusters(bucket: Bucket) -> list[str]:
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
-    found: list[str] = []
-    after = ""
-    while len(found) < _LISTED_NAMES_MAX:
-        async for first, *_ in bucket.list("", after):
-            name = first.name.partition("/")[0]
-            break
-        else:
-            break
-        found.append(name)
-        after = f"{name}0"  # Skip the rest of this folder: "0" is the character after "/".
-    return found
+    found: set[str] = set()
+    after: str | None = ""
+    while after is not None and len(found) < _LISTED_NAMES_MAX:
+        pages, after = bucket.list("", after), None
+        async for page in pages:
+            names = [each.name for each in page]
+            found.update(name.partition("/")[0] for name in names)
+            # A long page is not sorted by chance. If the store sorts, skip the rest of the last folder, which
+            # may have millions of objects. "0" is the character after "/".
+            if len(names) >= _SORTED_PAGE_MIN and names == sorted(names):
+                after = f"{names[-1].partition('/')[0]}0"
+                break
+    return sorted(found)[:_LISTED_NAMES_MAX]

@@ -7,6 +7,7 @@ still have taken effect.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import random
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
@@ -30,6 +31,7 @@ class SimStore:
         objects: name -> (content, when it was written).
         latency: as above.
         is_away: no request succeeds.
+        sorts_listings: if False, listings come in an arbitrary order, as those of S3 Express do.
         reads: how many reads were answered.
         on_remove: called with the name of each object that goes.
     """
@@ -40,6 +42,7 @@ class SimStore:
         self.objects: dict[str, tuple[bytes, int]] = {}
         self.on_remove: Callable[[str], None] = lambda name: None
         self.is_away = False
+        self.sorts_listings = True
         self.reads = 0
         self._rng = rng
         self._wall_ms = wall_ms
@@ -115,6 +118,8 @@ class SimBucket:
         names = sorted(
             name for name in self._store.objects if name.startswith(prefix) and name > self._folder + after
         )
+        if not self._store.sorts_listings:
+            names.sort(key=lambda name: hashlib.sha256(name.encode()).digest())
         for start in range(0, len(names), _LISTED):
             await self._store.ask(folder)
             yield [

@@ -72,6 +72,7 @@ class Store:
     def __init__(self) -> None:
         self.objects: dict[str, bytes] = {}
         self.requests: list[Request] = []
+        self.lists_backwards = False
         self.write_headers: dict[str, str] = {}
         self.rule: Callable[[Request], Answer | None] = lambda request: None
         self.uploads: dict[str, dict[Any, bytes]] = {}
@@ -149,7 +150,7 @@ class Store:
         found = "".join(
             f"<Contents><Key>{name}</Key><Size>{len(data)}</Size><ETag>e</ETag>"
             "<LastModified>2026-01-01T00:00:00.000Z</LastModified></Contents>"
-            for name, data in sorted(self.objects.items())
+            for name, data in sorted(self.objects.items(), reverse=self.lists_backwards)
             if name.startswith(query.get("prefix", "")) and name > query.get("start-after", "")
         )
         return Answer(200, f"<ListBucketResult>{found}</ListBucketResult>".encode())

@@ -12,8 +12,9 @@ import pytest
 
 from raftlog.archive.cuts import RUNNING, TAKEOVER, Cut, Tail, create_cut, newest_cut
 from raftlog.archive.ownership import check_archive_unused, check_owner, find_cut, save, take
+from raftlog.archive.topics import list_clusters
 from raftlog.broker.archiving.access.archive import Archive
-from raftlog.errors import ArchiveInUse, ArchiveTaken, DataNotNew
+from raftlog.errors import ArchiveInUse, ArchiveTaken, ArchiveUnavailable, DataNotNew
 from raftlog.raft.types import ConfState
 from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec
@@ -31,6 +32,7 @@ class World:
 
     def __init__(self) -> None:
         self.cluster = SimCluster(1, 1)
+        self.cluster.store.sorts_listings = False
         self.bucket = SimBucket(self.cluster.store, "archive")
 
     def run(self, work: Any) -> Any:
@@ -201,3 +203,43 @@ def test_an_empty_cluster_does_not_begin_in_the_folder_of_another_one(world: Wor
         world.run(check_archive_unused(world.bucket, "b"))
     newest = world.run(newest_cut(world.bucket))
     assert newest.cluster_id == "a"
+
+
+def test_newest_cut_is_found_in_an_unsorted_listing(world: World) -> None:
+    for _ in range(30):
+        world.save("old")
+    assert (world.run(newest_cut(world.bucket)).number, world.find("new").number) == (30, 30)
+
+
+@pytest.mark.parametrize("is_sorted", [True, False])
+def test_clusters_are_listed_in_any_store(world: World, is_sorted: bool) -> None:
+    store = world.cluster.store
+    store.sorts_listings = is_sorted
+    for name, count in {"a": 1, "b": 450, "c": 1, "d": 150}.items():
+        for number in range(count):
+            store.write(f"archive/{name}/{number}", b"")
+    assert world.run(list_clusters(world.bucket)) == ["a", "b", "c", "d"]
+
+
+@pytest.mark.parametrize("takes_effect", [False, True])
+def test_start_and_stop_retry_a_failed_create(world: World, takes_effect: bool) -> None:
+    create, failures = world.bucket.create, []
+
+    async def failing(name: str, data: bytes) -> None:
+        if not failures:
+            return await create(name, data)
+        if takes_effect:
+            await create(name, data)
+        raise failures.pop()
+
+    world.bucket.create = failing
+    busy = ArchiveUnavailable("503 SlowDown", indeterminate=True)
+    failures[:] = [busy]
+    world.take("mine", None)
+    failures[:] = [busy]
+    world.save("mine")
+    assert (world.run(newest_cut(world.bucket)).number, failures) == (2, [])
+    if not takes_effect:
+        failures[:] = [busy] * 100
+        with pytest.raises(ArchiveUnavailable, match="SlowDown"):
+            world.save("mine")

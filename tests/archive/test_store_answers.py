@@ -352,3 +352,29 @@ def test_a_store_check_explains_a_missing_delete_permission(s3: S3, s3_bucket: O
     problems = {step.name: step.problem for step in check(s3_bucket).values() if step.problem}
     assert problems.keys() == {"remove it"}
     assert "old cuts pile up" in problems["remove it"]
+
+
+def test_a_store_check_accepts_unsorted_listings_with_advice(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
+    s3.lists_backwards = True
+    steps = check(s3_bucket)
+    assert "does not sort its listings" in steps["list the folder"].advice
+    assert ({step.problem for step in steps.values()}, s3.objects) == ({""}, {})
+
+
+def test_a_store_check_finds_a_listing_that_starts_at_the_wrong_name(
+    s3: S3, s3_bucket: ObjectStoreBucket
+) -> None:
+    s3.rule = lambda request: s3.list({"start-after": "z"}) if "start-after" in request.query else None
+    assert "after a name" in check(s3_bucket)["list the folder"].problem
+
+
+def test_a_store_check_mentions_googles_soft_delete(store: Store, bucket: ObjectStoreBucket) -> None:
+    steps = check(bucket)
+    assert ("soft delete" in steps["remove it"].advice) == isinstance(store, Google)
+    assert {step.problem for step in steps.values()} == {""}
+
+
+def test_expired_credentials_are_not_a_temporary_fault(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
+    s3.rule = lambda request: refusal(400, "ExpiredToken", "The provided token has expired.")
+    with pytest.raises(ArchiveRefused, match=r"credentials have expired(.|\n)*cloud role"):
+        asyncio.run(s3_bucket.put("a", b"x"))

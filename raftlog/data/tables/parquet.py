@@ -222,7 +222,7 @@ class ParquetFolder:
         async def collect() -> list[str]:
             return [each.name async for part in self._bucket.list(folder) for each in part]
 
-        return io_thread().call(collect())
+        return sorted(io_thread().call(collect()))
 
     def _read(self, folder: str, first: int, last: int) -> list[Manifest]:
         async def read(number: int) -> Manifest:

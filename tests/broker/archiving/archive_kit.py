@@ -50,6 +50,7 @@ class Site:
         else:
             self.cluster.store = store
         self.store = self.cluster.store
+        self.store.sorts_listings = False
         self.bucket = self.folder(url)
 
     def folder(self, url: str) -> SimBucket:

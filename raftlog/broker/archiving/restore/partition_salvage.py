@@ -172,7 +172,9 @@ class PartitionSalvage:
             if (name := parse_volume_name(each.name)) is not None
         ]
         found: list[Volume] = []
-        for (base_offset, digest), each in sorted(named, key=lambda it: (it[0][0], -it[1].modified_ms)):
+        for (base_offset, digest), each in sorted(
+            named, key=lambda it: (it[0][0], -it[1].modified_ms, it[1].name)
+        ):
             if base_offset < start:
                 continue
             at = max(each.size - TRAILER_BYTES, 0)

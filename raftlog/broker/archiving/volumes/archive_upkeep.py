@@ -118,10 +118,10 @@ class ArchiveUpkeep:
         """List the volume files in the archive, and pass each replica its part. Returns the number of listing
         requests.
         """
-        requests, folder = 0, ""
-        objects: dict[str, int] = {}
+        requests = 0
         topics: dict[str, set[int]] = {}
-        left = {volumes_folder(*group): upkeep for group, upkeep in self._find_upkeeps().items()}
+        upkeeps = {volumes_folder(*group): upkeep for group, upkeep in self._find_upkeeps().items()}
+        sizes: dict[str, dict[str, int]] = {folder: {} for folder in upkeeps}
         async for part in self._archive.bucket.list(VOLUMES):
             requests += 1
             for each in part:
@@ -129,14 +129,12 @@ class ArchiveUpkeep:
                 topic, _, rest = object_name.removeprefix(f"{VOLUMES}/").partition("/")
                 if _TOPIC.fullmatch(topic):  # Other names were not written by raftlog.
                     topics.setdefault(topic, set()).update([number] if rest == _ALL_FILES else [])
-                where = each.name.rpartition("/")[0]
-                if where != folder:
-                    if folder in left:
-                        left.pop(folder).compare(objects)
-                    folder, objects = where, {}
-                objects[each.name] = each.size
-        for where, upkeep in left.items():
-            upkeep.compare(objects if where == folder else {})
+                if (folder := each.name.rpartition("/")[0]) in sizes:
+                    sizes[folder][each.name] = each.size
+        # A listing has no order, so a partition's files are known only when the whole listing has arrived.
+        for folder, upkeep in upkeeps.items():
+            upkeep.compare(sizes.pop(folder))
+            await asyncio.sleep(0)
         await self._note_deleted_topics(topics)
         await self._scrub_volumes()
         return requests
