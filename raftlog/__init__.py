@@ -72,7 +72,7 @@ if TYPE_CHECKING:
     from raftlog.data.tables.iceberg import AnyCatalog
     from raftlog.data.typed import OnError
     from raftlog.environment import Transport
-    from raftlog.errors import RaftlogError
+    from raftlog.errors import RaftlogError, RetryLater
     from raftlog.record.types import BatchRange, Record, RecordMetadata, TopicPartition
     from raftlog.schemas.schema_arguments import ArrowSchema, KeySchema, Schema
     from raftlog.stateful import EventTime, KeyState, State
@@ -107,6 +107,7 @@ __all__ = [
     "RaftlogError",
     "Record",
     "RecordMetadata",
+    "RetryLater",
     "Run",
     "ScheduleDescription",
     "SecurityDescription",
@@ -173,6 +174,7 @@ _MODULE_BY_NAME = {
     "QueuePartitionDescription": "raftlog.client.admin.queues",
     "QuotaDescription": "raftlog.client.admin.security",
     "RaftlogError": "raftlog.errors",
+    "RetryLater": "raftlog.errors",
     "Record": "raftlog.record.types",
     "RecordMetadata": "raftlog.record.types",
     "Run": "raftlog.client.runs.sync_run",

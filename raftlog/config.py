@@ -707,8 +707,22 @@ class ProcessConfig(Settings):
     semantics: Semantics = "exactly-once"
     """The delivery semantics."""
     retries: Annotated[int, Field(ge=0)] = 3
-    """How many times the function is retried for a record on which it raised an exception. With
-    "at-most-once" the default is 0, because each call may have side effects.
+    """How many times the function is retried for a record on which it raised an exception. By default, the
+    worker also waits out outages, and retries for as long as they last. If you set ``retries``, a record is a
+    dead letter after that many, even in an outage. With "at-most-once" the default is 0, because each call
+    may have side effects.
+    """
+    retry_delay: Annotated[float, Field(ge=0, le=86_400)] | None = None
+    """The delay in seconds before a failed record is retried. It doubles with each retry, but does not grow
+    beyond an hour. By default, the first retries take a tenth of a second in all.
+    """
+    rate_limit: Annotated[float, Field(ge=1e-6, le=1e6)] | None = None
+    """The maximum number of records per second for which the function is called, across all workers. With
+    ``order="partition"``, each worker gets the share of the partitions that it owns.
+    """
+    time_limit: Annotated[float, Field(gt=0, le=31_536_000)] | None = None
+    """The number of seconds after which a call counts as failed. An ``async`` function is then cancelled. A
+    regular function keeps its thread until it returns, and its result is ignored.
     """
     on_error: Literal["dead-letters", "raise"] = "dead-letters"
     """What to do with a record on which the function still raises after all retries, or whose outputs are
@@ -740,10 +754,21 @@ class ProcessConfig(Settings):
     fn_constructor_kwargs: dict[str, Any] = {}
     """The keyword arguments from which each worker constructs ``fn``, if that is a class."""
     failures_max: Annotated[int, Field(ge=1)] | None = None
-    """A worker exits after this many consecutive records have failed, because its function seems to be
-    broken. Records that kill the process are also detected. None turns both off. The default is 10 with a
-    class, ``batch_size``, ``threads``, ``state``, ``event_time`` or ``workers=(min, max)``.
+    """If you set this, a worker does not wait out outages, and exits after this many consecutive records have
+    failed. The default is 10 with a class, ``batch_size``, ``threads``, ``state``, ``event_time`` or
+    ``workers=(min, max)``, but applies only once a worker does not wait, as with ``retries`` or ``until``.
+    None turns off the exit, and the search for records that kill the process.
     """
+    value_deserializer: _DeserializerField = None
+    """Converts each record's value from bytes before the function receives it: a function, or a serde from
+    ``raftlog.serde``.
+    """
+    value_serializer: _SerializerField = None
+    """Converts the values that the function returns to bytes. A list is then one value, so a function that
+    has several outputs for a record yields them.
+    """
+    inherit_metadata: bool = False
+    """Whether outputs get the timestamp and the headers of their input record, unless they have their own."""
     state: InstanceOf[State] | None = None
     """Gives each key a value and a timer, which the function receives as its second argument. See
     ``raftlog.State``.
@@ -751,7 +776,9 @@ class ProcessConfig(Settings):
     event_time: InstanceOf[EventTime] | None = None
     """Makes timers and windows follow the timestamps of the records. See ``raftlog.EventTime``."""
     batch_bytes: Annotated[int, Field(ge=1)] = 1 * MIB
-    """A batch stops waiting for more records once its values total this many bytes."""
+    """A batch stops waiting for more records once its values total this many bytes. With ``batch_size``, the
+    default is 64 MiB.
+    """
     batch_ms: Milliseconds = 5
     """How long a batch that is not full waits for more records."""
     transaction_timeout_ms: Annotated[int, Field(ge=1000, le=15 * 60_000)] = 15_000
@@ -784,37 +811,12 @@ class ProcessConfig(Settings):
         implied: dict[str, Any] = {"failures_max": FAILURES_MAX} if self.is_stateful else {}
         if self.semantics == "at-most-once":
             implied["retries"] = 0
+        if self.batch_size is not None:
+            implied["batch_bytes"] = 64 * MIB
         if self.batch_size is not None or self.threads > 1:
             implied["batch_records"] = max(self.batch_records, 2 * (self.batch_size or 1) * self.threads)
             implied["failures_max"] = FAILURES_MAX
         return {name: value for name, value in implied.items() if name not in self.model_fields_set}
-
-    def _check(self) -> None:
-        if self.is_stateful and (self.semantics != "exactly-once" or self.order != "partition"):
-            raise ConfigError(
-                "state and event_time require semantics='exactly-once' and order='partition', got "
-                f"{self.semantics!r} and {self.order!r}"
-            )
-        if self.is_stateful and (self.batch_size is not None or self.threads > 1):
-            raise ConfigError(
-                "state and event_time cannot be combined with batch_size or threads: use two stages, with a "
-                "topic between them"
-            )
-        reserved = {"group", "assign", "semantics", "transactional_id", "transaction_timeout_ms"}
-        reserved |= {"on_assigned", "on_revoked", "on_lost", "key_serializer", "value_serializer"}
-        reserved |= {"value_deserializer", "auto_commit"}
-        for name in (*self.consumer, *self.producer):
-            if name.replace(".", "_") in reserved:
-                raise ConfigError(
-                    f"{name} cannot be passed in the consumer or producer settings, because log.process "
-                    "sets it itself"
-                )
-        # Programs that come from Kafka often turn this off, which is what log.process does anyway.
-        if str(self.consumer.get("enable.auto.commit", False)).lower() not in ("false", "0"):
-            raise ConfigError(
-                "enable.auto.commit cannot be turned on in the consumer settings, because log.process "
-                "commits the offsets itself"
-            )
 
 
 class BrokerConfig(Settings):

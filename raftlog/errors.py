@@ -28,6 +28,7 @@ client. A broker sends (class name, message, details), from which :func:`from_wi
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any, ClassVar
 
 
@@ -173,11 +174,41 @@ class DeserializationError(RaftlogError, ValueError):
 class ProcessingFailed(RaftlogError):
     """A ``log.process`` worker with ``on_error="raise"`` stopped at a record. Either its function raised an
     exception, which is this error's cause, or an output was rejected. The error is also raised when
-    ``failures_max`` consecutive records have failed, or workers keep dying without a successful record.
+    ``failures_max`` consecutive records have failed, when workers keep dying without a successful record, or
+    when too many calls hang beyond their ``time_limit``.
     Details: topic, partition, offset.
     """
 
     hint = "fix the function and start it again: it resumes from the group's committed offsets"
+
+
+class RetryLater(RaftlogError):
+    """Raise this in the function of ``log.process`` or ``queue.work`` to say that a failure is not the fault
+    of the record or task, as in ``raise RetryLater(30)``. The call is repeated after the delay, and the
+    attempt is not counted. ``log.process`` makes no other call in that worker until then.
+
+    Args:
+        delay: a timedelta, or seconds, which may be a string as in the HTTP header ``Retry-After``.
+        reason: a description for the log and the status.
+
+    Remedy: None is needed. The worker catches this exception, and ``wait()`` does not raise it.
+    """
+
+    def __init__(self, delay: float | str | timedelta = 1.0, reason: str = "") -> None:
+        try:
+            seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
+        except (TypeError, ValueError):
+            seconds = -1.0
+        if not 0 <= seconds <= 86_400:
+            raise ConfigError(
+                f"the delay of RetryLater must be a number of seconds up to 86400, got {delay!r}"
+            )
+        super().__init__(f"retry in {seconds:g} s" + (f": {reason}" if reason else ""))
+        self.delay: float = seconds
+        self.reason = reason
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.delay, self.reason)
 
 
 class StateMismatch(RaftlogError):

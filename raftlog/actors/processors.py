@@ -55,7 +55,7 @@ class ProcessorHost:
 
     def load(self) -> None:
         """Construct the user's class."""
-        asyncio.run(self._caller.load())
+        asyncio.run(self._caller.load(run_on_main_thread=lambda construct: construct()))
 
     def begin(self) -> None:
         """Start the processing loop."""

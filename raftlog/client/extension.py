@@ -45,11 +45,11 @@ from raftlog.client.consumer.offsets import (
 )
 from raftlog.client.log import Log
 from raftlog.client.processing.dead_letters import DeadLetterTopics, dead_letter, dead_letter_topic_for
+from raftlog.client.processing.failure_policy import DELAY_MAX_S
 from raftlog.client.producer.accumulator import RECORD_OVERHEAD
 from raftlog.client.producer.routes import too_large
 from raftlog.client.queue.dead_letter_admin import DeadLetter, LetterOutcome
 from raftlog.client.queue.running import FLUSH_GRACE_S
-from raftlog.client.queue.settling import DELAY_MAX_S
 from raftlog.client.queue.sync_work import WorkThreads
 from raftlog.client.queue.task import TaskId
 from raftlog.client.queue.task_admin import TaskDetails, Unfinished

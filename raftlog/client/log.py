@@ -30,7 +30,7 @@ from raftlog.client.settings import (
     QueueSettings,
     documents_settings,
 )
-from raftlog.errors import Closed, ConfigError
+from raftlog.errors import Closed
 from raftlog.util.names import flatten_topic_names, validate_topic_name
 
 if TYPE_CHECKING:
@@ -187,10 +187,14 @@ class Log(BlockingMethods):
         """Start a background loop that consumes, transforms, produces and commits.
 
         ``fn(record)`` returns the outputs for a record: None, bytes (a value, which keeps the input record's
-        key), an ``Output``, or several of these. If ``fn`` raises, it is called again, up to ``retries``
-        times. The record then goes to a dead-letter topic, with ``dead.*`` headers that give the reason. With
-        ``on_error="raise"`` the worker stops at that record instead. If ``fn`` returns anything else, such as
-        a string, the worker stops at that record and ``wait()`` raises InvalidRecord.
+        key), an ``Output``, or several of these. If ``fn`` returns anything else, such as a string, the
+        worker stops at that record and ``wait()`` raises InvalidRecord, unless ``value_serializer`` is set.
+
+        If ``fn`` raises, it is called again. A record that keeps failing while others succeed goes to a
+        dead-letter topic, with ``dead.*`` headers that give the reason. If all records fail, the worker waits
+        with backoff until ``fn`` works again, or with ``until`` for a minute. ``fn`` may also raise
+        :class:`raftlog.RetryLater`. With ``on_error="raise"`` the worker stops at the first record that fails
+        all its retries.
 
         With ``semantics="exactly-once"``, the default, one transaction commits the outputs, the dead letters
         and the group's offsets together. Readers of committed records therefore see each result exactly once,
@@ -228,11 +232,7 @@ class Log(BlockingMethods):
         from raftlog.client.processing.caller import Caller
 
         actors, is_pool = actor_range(workers), isinstance(workers, tuple | list)
-        work = describe_work(source, sink, group, fn, until, settings, is_autoscaled=is_pool)
-        if actors is not None and actors[0] == 0 and work.config.is_stateful:
-            raise ConfigError(
-                f"state and event_time need a worker to fire timers, so min must be above 0, got {workers!r}"
-            )
+        work = describe_work(source, sink, group, fn, until, settings, actors=actors, is_autoscaled=is_pool)
         client = self._connected()
         if actors is None:
             warn_if_actor_options(work)

@@ -165,8 +165,16 @@ class ProcessSettings(TypedDict, total=False):
     """Settings, as in :class:`raftlog.config.ProcessConfig`:
 
     - semantics = 'exactly-once': The delivery semantics.
-    - retries = 3: How many times the function is retried for a record on which it raised an exception. With
-      "at-most-once" the default is 0, because each call may have side effects.
+    - retries = 3: How many times the function is retried for a record on which it raised an exception. By
+      default, the worker also waits out outages, and retries for as long as they last. If you set
+      ``retries``, a record is a dead letter after that many, even in an outage. With "at-most-once" the
+      default is 0, because each call may have side effects.
+    - retry_delay = None: The delay in seconds before a failed record is retried. It doubles with each retry,
+      but does not grow beyond an hour. By default, the first retries take a tenth of a second in all.
+    - rate_limit = None: The maximum number of records per second for which the function is called, across all
+      workers. With ``order="partition"``, each worker gets the share of the partitions that it owns.
+    - time_limit = None: The number of seconds after which a call counts as failed. An ``async`` function is
+      then cancelled. A regular function keeps its thread until it returns, and its result is ignored.
     - on_error = 'dead-letters': What to do with a record on which the function still raises after all
       retries, or whose outputs are rejected. With "dead-letters", the record goes to the dead-letter topic.
       With "raise", the worker stops at that record, and ``wait()`` raises ProcessingFailed.
@@ -186,15 +194,22 @@ class ProcessSettings(TypedDict, total=False):
       a class.
     - fn_constructor_kwargs = {}: The keyword arguments from which each worker constructs ``fn``, if that is a
       class.
-    - failures_max = None: A worker exits after this many consecutive records have failed, because its
-      function seems to be broken. Records that kill the process are also detected. None turns both off. The
-      default is 10 with a class, ``batch_size``, ``threads``, ``state``, ``event_time`` or ``workers=(min,
-      max)``.
+    - failures_max = None: If you set this, a worker does not wait out outages, and exits after this many
+      consecutive records have failed. The default is 10 with a class, ``batch_size``, ``threads``, ``state``,
+      ``event_time`` or ``workers=(min, max)``, but applies only once a worker does not wait, as with
+      ``retries`` or ``until``. None turns off the exit, and the search for records that kill the process.
+    - value_deserializer = None: Converts each record's value from bytes before the function receives it: a
+      function, or a serde from ``raftlog.serde``.
+    - value_serializer = None: Converts the values that the function returns to bytes. A list is then one
+      value, so a function that has several outputs for a record yields them.
+    - inherit_metadata = False: Whether outputs get the timestamp and the headers of their input record,
+      unless they have their own.
     - state = None: Gives each key a value and a timer, which the function receives as its second argument.
       See ``raftlog.State``.
     - event_time = None: Makes timers and windows follow the timestamps of the records. See
       ``raftlog.EventTime``.
     - batch_bytes = 1048576: A batch stops waiting for more records once its values total this many bytes.
+      With ``batch_size``, the default is 64 MiB.
     - batch_ms = 5: How long a batch that is not full waits for more records.
     - transaction_timeout_ms = 15000: The transaction timeout. A transaction is open only while its results
       are being written. If a worker dies during that time, readers of the topic wait for this long, unless a
@@ -212,6 +227,9 @@ class ProcessSettings(TypedDict, total=False):
 
     semantics: Literal["at-most-once", "at-least-once", "exactly-once"]
     retries: int
+    retry_delay: Span | None
+    rate_limit: float | None
+    time_limit: Span | None
     on_error: Literal["dead-letters", "raise"]
     order: Literal["partition", "none", "key"]
     dead_letters: str | None
@@ -221,6 +239,9 @@ class ProcessSettings(TypedDict, total=False):
     fn_constructor_args: Sequence[Any]
     fn_constructor_kwargs: dict[str, Any]
     failures_max: int | None
+    value_deserializer: Deserializes[Any] | Callable[[bytes], Any] | None
+    value_serializer: Any
+    inherit_metadata: bool
     state: State | None
     event_time: EventTime | None
     batch_bytes: Size

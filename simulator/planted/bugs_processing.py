@@ -35,7 +35,7 @@ PROCESSING: Final = (
     ),
     Mutation(
         "the batch that was taken ahead is polled a second time",
-        "raftlog.client.processing.partition_source",
+        "raftlog.client.processing.group_reader",
         "core.assignment.undo = None",
         "pass",
         ("client crash",),
@@ -92,20 +92,20 @@ PROCESSING: Final = (
     ),
     _in_state(
         "a failed call keeps its change of state",
-        "state_step",
-        "made = function(key if is_timer else record, state)",
+        "state_call",
+        "made = self._calls.caller.function(self._converter.input_of(record), state)",
         "try:\n"
-        "            made = function(key if is_timer else record, state)\n"
-        "        except ValueError:\n"
-        '            entry = b"%d %s" % (state.timer_ms, serde.serialize(state.value))\n'
-        "            part.put(key, entry, state.timer_ms)\n"
-        "            raise",
+        "                made = self._calls.caller.function(record, state)\n"
+        "            except ValueError:\n"
+        '                entry = b"%d %s" % (state.timer_ms, config.serde.serialize(state.value))\n'
+        "                part.put(key, entry, state.timer_ms)\n"
+        "                raise",
     ),
     _in_state(
         "a rejected output keeps its change of state",
-        "state_source",
-        "self._rejected[call_id(item.record)] = error",
-        "return",
+        "state_call",
+        "return self._calls.check.checked(effect) if effect else effect",
+        "effect[:] = [each for each in effect if each.topic is None]\n        return effect",
     ),
     _in_state(
         "a deleted key of the state gets no tombstone",

@@ -81,7 +81,10 @@ def source() -> str:
     parts = [BEGIN]
     for name, model in MODELS.items():
         fields, texts = model.model_fields, descriptions(model)
-        generic = " Generic[ValueT]," if any("ValueT" in WIDER.get(each, "") for each in fields) else ""
+        wider = WIDER
+        if model is ProcessConfig:  # log.process returns nothing whose type depends on the values
+            wider = {each: kind.replace("ValueT", "Any") for each, kind in WIDER.items()}
+        generic = " Generic[ValueT]," if any("ValueT" in wider.get(each, "") for each in fields) else ""
         lines = [
             f"class {name}(TypedDict,{generic} total=False):",
             f'    """Settings, as in :class:`raftlog.config.{model.__name__}`:',
@@ -94,7 +97,7 @@ def source() -> str:
             lines += textwrap.wrap(text, 110, initial_indent="    ", subsequent_indent="      ")
         lines += ['    """', ""]
         for field_name, field in fields.items():
-            kind = WIDER.get(field_name) or type_of(field.annotation)
+            kind = wider.get(field_name) or type_of(field.annotation)
             if (unit := model.unit_of(field_name)) is not None:
                 kind = re.sub("int|float", "Size" if unit == "bytes" else "Span", kind)
             lines.append(f"    {field_name}: {kind}")

@@ -65,7 +65,7 @@ _LIMITS: Final = {
             "{task_queues.BROKEN_SESSION_MS}"
         ),
         "Backoff before a failed task is retried": "The backoff stops doubling at "
-        "{queue.settling.DELAY_MAX_S}. You can get a longer backoff by setting `retry_delay`, or by passing "
+        "{failure_policy.DELAY_MAX_S}. You can get a longer backoff by setting `retry_delay`, or by passing "
         "a delay to `task.retry`.",
         "Number of schedules on one topic": "{state.schedules.SCHEDULES_MAX}",
         "Total size of the schedules on one topic": "{state.schedules.BYTES_MAX}",

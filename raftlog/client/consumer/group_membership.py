@@ -147,6 +147,8 @@ class Membership:
     ) -> None:
         assert config.group is not None
         self.group = config.group
+        self.session_timeout_ms = config.session_timeout_ms
+        """The session timeout that the next heartbeat requests."""
         self.has_change = False
         """True if :meth:`change` has an assignment change or an error for the consumer."""
         self.has_full_assignment = False
@@ -298,7 +300,7 @@ class Membership:
             member_epoch=self._epoch,
             revision=self._acknowledged,
             topics=topics,
-            session_timeout_ms=config.session_timeout_ms,
+            session_timeout_ms=self.session_timeout_ms,
             rebalance_timeout_ms=config.rebalance_timeout_ms,
             client_id=self._cluster.client_id,
             assignor=config.assignor,

@@ -1,4 +1,6 @@
-"""Validates the arguments of ``log.process``."""
+"""Validates the arguments of ``log.process``. All conflicts between settings are found here, before any
+worker starts.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +8,7 @@ import inspect
 import logging
 import uuid
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 from raftlog.client.processing.caller import is_async, is_callable_class
 from raftlog.client.processing.work import Work
@@ -17,6 +19,12 @@ from raftlog.windows import Window
 
 log = logging.getLogger("raftlog.client")
 
+_RESERVED: Final = frozenset(
+    {"group", "assign", "semantics", "transactional_id", "transaction_timeout_ms", "auto_commit"}
+    | {"on_assigned", "on_revoked", "on_lost", "key_serializer"}
+)
+"""The settings of the consumer and the producer that a worker must control."""
+
 
 def describe_work(
     source: str | Sequence[str],
@@ -26,9 +34,14 @@ def describe_work(
     until: str | None,
     settings: Mapping[str, Any],
     *,
+    actors: tuple[int, int] | None = None,
     is_autoscaled: bool = False,
 ) -> Work:
     """Validate the arguments of ``log.process``, and return them as a :class:`Work`.
+
+    Args:
+        actors: the result of :func:`actor_range`.
+        is_autoscaled: whether ``workers`` is a pair.
 
     Raises:
         ConfigError, InvalidTopic.
@@ -44,7 +57,8 @@ def describe_work(
         log.warning(
             "group %s: the sink %r is also a source, so the group will process its own outputs", group, sink
         )
-    if (is_autoscaled or is_callable_class(fn)) and "failures_max" not in ProcessConfig.names_of(settings):
+    given = ProcessConfig.names_of(settings)
+    if (is_autoscaled or is_callable_class(fn)) and "failures_max" not in given:
         settings = {**settings, "failures_max": FAILURES_MAX}
     if isinstance(fn, Window):
         if settings.get("event_time") is None or settings.get("state") is not None:
@@ -56,8 +70,21 @@ def describe_work(
     config = ProcessConfig(**settings)
     _check_function(fn, config)
     name = config.transactional_id or f"{group[:200]}-{uuid.uuid4().hex}"
-    work = Work(topics, sink, group, config, name, until is not None, until == "drain")
-    _check_stateful(fn, work)
+    # These settings say exactly how many failures the caller accepts.
+    counts_retries = (
+        "retries" in given
+        or ("failures_max" in given and config.failures_max is not None)
+        or config.on_error == "raise"
+        or config.semantics == "at-most-once"
+    )
+    work = Work(
+        *(topics, sink, group, config, name, until is not None, until == "drain"),
+        waits_out_outages=not counts_retries,
+        finds_crashes=actors is not None and "failures_max" not in given,
+    )
+    _check_client_settings(config)
+    _check_order(work)
+    _check_stateful(fn, work, actors)
     work.consumer_config()
     work.producer_config()
     return work
@@ -99,7 +126,44 @@ def _is_integer(value: object) -> bool:
     return hasattr(value, "__index__") and not isinstance(value, bool)
 
 
-def _check_stateful(fn: object, work: Work) -> None:
+def _check_client_settings(config: ProcessConfig) -> None:
+    for name in (*config.consumer, *config.producer):
+        field = name.replace(".", "_")
+        if field in ("value_serializer", "value_deserializer"):
+            raise ConfigError(
+                f"{name} cannot be passed in the consumer or producer settings, because log.process sets it "
+                f"itself: pass {field}= to log.process"
+            )
+        if field in _RESERVED:
+            raise ConfigError(
+                f"{name} cannot be passed in the consumer or producer settings, because log.process sets it "
+                "itself"
+            )
+    # Programs that come from Kafka often turn this off, which is what log.process does anyway.
+    if str(config.consumer.get("enable.auto.commit", False)).lower() not in ("false", "0"):
+        raise ConfigError(
+            "enable.auto.commit cannot be turned on in the consumer settings, because log.process commits "
+            "the offsets itself"
+        )
+
+
+def _check_order(work: Work) -> None:
+    config = work.config
+    if config.is_stateful and (config.semantics != "exactly-once" or config.order != "partition"):
+        raise ConfigError(
+            "state and event_time require semantics='exactly-once' and order='partition', got "
+            f"{config.semantics!r} and {config.order!r}"
+        )
+    if config.order != "partition":
+        if len(work.source) != 1 or config.consumer:
+            raise ConfigError(
+                f"order={config.order!r} processes records as tasks, so it requires exactly one source "
+                "topic and does not accept consumer settings"
+            )
+        work.queue_config()
+
+
+def _check_stateful(fn: object, work: Work, actors: tuple[int, int] | None) -> None:
     config, time = work.config, work.config.event_time
     if work.drains and time is None:
         raise ConfigError("until='drain' closes windows, so it requires event_time: use until='end'")
@@ -107,6 +171,17 @@ def _check_stateful(fn: object, work: Work) -> None:
         raise ConfigError("EventTime(forward=True) writes watermarks to the sink, but no sink is set")
     if not config.is_stateful:
         return
+    if config.batch_size is not None or config.threads > 1:
+        raise ConfigError(
+            "state and event_time cannot be combined with batch_size or threads: use two stages, with a "
+            "topic between them"
+        )
+    if actors is not None and actors[0] == 0:
+        raise ConfigError(
+            f"state and event_time need a worker to fire timers, so min must be above 0, got {actors!r}"
+        )
+    if isinstance(fn, Window) and config.value_serializer is not None:
+        raise ConfigError("a window writes its results as JSON, so value_serializer cannot be passed")
     if is_async(fn) or (config.state is not None and is_async(config.state.on_timer)):
         raise ConfigError(
             "state and event_time require regular functions: make async calls in a separate stage"

@@ -1,25 +1,43 @@
-"""Runs the user's code for ``log.process`` on the right thread, and constructs it if it is a class.
+"""Chooses where the function of ``log.process`` runs, and constructs and closes it if it is a class.
 
 The blocking Log never runs user code on its I/O thread, where it would delay heartbeats. Regular functions
 run in a thread pool, and ``async`` functions on an event loop of their own. ``raftlog.aio`` runs both on the
-caller's event loop, except for regular functions with ``threads`` above 1.
+caller's event loop, except for regular functions with ``threads`` above 1 or with a ``time_limit``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import threading
-from collections.abc import Callable, Coroutine, Iterable, MutableSequence
-from concurrent.futures import Future, ThreadPoolExecutor
+import logging
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
-from raftlog.client.processing.output import Convert, await_all, call_all
+from raftlog.client.processing.call_watch import CallWatch
+from raftlog.client.processing.dead_letters import format_error
+from raftlog.client.processing.runner import (
+    Convert,
+    LoopThread,
+    Raised,
+    ThreadPool,
+    await_guarded,
+    call_guarded,
+)
 from raftlog.client.processing.work import Work
-from raftlog.errors import Closed
+from raftlog.errors import ConfigError
+
+log = logging.getLogger("raftlog.client")
 
 T = TypeVar("T")
+
+# Python has no exception classes for these two errors.
+_NEEDS_MAIN_THREAD: Final = "only works in main thread"
+_NEEDS_NO_EVENT_LOOP: Final = (
+    "running event loop",
+    "event loop is already running",
+    "another loop is running",
+)
 
 
 def is_callable_class(fn: object) -> bool:
@@ -43,74 +61,108 @@ class Caller:
     """
 
     def __init__(self, fn: Callable[..., Any], work: Work, *, may_use_loop: bool) -> None:
+        config = self._config = work.config
         self.function = fn
-        self._config = work.config
-        self._is_loaded = not is_callable_class(fn)
-        self._executor: ThreadPoolExecutor | None = None
-        self._own_loop: _LoopThread | None = None
+        self._group = work.group
+        self._class = fn if is_callable_class(fn) else None
+        self._is_async = is_async(fn)
         name = f"raftlog-{work.group}"
-        if is_async(fn):
-            self._own_loop = None if may_use_loop else _LoopThread(name)
-        elif not may_use_loop or work.config.threads > 1:
-            self._executor = ThreadPoolExecutor(work.config.threads, name)
+        self._threads = ThreadPool(name)
+        self._own_loop = LoopThread(name)
+        needs_threads = not self._is_async and (config.threads > 1 or config.time_limit is not None)
+        self.is_on_worker_loop: Final = may_use_loop and not needs_threads
+        """Whether user code runs on the event loop of the worker, and not on another thread."""
 
-    async def load(self) -> None:
-        """Construct the user's class, unless that is already done, and raise what its constructor raises."""
-        if not self._is_loaded:
-            args, kwargs = self._config.fn_constructor_args, self._config.fn_constructor_kwargs
-            self.function = await self.run(partial(self.function, *args, **kwargs))
-            self._is_loaded = True
+    @property
+    def busy_threads(self) -> int:
+        """The number of threads that are in a call, including calls that have exceeded their time limit."""
+        return self._threads.busy
 
-    async def run(self, job: Callable[[], T]) -> T:
-        """Run a regular function where the user's code runs, and return its result."""
-        if self._executor is not None:
+    async def load(self, run_on_main_thread: Callable[[Callable[[], Any]], Any] | None = None) -> None:
+        """Construct the user's class, unless that is already done, and raise what its constructor raises.
+
+        The constructor runs where the calls will run, because it may create thread-local settings or objects
+        that belong to an event loop. Only if Python rejects that place does it run a second time elsewhere.
+
+        Args:
+            run_on_main_thread: runs a function on the main thread of the process, if that is possible.
+        """
+        if self.function is not self._class:
+            return
+        args, kwargs = self._config.fn_constructor_args, self._config.fn_constructor_kwargs
+        construct = partial(self.function, *args, **kwargs)
+        try:
             try:
-                running = asyncio.get_running_loop().run_in_executor(self._executor, job)
-            except RuntimeError as error:  # the executor accepts no more work while the interpreter exits
-                raise Closed("the process is exiting") from error
-            return await running
+                self.function = await self.run(construct)
+            except RuntimeError as error:
+                if not (self._is_async and any(each in str(error) for each in _NEEDS_NO_EVENT_LOOP)):
+                    raise
+                self.function = await self._threads.submit(construct)
+        except (ValueError, RuntimeError) as error:
+            if _NEEDS_MAIN_THREAD not in str(error):
+                raise
+            if run_on_main_thread is None:
+                raise ConfigError(
+                    f"the constructor of {self.function!r} needs the main thread, but a worker in the "
+                    f"calling process runs on another thread: {error}",
+                    hint="pass workers=(1, 1) to run the worker as a Ray actor, or construct the object "
+                    "yourself and pass it as fn",
+                ) from error
+            self.function = run_on_main_thread(construct)
+
+    def run(self, job: Callable[[], T]) -> asyncio.Future[T]:
+        """Start a regular function where the user's code runs. Cancelling the future abandons the job."""
+        if not (self._is_async or self.is_on_worker_loop):
+            return self._threads.submit(job)
 
         async def run_job() -> T:
             return job()
 
-        return await self._on_loop(run_job())
+        return self._start_coroutine(run_job)
 
-    async def call(self, arguments: Iterable[Any], results: MutableSequence[Any], convert: Convert) -> None:
-        """Call the function for each argument until it raises. See :func:`~.output.call_all`."""
-        if self._executor is not None:
-            await self.run(partial(call_all, self.function, arguments, results, convert))
+    def call_each(
+        self, watch: CallWatch, function: Callable[[Any], Any], arguments: Iterable[Any], convert: Convert
+    ) -> asyncio.Future[None]:
+        """Start calling a function for each argument. See :meth:`CallWatch.call_each`."""
+        if self._is_async or self.is_on_worker_loop:
+            return self._start_coroutine(partial(watch.await_each, function, arguments, convert))
+        return self._threads.submit(partial(watch.call_each, function, arguments, convert))
+
+    def _start_coroutine(self, make: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Future[T]:
+        if not self.is_on_worker_loop:
+            return asyncio.wrap_future(self._own_loop.submit(make))
+        # Unlike the task itself, the shield ends at once when it is cancelled, even if the function resists.
+        task = asyncio.get_running_loop().create_task(make())
+        shield = asyncio.shield(task)
+        shield.add_done_callback(lambda _: task.cancel())
+        return shield
+
+    async def close(self) -> None:
+        """Close the object that :meth:`load` has constructed, and let the threads end."""
+        try:
+            if self._class is not None and self.function is not self._class:
+                await self._close_model()
+                self.function = self._class  # frees the model, although the program may keep its handle
+        finally:
+            self.abandon()
+
+    async def _close_model(self) -> None:
+        close = getattr(self.function, "aclose", None) or getattr(self.function, "close", None)
+        if close is None:
+            return
+        closing = partial(await_guarded, lambda _: close(), None)
+        if self._is_async or self.is_on_worker_loop:
+            outcome = await self._start_coroutine(closing)
+        elif inspect.iscoroutinefunction(close):
+            outcome = await self._threads.submit(lambda: asyncio.run(closing()))
         else:
-            await self._on_loop(await_all(self.function, arguments, results, convert))
+            outcome = await self._threads.submit(partial(call_guarded, lambda _: close(), None))
+        if type(outcome) is Raised:
+            log.warning(
+                "group %s: closing the function has failed: %s", self._group, format_error(outcome.error)
+            )
 
-    async def _on_loop(self, job: Coroutine[Any, Any, T]) -> T:
-        return await (job if self._own_loop is None else self._own_loop.run(job))
-
-    def close(self) -> None:
-        """Let the threads end once their current calls have returned."""
-        if self._executor is not None:
-            self._executor.shutdown(wait=False, cancel_futures=True)
-        if self._own_loop is not None:
-            self._own_loop.close()
-
-
-class _LoopThread:
-    """A thread that runs an event loop until it is closed."""
-
-    def __init__(self, name: str) -> None:
-        self._loop = asyncio.new_event_loop()
-        self._closed: Future[None] = Future()
-        threading.Thread(target=self._serve, name=name, daemon=True).start()
-
-    def _serve(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-            runner.run(self._wait_until_closed())
-
-    async def _wait_until_closed(self) -> None:
-        await asyncio.wrap_future(self._closed)
-
-    async def run(self, job: Coroutine[Any, Any, T]) -> T:
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(job, self._loop))
-
-    def close(self) -> None:
-        if not self._closed.done():
-            self._closed.set_result(None)
+    def abandon(self) -> None:
+        """Let the threads end once their current calls have returned, without closing the user's object."""
+        self._threads.close()
+        self._own_loop.close()

@@ -1,4 +1,4 @@
-"""Schedules the calls of the user's function: forms batches, overlaps calls, and isolates failing records.
+"""Makes the calls of a ``log.process`` worker, when the failure policy and the rate limit allow them.
 
 Calls run in tasks of their own, so they continue while the loop polls or commits.
 """
@@ -6,276 +6,255 @@ Calls run in tasks of their own, so they continue while the loop polls or commit
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import partial
+from random import Random
 from typing import Any, Final
 
+from raftlog.client.processing.batch_call import BatchCall
+from raftlog.client.processing.call_outcomes import CallOutcomes
+from raftlog.client.processing.call_queue import CallQueue
+from raftlog.client.processing.call_watch import CallWatch
 from raftlog.client.processing.caller import Caller
-from raftlog.client.processing.dead_letters import format_error
-from raftlog.client.processing.output import CallResult, InvalidReturnValue, result_of, results_of
-from raftlog.client.processing.transformer import Item, Transformer
-from raftlog.client.processing.work import Output, Work
-from raftlog.errors import ProcessingFailed
-
-COLLECT_S: Final = 0.5
-"""How often the results of a long sequence of calls are collected, so that they can be committed."""
+from raftlog.client.processing.failure_policy import (
+    FailurePolicy,
+    Next,
+    Rules,
+    Ticket,
+)
+from raftlog.client.processing.failure_report import WAITING_AFTER_S, FailureReport
+from raftlog.client.processing.item import Item
+from raftlog.client.processing.output import Converter
+from raftlog.client.processing.output_check import (
+    OutputCheck,
+)
+from raftlog.client.processing.rate_limit import RateLimit
+from raftlog.client.processing.runner import Convert, Raised
+from raftlog.client.processing.running_calls import RunningCalls, wait_for_calls
+from raftlog.client.processing.work import ProcessStats, Work
+from raftlog.record.types import Record
 
 
 class Calls:
-    """The waiting and running calls of one worker.
+    """The waiting, running and failed calls of one worker.
 
-    A source submits items, and later finds them marked with ``is_done``. It may mark an item with
-    ``is_discarded`` at any time, and no further call is then made for it.
+    A source submits items, and later finds them marked with ``is_done``. It may :meth:`discard` items at any
+    time, and no further call is then made for them.
     """
 
-    def __init__(self, work: Work, caller: Caller, transformer: Transformer) -> None:
+    def __init__(
+        self, work: Work, caller: Caller, check: OutputCheck, stats: ProcessStats, random: Random
+    ) -> None:
         config = self._config = work.config
         self.caller: Final = caller
-        self.transformer: Final = transformer
+        self.check: Final = check
+        self.converter: Final = Converter(work, check)
+        self.report: Final = FailureReport(work)
+        self.policy: Final = FailurePolicy(Rules.of(work), random)
+        self.running: Final = RunningCalls(config, self._on_changed, self._stop_with)
+        self.rate: Final = None if config.rate_limit is None else RateLimit(config.rate_limit)
         self.changed: Final = asyncio.Event()
         """Wakes the loop. It is set when items are done, and by the source when records arrive."""
-        self.is_sequential: Final = config.batch_size is None and config.threads == 1
-        """Whether the function gets one record after another. A whole sequence of records is then handed to
-        its thread at once, because switching threads for each record would dominate a cheap function.
-        """
-        self.collect_s = COLLECT_S
-        self.may_begin: Callable[[], bool] | None = None
-        """Called before each record of a sequence, on the function's thread. False discards the record."""
+        self.error: BaseException | None = None
+        """The error that stops the worker, if a call has caused one."""
         self.is_winding_down = False
-        self._group = work.group
-        self._has_sink = work.sink is not None
-        self._size = config.batch_records if self.is_sequential else config.batch_size or 1
-        self._size = min(self._size, config.batch_records)
-        self._waiting: deque[Item[Any]] = deque()
-        self._running: dict[asyncio.Task[None], float] = {}
-        """The tasks that make calls, with their start times."""
+        self.may_begin: Callable[[], bool] = lambda: True
+        """Called on the function's thread for an item with ``needs_permit``. False discards the item."""
+        self.replacement: tuple[Callable[[Record], Any], Convert] | None = None
+        """What to call for each record in place of the user's function, and how to convert its result."""
+        self._stats = stats
+        self._queue = CallQueue(config)
+        self.outcomes: Final = CallOutcomes(
+            work, self.policy, self.report, check, self._queue, stats, self._abandoned_threads
+        )
+        self.is_sequential: Final = self._queue.is_sequential
         self._timer: asyncio.TimerHandle | None = None
-        self._error: BaseException | None = None
-        self._busy_s = 0.0
-        self._successes = 0
-        self._consecutive_failures = 0
+        self._wake_at = math.inf
 
     @property
     def is_idle(self) -> bool:
         """Whether no call is running or waiting."""
-        return not (self._running or self._waiting)
+        return not (self.running or self._queue or self.policy.suspects)
 
-    def busy_s(self, now: float) -> float:
-        """Return the total duration of all calls so far, divided by the number of threads."""
-        return (self._busy_s + sum(now - start for start in self._running.values())) / self._config.threads
+    @property
+    def is_starved(self) -> bool:
+        """Whether a thread is free, and no new record is waiting for it."""
+        return not self._queue and len(self.running) < self._config.threads
+
+    @property
+    def wants_witnesses(self) -> bool:
+        """Whether the source should submit further records even if it has no room, because the failure policy
+        may need them.
+        """
+        return bool(self.policy.suspects) and not self.policy.is_counting and not self._queue
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether all calls have failed for some time."""
+        since = self.policy.failing_since
+        return since is not None and asyncio.get_running_loop().time() - since >= WAITING_AFTER_S
+
+    def update_status(self, now: float) -> bool:
+        """Tell the report if a call is stuck or the worker is waiting, and return whether either is so."""
+        if self.running.stuck is not None:
+            argument, since = self.running.stuck
+            records = argument if isinstance(argument, list) else [argument]
+            self.report.note_stuck(records[0], len(records), since, now)
+        elif self.policy.failing_since is not None and self.is_waiting:
+            oldest = next((item.record for item in self.policy.suspects), self.outcomes.postponed)
+            self.report.note_waiting(oldest, self.policy.failing_since, now)
+        else:
+            return False
+        return True
 
     def submit(self, items: Sequence[Item[Any]], *, may_wait: bool = True) -> None:
         """Queue these items. With ``may_wait``, they wait up to ``batch_ms`` for their batch to fill."""
-        if may_wait and len(self._waiting) + len(items) != self._size:  # a full batch does not wait
-            due_at = asyncio.get_running_loop().time() + self._config.batch_ms / 1000
-            for item in items:
-                item.due_at = due_at
-        self._waiting.extend(items)
-        self._start_calls()
+        if items:
+            may_wait = may_wait and not self.policy.suspects
+            self._queue.add(items, asyncio.get_running_loop().time(), may_wait=may_wait)
+            self._start_calls()
 
-    def raise_error(self) -> None:
-        """Raise the error that stops the worker, if a call has caused one."""
-        if self._error is not None:
-            raise self._error
+    def submit_trials(self, items: Sequence[Item[Any]]) -> None:
+        """Queue calls that only serve as witnesses. They are discarded once no other suspect is left."""
+        for item in items:
+            item.is_trial = True
+        self.outcomes.trials += items
+        self.submit(items, may_wait=False)
+
+    def discard(self, items: Sequence[Item[Any]]) -> None:
+        """Make no further calls for these items, and ignore the results of those that are running."""
+        self.outcomes.discard(items)
+
+    def _abandoned_threads(self) -> int:
+        return self.caller.busy_threads - len(self.running)
 
     def wind_down(self) -> None:
-        """Prepare to stop. Drop batches that have not started, unless no other worker would get them."""
+        """Prepare to stop. Drop calls that have not started, unless no other worker would make them."""
         self.is_winding_down = True
-        if self.is_sequential or self._config.semantics == "at-most-once":
-            for item in self._waiting:
-                item.due_at = 0.0
-            self._start_calls()
-        else:
-            self._waiting.clear()
+        self._start_calls()
 
     def close(self) -> None:
         """Cancel all calls. A call that is running in a thread continues, but its result is ignored."""
-        self._waiting.clear()
+        self.error = self.error or asyncio.CancelledError()
         if self._timer is not None:
             self._timer.cancel()
-        for task in self._running:
-            task.cancel()
+        self.running.cancel()
 
     # -- starting calls --------------------------------------------------------------------------------------
 
-    def _start_calls(self) -> None:
-        loop, waiting = asyncio.get_running_loop(), self._waiting
-        while waiting and len(self._running) < self._config.threads and self._error is None:
-            if len(waiting) < self._size and self._may_grow(loop.time()):
-                if self._timer is None:
-                    self._timer = loop.call_at(waiting[0].due_at, self._on_due, waiting[0])
-                return
-            if len(waiting) <= self._size:
-                items = list(waiting)
-                waiting.clear()
-            else:
-                items = [waiting.popleft() for _ in range(self._size)]
-            self.start(partial(self._call_for, items))
-
-    def start(self, job: Callable[[], Awaitable[None]]) -> None:
-        """Run a job that calls the user's function. It counts as a call, and its error stops the loop."""
-        loop = asyncio.get_running_loop()
-        task = loop.create_task(self._run(job))
-        self._running[task] = loop.time()
-        task.add_done_callback(self._on_ended)
-
-    async def wait_until_idle(self) -> None:
-        """Wait until all running calls have ended."""
-        while self._running:
-            await asyncio.wait(self._running)
-
-    def _may_grow(self, now: float) -> bool:
-        """Return whether the incomplete batch should wait for more records."""
-        if now >= self._waiting[0].due_at:
-            return False
-        return sum(len(item.record.value or b"") for item in self._waiting) < self._config.batch_bytes
-
-    def _on_due(self, item: Item[Any]) -> None:
-        self._timer = None
-        item.due_at = 0.0  # an event loop may run a timer slightly early
-        self._start_calls()
-
-    def _on_ended(self, task: asyncio.Task[None]) -> None:
-        self._busy_s += task.get_loop().time() - self._running.pop(task)
+    def _on_changed(self) -> None:
         self._start_calls()
         self.changed.set()
 
-    async def _run(self, job: Callable[[], Awaitable[None]]) -> None:
-        try:
-            await job()
-        except GeneratorExit:
-            raise
-        except BaseException as error:  # noqa: BLE001  raise_error() raises it in the loop's own task
-            self._error = self._error or error
+    def _stop_with(self, error: BaseException) -> None:
+        self.error = self.error or error
+
+    def _start_calls(self, now: float = 0.0) -> None:
+        """Start as many calls as are allowed. A timer passes its own time, because it may run early."""
+        loop, queue, policy, rate = asyncio.get_running_loop(), self._queue, self.policy, self.rate
+        now, wake_at = max(now, loop.time()), math.inf
+        if self.is_winding_down and not self._finishes_sequence:
+            queue.clear()
+            policy.forget(item for item, each in policy.suspects.items() if not each.is_running)
+        while (queue or policy.suspects) and len(self.running) < self._config.threads and self.error is None:
+            if rate is not None and now < rate.next_at:
+                wake_at = rate.next_at
+                break
+            ready_at = 0.0 if self.is_winding_down and queue else queue.ready_at()
+            choice = policy.next_call(now, self.running.recent, has_new=ready_at <= now)
+            if choice is Next.NOTHING:
+                wake_at = min(policy.wake_at, ready_at if ready_at > now else math.inf)
+                break
+            items = (
+                queue.take(1 if policy.suspects else self.permits(now)) if choice is Next.NEW else [choice]
+            )
+            if rate is not None:
+                rate.spend(len(items), now)
+            call = self._call_in_sequence if self._config.batch_size is None else self._call_as_batch
+            self.running.start(partial(call, items, policy.ticket(now)))
+        if self._timer is not None and self._wake_at != wake_at:
+            self._timer.cancel()
+            self._timer = None
+        if self._timer is None and wake_at < math.inf:
+            self._timer, self._wake_at = loop.call_at(wake_at, self._on_due, wake_at), wake_at
+
+    @property
+    def _finishes_sequence(self) -> bool:
+        """Whether a worker that is stopping still makes the calls that are waiting."""
+        if self._config.semantics == "at-most-once":
+            return True
+        is_failing = self.policy.failing_since is not None or self.policy.suspects
+        return self.is_sequential and self.rate is None and not is_failing
+
+    def _on_due(self, now: float) -> None:
+        self._timer = None
+        self._start_calls(now)
+
+    def permits(self, now: float) -> int:
+        """Return for how many records the function may be called now, one after another."""
+        return self._config.batch_records if self.rate is None else self.rate.available(now)
+
+    def start(self, job: Callable[[Ticket, CallWatch], Coroutine[Any, Any, None]]) -> None:
+        """Run a job that calls the user's function itself. It counts as a call, and its error stops the
+        loop.
+        """
+        self.running.start(partial(job, self.policy.ticket(asyncio.get_running_loop().time())))
 
     # -- making calls ----------------------------------------------------------------------------------------
 
-    async def _call_for(self, items: list[Item[Any]]) -> None:
-        try:
-            await (self._call_in_sequence(items) if self.is_sequential else self._call_together(items))
-        except BaseException:
-            for item in items:  # stop the thread, if it is still working through these items
-                item.is_discarded = True
-            raise
+    async def _call_in_sequence(self, items: list[Item[Any]], ticket: Ticket, watch: CallWatch) -> None:
+        """Call the function for one record after another until one fails, and collect results meanwhile."""
+        left, begun = deque(items), deque[Item[Any]]()
+        function, convert = self.replacement or (
+            self.converter.deserializing(self.caller.function),
+            self.converter.result_of,
+        )
+        if len(items) > 1:
+            watch.collect = partial(self._collect, begun, watch.results, ticket)
+        await wait_for_calls(
+            watch, self.caller.call_each(watch, function, self._begin_each(left, begun), convert)
+        )
+        self._collect(begun, watch.results, ticket)
+        failed = [begun.popleft()] if watch.results else []
+        self._queue.put_back([item for item in (*begun, *left) if not item.is_discarded])
+        if failed:
+            if len(items) > 1:  # the failed call began later than its sequence
+                ticket = Ticket(ticket.number, asyncio.get_running_loop().time() - watch.mean_call_s())
+            await self.outcomes.conclude(failed, [watch.results.popleft()], ticket)
 
-    async def _call_in_sequence(self, items: list[Item[Any]]) -> None:
-        """Call the function for one record after another, and collect results while the calls continue."""
-        begun: deque[Item[Any]] = deque()
-        results: deque[Any] = deque()
-        records = self._begin_each(items, begun)
-        while True:
-            calling = asyncio.ensure_future(self.caller.call(records, results, result_of))
-            try:
-                while not calling.done():
-                    await asyncio.wait([calling], timeout=self.collect_s)
-                    while results and not isinstance(results[0], BaseException):
-                        self._accept(begun.popleft(), results.popleft())
-                    self.changed.set()
-            finally:
-                calling.cancel()
-            calling.result()
-            if not results:
-                return
-            await self._retry(begun.popleft(), results.popleft(), self._successes)
-
-    def _begin_each(self, items: list[Item[Any]], begun: deque[Item[Any]]) -> Iterator[Any]:
+    def _begin_each(self, left: deque[Item[Any]], begun: deque[Item[Any]]) -> Iterator[Any]:
         """Yield the records for which the function is called. This runs on the function's thread."""
-        may_begin = self.may_begin
-        for item in items:
-            if may_begin is not None and not may_begin():
-                item.is_discarded = True
+        while left:
+            item = left.popleft()
+            if item.needs_permit:
+                item.needs_permit = False
+                item.is_discarded |= not self.may_begin()
             if not item.is_discarded:
+                if item.attempts:
+                    self._stats.retries += 1
                 begun.append(item)
                 yield item.record
 
-    async def _call_together(self, items: list[Item[Any]]) -> None:
-        """Make one call for these items. If it raises, halve them until the failing records are alone."""
-        items = [item for item in items if not item.is_discarded]
-        successes = self._successes
-        if not items or (error := await self._call_once(items)) is None:
-            return
-        if len(items) == 1:
-            await self._retry(items[0], error, successes)
-        elif self._config.semantics == "at-most-once" and not self._config.retries:
-            for item in items:  # halving would call the function twice for the same record
-                self.transformer.make_dead_letter(item, error, attempts=1)
-            self._count_failure(items[0], error, successes)
-        else:
-            await self._call_together(items[: len(items) // 2])
-            await self._call_together(items[len(items) // 2 :])
+    def _collect(self, begun: deque[Item[Any]], results: deque[Any], ticket: Ticket) -> None:
+        """Accept the successful results of a sequence so far."""
+        items, accepted = [], []
+        while results and type(results[0]) is not Raised:
+            items.append(begun.popleft())
+            accepted.append(results.popleft())
+        if items:
+            self.outcomes.accept(items, accepted, ticket)
 
-    async def _call_once(self, items: list[Item[Any]]) -> BaseException | None:
-        """Call the function once, and return the exception that it raised, if any."""
+    async def _call_as_batch(self, items: list[Item[Any]], ticket: Ticket, watch: CallWatch) -> None:
+        """Make one call for these items. If it raises, halve them, to isolate the failing records."""
+        self._stats.retries += sum(item.attempts > 0 for item in items)
+        batch = BatchCall(self.caller.function, self.converter)
         records = [item.record for item in items]
-        called: list[Any] = []
-        if self._config.batch_size is None:
-            await self.caller.call(records, called, result_of)
-        else:  # the function gets a copy of the list, which it may sort or empty
-            await self.caller.call([list(records)], called, lambda made, _: results_of(made, records))
-        (result,) = called
-        if isinstance(result, InvalidReturnValue):
-            raise self.transformer.invalid_return_error(records[0], str(result))
-        if isinstance(result, BaseException):
-            return result
-        results: list[CallResult] = called if self._config.batch_size is None else result
-        for item, each in zip(items, results, strict=True):
-            if not isinstance(each, BaseException):
-                self._accept(item, each)
-            elif not item.is_discarded:
-                self.transformer.make_dead_letter(item, each, attempts=1)
-        self.changed.set()
-        return None
-
-    async def _retry(self, item: Item[Any], error: BaseException, successes: int) -> None:
-        """Retry a record that has failed alone, and dead-letter it once it has no retries left."""
-        if isinstance(error, InvalidReturnValue):
-            raise self.transformer.invalid_return_error(item.record, str(error))
-        for attempt in range(1, self._config.retries + 1):
-            await self.transformer.pause(attempt)
-            if item.is_discarded or (again := await self._call_once([item])) is None:
-                return
-            error = again
-        if not item.is_discarded:
-            self._count_failure(item, error, successes)
-            self.transformer.make_dead_letter(item, error, self._config.retries + 1)
-            self.changed.set()
-
-    def _accept(self, item: Item[Any], result: bytes | list[Output]) -> None:
-        if isinstance(result, list):
-            self.transformer.check(item.record, result)
-            item.outputs = result
-        elif self._has_sink:
-            item.value = result
+        await wait_for_calls(watch, self.caller.call_each(watch, batch.call, [records], batch.convert))
+        if not watch.results:  # the function has cancelled all tasks of its event loop, including this one
+            self._queue.put_back(items, len(items))
+        elif type(results := watch.results.popleft()) is not Raised:
+            await self.outcomes.conclude(items, results, ticket)
         else:
-            raise self.transformer.missing_topic_error(item.record)
-        item.is_done = True
-        self._successes += 1
-        self._consecutive_failures = 0
-
-    def _count_failure(self, item: Item[Any], error: BaseException, successes: int) -> None:
-        """Count a failed record, and raise ProcessingFailed if the function seems to be broken.
-
-        Args:
-            successes: the number of successful records when this record was first tried alone.
-        """
-        # Retries make bad records finish last, and thus next to each other. A failure only counts against the
-        # function if no other record has succeeded in the meantime.
-        if successes == self._successes:
-            self._consecutive_failures += 1
-        if self._consecutive_failures == self._config.failures_max:
-            raise broken_function_error(self._group, self._consecutive_failures, item, error) from error
-
-
-def broken_function_error(group: str, count: int, item: Item[Any], error: BaseException) -> ProcessingFailed:
-    """Build the error that ends a worker after ``failures_max`` consecutive records have failed."""
-    record = item.record
-    return ProcessingFailed(
-        f"log.process of group {group} stopped after {count} consecutive records failed, the last at "
-        f"{record.topic}[{record.partition}] offset {record.offset}: {format_error(error)}",
-        hint="fix the function and start it again, or raise failures_max if all of these records are bad",
-        topic=record.topic,
-        partition=record.partition,
-        offset=record.offset,
-        consecutive_failures=count,
-    )
+            await self.outcomes.conclude_failed_batch(items, results, ticket)

@@ -3,6 +3,7 @@
 The count has to live in the group, because a partition moves to another worker when its owner dies. A worker
 increases the count before its first call for a partition, and any progress clears it, because ordinary
 commits have no metadata. After two fruitless attempts the partition is a *suspect*: its next records are
+processed in small groups that have the worker to themselves. The records of a group that crashes are then
 processed alone, and counted one by one, so that a further crash identifies the record.
 """
 
@@ -40,13 +41,24 @@ class CrashCounts:
         self._work = work
         self._alone: dict[TopicPartition, int] = {}
         """For each partition that has been looked up, the number of records to process alone."""
+        self._in_groups: set[TopicPartition] = set()
+        """The suspects whose records are still processed in groups, because no group has crashed yet."""
+        self._group_size = (work.config.batch_size or 1) * work.config.threads
         self._crashes: dict[TopicPartition, tuple[int, int]] = {}
         """For each suspect, the offset of its first record and the number of workers that died at it."""
         self._before: dict[TopicPartition, tuple[int, str]] = {}
         """The offset and metadata to restore if the worker gives a partition up without having crashed."""
 
+    def is_cleared(self, place: TopicPartition) -> bool:
+        """Return whether the attempt at this partition is counted, and the partition is not a suspect."""
+        return self._alone.get(place) == 0
+
+    def group_size(self, place: TopicPartition) -> int:
+        """Return how many records of a suspect may be processed together."""
+        return min(self._group_size, self._alone[place]) if place in self._in_groups else 1
+
     async def is_suspect(self, place: TopicPartition, offset: int) -> bool:
-        """Return whether the record at this offset must be processed alone.
+        """Return whether the records from this offset on must have the worker to themselves.
 
         The first call for a partition counts the attempt, so it must be made for the first record.
         """
@@ -57,15 +69,25 @@ class CrashCounts:
                 self._crashes[place] = offset, attempts
             elif attempts >= FRUITLESS_ATTEMPTS_MAX:
                 alone = self._work.config.batch_records
+                self._in_groups.add(place)
                 log.warning(
                     "group %s: %d workers died without progress in %s[%d], so its next %d records are "
-                    "processed one at a time",
-                    *(self._work.group, attempts, *place, alone),
+                    "processed %d at a time",
+                    *(self._work.group, attempts, *place, alone, min(self._group_size, alone)),
                 )
             else:
                 await self._increase(place, offset, attempts, alone)
             self._alone[place] = alone
         return self._alone[place] > 0
+
+    async def count_group(self, place: TopicPartition, offset: int, size: int) -> None:
+        """Note that these records of a suspect must be processed alone if the worker dies now.
+
+        All earlier records of the partition must be committed, because this commits the offset.
+        """
+        await self._consumer.commit({place: (offset, f"raftlog.attempts=0 alone={size}")})
+        self._before[place] = offset, f"raftlog.attempts={FRUITLESS_ATTEMPTS_MAX} alone=0"
+        self._alone[place] -= size
 
     async def count_record(self, place: TopicPartition, offset: int) -> int:
         """Count the attempt at a suspect's record, and return how many workers have died at that record.
@@ -96,9 +118,21 @@ class CrashCounts:
         for place in places:
             self._alone.pop(place, None)
             self._crashes.pop(place, None)
+            self._in_groups.discard(place)
             if place in self._before:
                 restored[place] = self._before.pop(place)
-        if restored and not is_lost:
+        if not is_lost:
+            await self._restore(restored)
+
+    async def take_back(self) -> None:
+        """Take back all attempts, because the worker is waiting out an outage. It can make no progress then,
+        and its records must not be blamed if it is killed.
+        """
+        restored, self._before = self._before, {}
+        await self._restore(restored)
+
+    async def _restore(self, restored: dict[TopicPartition, tuple[int, str]]) -> None:
+        if restored:
             try:
                 await self._consumer.commit({**restored}, _RESTORE_TIMEOUT_S)  # type: ignore[dict-item]
             except RaftlogError as error:

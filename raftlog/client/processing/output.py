@@ -1,55 +1,35 @@
-"""Calls the user's function for ``log.process``, and converts its return values to output records."""
+"""Converts between records and what the function of ``log.process`` takes and returns."""
 
 from __future__ import annotations
 
-import asyncio
 import inspect
-from collections.abc import Callable, Iterable, Mapping, MutableSequence, Sequence
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
-from raftlog.client.processing.work import Output
+import msgspec
+
+from raftlog.client.processing.item import stored_record
+from raftlog.client.processing.output_check import FailedResult, InvalidReturnValue, OutputCheck
+from raftlog.client.processing.partition_state import WATERMARK_HEADER
+from raftlog.client.processing.runner import Raised, call_guarded
+from raftlog.client.processing.work import Output, Work
+from raftlog.client.producer.headers import check_headers
+from raftlog.errors import DeserializationError, InvalidRecord, SerializationError
 from raftlog.record.rows import as_bytes
+from raftlog.record.task_records import DUE_HEADER, ID_HEADER
 from raftlog.record.types import Record
 
-EXIT_EXCEPTIONS: Final = (KeyboardInterrupt, SystemExit, GeneratorExit, asyncio.CancelledError)
-"""Exceptions that end a program or an asyncio task. Any other BaseException is blamed on the record, because
-some failures, such as a panic in a Rust library, do not derive from ``Exception``.
-"""
-
-
-def is_exit_request(error: BaseException) -> bool:
-    """Return whether this exception is a request to stop the worker, rather than a failure of its record.
-
-    Exiting with a nonzero status, or awaiting something that was cancelled, counts as a failure of the
-    record. Otherwise that record would stop every worker in turn.
-    """
-    if isinstance(error, SystemExit):
-        return not error.code
-    if isinstance(error, asyncio.CancelledError):
-        try:
-            running = asyncio.current_task()
-        except RuntimeError:  # there is no event loop
-            return False
-        return running is None or running.cancelling() > 0
-    return isinstance(error, EXIT_EXCEPTIONS)
-
+log = logging.getLogger("raftlog.client")
 
 Outputs: TypeAlias = "bytes | Output | Iterable[bytes | Output] | None"
 Function: TypeAlias = Callable[[Record], Outputs]
-CallResult: TypeAlias = bytes | list[Output] | BaseException
-"""The bytes or outputs that the function returned for one record, or the exception that it raised."""
-Convert: TypeAlias = Callable[[Any, Any], Any]
-"""Converts the function's return value, given the function's argument."""
+CallResult: TypeAlias = bytes | list[Output] | Raised
+"""The bytes or outputs that the function returned for one record, or the reason why the record failed."""
 
-
-class InvalidReturnValue(TypeError):
-    """The user's function returned a value that is not a valid output. This is a bug in the program, not a
-    bad record.
-    """
-
-
-class PossibleKeyValue(list[Output]):
-    """The outputs of a function that returned a tuple of two byte strings, possibly meant as (key, value)."""
+_NOT_INHERITED: Final = frozenset({DUE_HEADER, ID_HEADER, WATERMARK_HEADER})
+"""These headers are instructions about the input record itself, and would be obeyed again on an output."""
+_BYTES: Final = (bytes, bytearray, memoryview)
 
 
 def outputs_of(made: Any, record: Record) -> list[Output]:
@@ -62,22 +42,20 @@ def outputs_of(made: Any, record: Record) -> list[Output]:
         return []
     if isinstance(made, Output):
         return [made]
-    if isinstance(made, (bytes, bytearray, memoryview)):
+    if isinstance(made, _BYTES):
         return [Output(as_bytes(made, "value"), record.key)]
+    if isinstance(made, list | tuple | Iterator):
+        return [output for each in made for output in outputs_of(each, record)]
     if isinstance(made, Iterable) and not isinstance(made, str | Mapping):
-        outputs = [output for each in made for output in outputs_of(each, record)]
-        is_pair = type(made) is tuple and [*map(type, made)] == [bytes, bytes]
-        return PossibleKeyValue(outputs) if is_pair else outputs
+        try:
+            return outputs_of(list(made), record)
+        except InvalidReturnValue:  # name the array or the pydantic object, and not one of its elements
+            pass
     _reject_coroutine(made)
     raise InvalidReturnValue(
         f"a value of type {type(made).__name__}, but must return None, bytes, an Output or an iterable of "
-        "these: encode the value, for example with text.encode() or json.dumps(value).encode()"
+        "these: encode the value, or pass a value_serializer such as raftlog.serde.json"
     )
-
-
-def result_of(made: Any, record: Record) -> bytes | list[Output]:
-    """Convert the function's return value like :func:`outputs_of`, but leave plain bytes as they are."""
-    return made if type(made) is bytes else outputs_of(made, record)
 
 
 def _reject_coroutine(made: object) -> None:
@@ -86,69 +64,132 @@ def _reject_coroutine(made: object) -> None:
         raise InvalidReturnValue("a coroutine, but the function itself is not defined with async def")
 
 
-def results_of(made: Any, records: Sequence[Record]) -> list[CallResult]:
-    """Convert the function's return value for a batch to one result for each record.
+class Converter:
+    """Applies the serializers of one worker, and checks its results. It runs on the function's threads.
 
-    Raises:
-        InvalidReturnValue: the value is not a sequence with one valid result or exception for each record.
-    """
-    expected = f"but with batch_size it must return a list with one result for each of {len(records)} records"
-    if not isinstance(made, Iterable) or isinstance(made, str | bytes | bytearray | memoryview | Mapping):
-        _reject_coroutine(made)
-        raise InvalidReturnValue(f"a value of type {type(made).__name__}, {expected}")
-    results = list(made)
-    if len(results) != len(records):
-        raise InvalidReturnValue(f"{len(results)} results, {expected}")
-    return [
-        each if isinstance(each, BaseException) else result_of(each, record)
-        for each, record in zip(results, records, strict=True)
-    ]
-
-
-class _CaptureErrors:
-    """A context manager that catches an exception from user code and appends it to ``called``, unless its
-    type is in ``exit_exceptions``.
+    Args:
+        work: the arguments of ``log.process``.
+        check: finds the outputs that the log would reject.
     """
 
-    __slots__ = ("_called", "_exit_exceptions")
+    def __init__(self, work: Work, check: OutputCheck) -> None:
+        config = work.config
+        self._group = work.group
+        self._check = check
+        self._deserializer = config.value_deserializer
+        self._serializer = config.value_serializer
+        self._inherits = config.inherit_metadata
+        self._keeps_bytes = self._serializer is None and not self._inherits
+        self._has_seen_pair = False
 
-    def __init__(
-        self, called: MutableSequence[Any], exit_exceptions: tuple[type[BaseException], ...]
-    ) -> None:
-        self._called = called
-        self._exit_exceptions = exit_exceptions
+    def input_of(self, record: Record) -> Record:
+        """Return the record as the function receives it.
 
-    def __enter__(self) -> None:
-        pass
+        Raises:
+            DeserializationError: the deserializer has raised.
+        """
+        if self._deserializer is None or (raw := stored_record(record).value) is None:
+            return record
+        try:
+            value = self._deserializer(raw)
+        except Exception as error:  # the deserializer is user code, and may raise anything
+            raise DeserializationError(f"cannot deserialise the value: {error!r}", hint="") from error
+        if type(record) is Record:
+            return msgspec.structs.replace(record, value=value)
+        # A task cannot be copied, because the function may set its result, and the worker must settle it.
+        msgspec.structs.force_setattr(record, "_raw", raw)
+        msgspec.structs.force_setattr(record, "value", value)
+        return record
 
-    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
-        if error is None or isinstance(error, self._exit_exceptions):
-            return False
-        self._called.append(error)
-        return True
+    def deserializing(self, function: Callable[[Record], Any]) -> Callable[[Record], Any]:
+        """Return a function that calls this one with the deserialized record."""
+        if self._deserializer is None:
+            return function
+        return lambda record: function(self.input_of(record))
+
+    def result_of(self, made: Any, record: Record) -> bytes | list[Output]:
+        """Convert and check the function's return value for one record. Plain bytes may stay as they are.
+
+        Raises:
+            InvalidReturnValue, FailedResult, UncheckedOutputs.
+        """
+        if type(made) is bytes and self._keeps_bytes and self._check.sink_accepts(made, record.key):
+            return made
+        return self._check.checked(self.outputs_of(made, record))
+
+    def outputs_of(self, made: Any, record: Record) -> list[Output]:
+        """Convert the function's return value for one record to outputs, without checking them.
+
+        Raises:
+            InvalidReturnValue, FailedResult.
+        """
+        if isinstance(made, BaseException):
+            raise FailedResult(made)
+        if self._serializer is not None:
+            outputs = self._serialized(made, record, self._serializer)
+        else:
+            outputs = outputs_of(made, record)
+            if type(made) is tuple and not self._has_seen_pair and [*map(type, made)] == [bytes, bytes]:
+                self._has_seen_pair = True
+                log.warning(
+                    "group %s: the function returned a tuple of two values, which becomes two records: "
+                    "return raftlog.Output(value, key) for one record with a key, or a list if you do want "
+                    "two records",
+                    self._group,
+                )
+        return [_inheriting(each, record) for each in outputs] if self._inherits else outputs
+
+    def _serialized(self, made: Any, record: Record, serializer: Callable[[Any], bytes]) -> list[Output]:
+        """Convert a return value whose values are objects. A list is one value, and a generator several."""
+        outputs = []
+        for each in made if isinstance(made, Iterator) else (made,):
+            _reject_coroutine(each)
+            if isinstance(each, list | tuple) and each and isinstance(each[0], Output):
+                raise InvalidReturnValue(
+                    f"a {type(each).__name__} of Outputs, but with a value_serializer a list is one value: "
+                    "yield the outputs, or return iter(outputs)"
+                )
+            if each is None:
+                continue
+            given = each if isinstance(each, Output) else Output(each, record.key)
+            try:
+                value = None if given.value is None else serializer(given.value)
+            except Exception as error:  # the serializer is user code, and may raise anything
+                problem = f"cannot serialise a value of type {type(given.value).__name__}: {error!r}"
+                raise FailedResult(SerializationError(problem, hint="")) from error
+            outputs.append(
+                Output(value, given.key, given.topic, given.headers, given.partition, given.timestamp_ms)
+            )
+        return outputs
+
+    def results_of(self, made: Any, records: Sequence[Record]) -> list[CallResult]:
+        """Convert the function's return value for a batch to one result for each record.
+
+        Raises:
+            InvalidReturnValue: the value is not a sequence with one result for each record.
+        """
+        expected = (
+            f"but with batch_size it must return a list with one result for each of {len(records)} records"
+        )
+        if not isinstance(made, Iterable) or isinstance(made, (str, Mapping, *_BYTES)):
+            _reject_coroutine(made)
+            raise InvalidReturnValue(f"a value of type {type(made).__name__}, {expected}")
+        results = list(made)
+        if len(results) != len(records):
+            raise InvalidReturnValue(f"{len(results)} results, {expected}")
+        return [call_guarded(self._result_of_pair, pair) for pair in zip(results, records, strict=True)]
+
+    def _result_of_pair(self, pair: tuple[Any, Record]) -> bytes | list[Output]:
+        return self.result_of(*pair)
 
 
-def call_all(
-    function: Callable[[Any], Any], arguments: Iterable[Any], called: MutableSequence[Any], convert: Convert
-) -> None:
-    """Call the function for each argument until it raises, and append each converted result, or the
-    exception, to ``called``.
-
-    This runs on a dedicated thread, where only the function can raise, so even ``sys.exit`` is blamed on the
-    record.
-    """
-    with _CaptureErrors(called, ()):
-        for argument in arguments:
-            called.append(convert(function(argument), argument))
-
-
-async def await_all(
-    function: Callable[[Any], Any], arguments: Iterable[Any], called: MutableSequence[Any], convert: Convert
-) -> None:
-    """Call the function like :func:`call_all`, and await each result that is awaitable."""
-    with _CaptureErrors(called, EXIT_EXCEPTIONS):
-        for argument in arguments:
-            made = function(argument)
-            if inspect.isawaitable(made):
-                made = await made
-            called.append(convert(made, argument))
+def _inheriting(output: Output, record: Record) -> Output:
+    """Give an output the timestamp and the headers of its input, except where it has its own."""
+    try:
+        own = check_headers(output.headers or ())
+    except InvalidRecord as error:
+        raise FailedResult(error) from error
+    replaced = _NOT_INHERITED.union(name for name, _ in own)
+    headers = (*(each for each in record.headers if each[0] not in replaced), *own)
+    at = record.timestamp_ms if output.timestamp_ms is None else output.timestamp_ms
+    return Output(output.value, output.key, output.topic, headers, output.partition, at)

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from functools import partial
-from itertools import groupby, takewhile
+from itertools import groupby, islice, takewhile
 from operator import attrgetter
 from typing import Final
 
@@ -20,8 +20,10 @@ from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.offsets import UNKNOWN_TERM
 from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.crash_counts import CrashCounts, WorkerDied
-from raftlog.client.processing.source import RejectedOutput
-from raftlog.client.processing.transformer import Item
+from raftlog.client.processing.failure_policy import PROBES_MAX
+from raftlog.client.processing.group_reader import GroupReader
+from raftlog.client.processing.item import Item
+from raftlog.client.processing.source import POLL_S, WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import RaftlogError
@@ -36,33 +38,6 @@ partitions as the previous one needs two rounds of replication, and any other tr
 """
 _PLACE_OF: Final = attrgetter("topic", "partition")
 _IS_DONE: Final = attrgetter("is_done")
-
-
-class GroupReader:
-    """Polls a worker's consumer without waiting, and wakes the loop when there is more to poll."""
-
-    def __init__(self, consumer: Consumer, calls: Calls) -> None:
-        self._consumer = consumer
-        self._wake = calls.changed.set
-        self._stop_watching: Callable[[], object] = lambda: None
-
-    async def poll(self, room: int) -> list[Record]:
-        """Return up to ``room`` buffered records. Even without room, follow the group's rebalances."""
-        consumer = self._consumer
-        self._stop_watching()
-        seen = consumer._core.arrivals
-        records = await (consumer.poll(0.0, room) if room > 0 else consumer._poll(0.0, list[Record]))
-        self._stop_watching = consumer._core.when_arrived(seen, self._wake)
-        return records
-
-    def poll_buffered(self, room: int) -> list[Record]:
-        """Return up to ``room`` buffered records, or none if the group is rebalancing."""
-        core, records = self._consumer._core, []
-        if room > 0 and not core.needs_update:
-            with suppress(RaftlogError):  # the next regular poll meets the same error, and raises it
-                records = core.take(room)
-            core.assignment.undo = None  # the records are handed over, so they must not be put back
-        return records
 
 
 class PartitionSource:
@@ -80,8 +55,12 @@ class PartitionSource:
         """The uncommitted records of each partition that has any, in order."""
         self._held: deque[Item[Record]] = deque()
         """The pending records that are not submitted yet, because their attempts must be counted first."""
-        self._alone: Item[Record] | None = None
-        """The uncommitted record that is being processed alone, if any."""
+        self._alone: list[Item[Record]] = []
+        """The uncommitted records that have the worker to themselves, because one may kill the process."""
+        self._blocked: set[tuple[str, int]] = set()
+        """The partitions that are paused and take no room, because they wait for one slow call."""
+        self._had_room_at = 0.0
+        """When the worker last made progress, had room for records, or had no use for more."""
         self._advanced: set[tuple[str, int]] = set()
         """The partitions of the items that were collected last."""
         self._committed: dict[TopicPartition, tuple[int, int]] = {}
@@ -103,7 +82,8 @@ class PartitionSource:
         )
         self._consumer = await stack.enter_async_context(Consumer(self._cluster, work.source, config))
         self._reader = GroupReader(self._consumer, self._calls)
-        if self._config.failures_max is not None and self._config.semantics != "at-most-once":
+        finds_crashes = work.finds_crashes or self._config.failures_max is not None
+        if finds_crashes and self._config.semantics != "at-most-once":
             self._crash_counts = CrashCounts(self._consumer, work)
         if work.until_end:
             core = self._consumer._core
@@ -112,29 +92,68 @@ class PartitionSource:
     async def _give_up(self, partitions: Sequence[TopicPartition], *, is_lost: bool) -> None:
         for each in partitions:
             self._committed.pop(each, None)
+            self._blocked.discard(each)
         if self._config.semantics != "at-most-once":
             self._discard(partitions)  # the new owner reads these records again
         if self._crash_counts is not None:
             await self._crash_counts.release(partitions, is_lost=is_lost)
 
     def _discard(self, partitions: Sequence[tuple[str, int]]) -> None:
-        for each in partitions:
-            for item in self._pending.pop(each, ()):
-                item.is_discarded = True
+        self._calls.discard([item for each in partitions for item in self._pending.pop(each, ())])
         self._held = deque(item for item in self._held if not item.is_discarded)
-        if self._alone is not None and self._alone.is_discarded:
-            self._alone = None
+        self._alone = [item for item in self._alone if not item.is_discarded]
 
     @property
     def _pending_count(self) -> int:
         return sum(map(len, self._pending.values()))
 
+    def _room(self) -> int:
+        """Return how many more records ``batch_records`` leaves room for."""
+        blocked = sum(len(self._pending.get(place, ())) for place in self._blocked)
+        return self._config.batch_records - self._pending_count + blocked
+
+    def _room_for_witnesses(self) -> int:
+        if self._held or self._pending_count >= self._config.batch_records + WITNESS_RECORDS_MAX:
+            return 0
+        size = sum(len(item.record.value or b"") for row in self._pending.values() for item in row)
+        is_full = size >= WITNESS_BYTES_MAX and self._pending_count > self._config.batch_records + PROBES_MAX
+        return 0 if is_full else max(PROBES_MAX, self._config.batch_size or 1)
+
+    def _follow_slow_calls(self) -> None:
+        """Pause a partition whose finished records fill the room behind a slow call while threads are idle,
+        and resume those whose slow calls have ended.
+        """
+        now, core = asyncio.get_running_loop().time(), self._consumer._core
+        wants_witnesses = self._calls.wants_witnesses
+        if resumed := [
+            place
+            for place in self._blocked
+            if place in self._advanced or place not in self._pending or wants_witnesses
+        ]:
+            self._blocked.difference_update(resumed)
+            core.resume([sorted(resumed)])
+        if self._advanced or self._room() > 0 or not self._calls.is_starved or wants_witnesses or self._held:
+            self._had_room_at = now
+        elif now - self._had_room_at >= POLL_S:
+            owned = [place for place in self._pending if place in core.assignment.partitions]
+            owned = [place for place in owned if not self._pending[place][0].is_done]
+            finished = {
+                place: sum(map(_IS_DONE, self._pending[place]))
+                for place in owned
+                if place not in self._blocked
+            }
+            if any(finished.values()):
+                place = max(finished, key=finished.__getitem__)
+                self._blocked.add(place)
+                core.pause([[place]])
+
     async def take(self, *, is_stopping: bool) -> None:
-        """Poll for as many records as ``batch_records`` leaves room for, and submit them."""
-        records = await self._reader.poll(
-            0 if is_stopping else self._config.batch_records - self._pending_count
-        )
-        items = self._add_pending(records)
+        """Poll for as many records as there is room for, and submit them."""
+        self._follow_slow_calls()
+        room = self._room()
+        if room <= 0 and self._calls.wants_witnesses:
+            room = self._room_for_witnesses()
+        items = self._add_pending(await self._reader.poll(0 if is_stopping else room))
         if items and not self._has_taken_ahead:
             self._work.note_step("polled")
         if self._crash_counts is None:
@@ -145,12 +164,16 @@ class PartitionSource:
 
     def take_ahead(self) -> None:
         """Submit up to ``batch_records`` buffered records, while those before them are being committed."""
-        # Counting an attempt takes a commit of its own, and so does polling in at-most-once mode.
-        if self._crash_counts is None and self._config.semantics != "at-most-once":
-            room = self._config.batch_records - self._pending_count
-            if items := self._add_pending(self._reader.poll_buffered(room)):
-                self._has_taken_ahead = True
+        # Polling in at-most-once mode takes a commit of its own, and so does counting an attempt.
+        if self._config.semantics == "at-most-once" or self._held or self._alone:
+            return
+        if items := self._add_pending(self._reader.poll_buffered(self._room())):
+            self._has_taken_ahead = True
+            counts = self._crash_counts
+            if counts is None or all(counts.is_cleared(TopicPartition(*place)) for place in self._pending):
                 self._calls.submit(items)
+            else:
+                self._held.extend(items)
 
     def _add_pending(self, records: list[Record]) -> list[Item[Record]]:
         items: list[Item[Record]] = []
@@ -170,42 +193,66 @@ class PartitionSource:
             self._move_on_at = now + ROUND_S / max(len(assignment.round_robin), 4)
 
     async def _submit_counted(self, counts: CrashCounts) -> None:
-        """Submit held records after counting the attempt. A suspect's record has the worker to itself."""
-        held, ready = self._held, []
-        while held and self._alone is None:
+        """Submit held records after counting the attempt. A suspect's records run by themselves."""
+        held, calls = self._held, self._calls
+        if (
+            held
+            and not self._alone
+            and all(counts.is_cleared(TopicPartition(*place)) for place in self._pending)
+        ):
+            calls.submit(list(held))
+            held.clear()
+        ready = []
+        while held and not self._alone:
             record = held[0].record
             place = TopicPartition(record.topic, record.partition)
             if not await counts.is_suspect(place, record.offset):
                 ready.append(held.popleft())
                 continue
-            if self._pending_count == len(held) and self._calls.is_idle:
-                crashes = await counts.count_record(place, record.offset)
-                item = self._alone = held.popleft()
-                if crashes > self._config.retries:
-                    died = WorkerDied(f"{crashes} workers died while they processed this record")
-                    self._calls.transformer.make_dead_letter(item, died, crashes)
-                else:
-                    self._calls.submit([item], may_wait=False)
+            if self._pending_count == len(held) and calls.is_idle:
+                await self._submit_alone(counts, place)
             break
-        self._calls.submit(ready)
+        calls.submit(ready)
+        if held and calls.wants_witnesses and calls.policy.needs_witness:
+            # If this record kills the worker, the crash is counted for one that is failing anyway.
+            calls.submit([held.popleft()], may_wait=False)
+        if calls.is_waiting:
+            await counts.take_back()
+
+    async def _submit_alone(self, counts: CrashCounts, place: TopicPartition) -> None:
+        held, offset = self._held, self._held[0].record.offset
+        if (size := counts.group_size(place)) > 1:
+            size = len(list(takewhile(lambda item: _PLACE_OF(item.record) == place, islice(held, size))))
+            await counts.count_group(place, offset, size)
+        elif (crashes := await counts.count_record(place, offset)) > self._config.retries:
+            self._alone = [held.popleft()]
+            died = WorkerDied(f"{crashes} workers died while they processed this record")
+            self._calls.report.make_dead_letter(self._alone[0], died, crashes)
+            return
+        self._alone = [held.popleft() for _ in range(size)]
+        self._calls.submit(self._alone, may_wait=False)
 
     def collect(self) -> list[Item[Record]] | None:
-        """Remove and return the finished prefix of each partition."""
+        """Remove and return the finished prefix of each partition, up to ``batch_records`` records in all."""
         if self._has_taken_ahead:
             self._has_taken_ahead = False
             self._work.note_step("polled")
         done: list[Item[Record]] = []
-        self._advanced = {place for place, row in self._pending.items() if row[0].is_done}
+        self._advanced = set()
+        room = None if self._calls.is_winding_down else self._config.batch_records
         for place, row in list(self._pending.items()):
-            finished = list(takewhile(_IS_DONE, row))
+            finished = list(islice(takewhile(_IS_DONE, row), None if room is None else room - len(done)))
+            if not finished:
+                continue
+            self._advanced.add(place)
             done += finished
             if len(finished) == len(row):
                 del self._pending[place]
             else:
                 for _ in finished:
                     row.popleft()
-        if self._alone is not None and self._alone.is_done:
-            self._alone = None
+        if all(map(_IS_DONE, self._alone)):
+            self._alone = []
         return done or None
 
     def _stage(self) -> None:

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 
+from raftlog.client.processing.runner import Raised
 from raftlog.record.types import Record, TopicPartition
 from raftlog.stateful import FOREVER, NEVER
 
@@ -55,6 +57,11 @@ def timer_of(entry: bytes | None) -> int | None:
     return int(digits) if digits else None
 
 
+def is_watermark(record: Record) -> bool:
+    """Return whether a record holds the watermarks of an upstream stage."""
+    return bool(record.headers) and record.headers[0][0] == WATERMARK_HEADER
+
+
 class Input:
     """One source partition that feeds a partition's state. A join has several."""
 
@@ -72,7 +79,7 @@ class Input:
         self.watermark = saved.watermark
         self.upstream = saved.upstream
         self.waiting.clear()
-        self.first_time: int | BaseException | None = None
+        self.first_time: int | Raised | None = None
         """The time of the first waiting record, or why it has none. The value is None until it is needed."""
         self.has_lag = False
         self.is_ignored = False
@@ -148,6 +155,18 @@ class PartitionState:
                 return timers[0]
             heapq.heappop(timers)
         return None
+
+    def due_timers(self) -> Iterator[tuple[int, bytes]]:
+        """Yield the time and key of all timers below the watermark, the earliest first."""
+        timers = self._timers
+        # Walk the heap from its root, so that the cost does not depend on the timers that are not yielded.
+        frontier = [(timers[0], 0)] if timers else []
+        while frontier and frontier[0][0][0] < self.watermark:
+            (at, key), position = heapq.heappop(frontier)
+            if timer_of(self.entries.get(key)) == at:
+                yield at, key
+            for child in range(2 * position + 1, min(2 * position + 3, len(timers))):
+                heapq.heappush(frontier, (timers[child], child))
 
     def follow_inputs(self) -> None:
         """Advance the watermark to the minimum of the inputs' watermarks."""

@@ -3,8 +3,8 @@
 ::
 
     take ---> calls of fn ---> collect ---> write ---> finish ---> take
-      ^          | raises: call it again,     |
-      |          | then write a dead letter   | a step fails
+      ^          | raises: retry, wait, or    |
+      |          | write a dead letter        | a step fails
       +------------- give the records back ---+
 
 A :class:`~raftlog.client.processing.source.Source` supplies the records. To *finish* a record is to commit
@@ -32,13 +32,24 @@ from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.processing.caller import Caller
 from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.dead_letters import DeadLetterTopics
+from raftlog.client.processing.failure_report import LOGGED_DEAD_LETTERS_MAX, WAITING_AFTER_S, reason_of
+from raftlog.client.processing.item import Item
 from raftlog.client.processing.meter import Meter, measure_backlog
+from raftlog.client.processing.output_check import FailedResult, OutputCheck
 from raftlog.client.processing.sending import MarkerPrompt, send_outputs
 from raftlog.client.processing.source import POLL_S, MakeSource, RejectedOutput
-from raftlog.client.processing.transformer import LOGGED_DEAD_LETTERS_MAX, Item, Transformer
-from raftlog.client.processing.work import ProcessStats, Work
+from raftlog.client.processing.work import Output, ProcessStats, Work
 from raftlog.client.producer.aio_producer import Producer, Transaction
-from raftlog.errors import Closed, CommitInDoubt, DeliveryFailed, RaftlogError, UnknownTopic
+from raftlog.errors import (
+    Closed,
+    CommitInDoubt,
+    DeliveryFailed,
+    InvalidRecord,
+    ProcessingFailed,
+    RaftlogError,
+    TransactionAborted,
+    UnknownTopic,
+)
 from raftlog.record.worker_status import Activity
 
 log = logging.getLogger("raftlog.client")
@@ -80,8 +91,9 @@ class ProcessLoop:
         self._cluster = cluster
         self._work = work
         self._config = work.config
-        self._transformer = Transformer(work, self.stats, cluster.runtime.random)
-        self._calls = Calls(work, caller, self._transformer)
+        self._check = OutputCheck(cluster, work.sink)
+        self._calls = Calls(work, caller, self._check, self.stats, cluster.runtime.random)
+        self._report = self._calls.report
         self._source = make_source(cluster, work, self._calls)
         self._writing_s = 0.0
         """The time spent writing full transactions, not counting the calls that ran in the meantime."""
@@ -90,6 +102,8 @@ class ProcessLoop:
         self._has_begun = False
         self._failures = 0
         """The number of consecutive failures, for backoff. A written batch or an empty poll resets it."""
+        self._failing_since: float | None = None
+        """The time of the first failure to write a batch since one was written."""
         self._warned_at_count = 0
         self._may_overlap = False
         """Whether calls may start during a commit. The first commit after a start or a failure runs alone, so
@@ -106,11 +120,21 @@ class ProcessLoop:
 
     def busy_s(self) -> float:
         """Return for how long the worker has been busy so far. Must be called on the event loop."""
-        return self._calls.busy_s(asyncio.get_running_loop().time()) + self._writing_s
+        return self._calls.running.busy_s(asyncio.get_running_loop().time()) + self._writing_s
 
     def activity(self) -> Activity:
         """Return what the worker is doing. Must be called on the event loop."""
-        return Activity()
+        now = asyncio.get_running_loop().time()
+        self._update_status(now)
+        return self._report.activity(now)
+
+    def _update_status(self, now: float) -> None:
+        if self._calls.update_status(now):
+            return
+        if self._failing_since is not None and now - self._failing_since >= WAITING_AFTER_S:
+            self._report.note_waiting(None, self._failing_since, now)
+        else:
+            self._report.note_working(now)
 
     async def run(self) -> ProcessStats:
         """Process batches until stopped or, with ``until="end"``, until all records present at the start are
@@ -121,7 +145,7 @@ class ProcessLoop:
                 same transactional id or a topic was deleted.
         """
         async with AsyncExitStack() as stack:
-            stack.callback(self._calls.caller.close)
+            stack.push_async_exit(self._close_function)
             await self._calls.caller.load()
             self.stats.workers = 1
             stack.callback(setattr, self.stats, "workers", 0)
@@ -131,6 +155,14 @@ class ProcessLoop:
         self._warn_if_all_failed()
         await self.meter.finish(has_reached_end=self._measures_lag and not self._stopping.is_set())
         return self.stats
+
+    async def _close_function(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        """Close the user's object, unless the worker was cancelled or a call may still be using it."""
+        caller = self._calls.caller
+        if (error is None or isinstance(error, Exception)) and not caller.busy_threads:
+            await caller.close()
+        else:
+            caller.abandon()
 
     async def _run_when_reachable(self) -> None:
         failures = 0
@@ -161,8 +193,7 @@ class ProcessLoop:
             self._warned_at_count = self.stats.records_in
             log.warning(
                 "group %s: all %d records so far have become dead letters and count as processed: fix the "
-                "function and reset the group's offsets, or use on_error='raise' to stop at the first "
-                "failure",
+                "function and retry them, or use on_error='raise' to stop at the first failure",
                 self._work.group,
                 self._warned_at_count,
             )
@@ -173,6 +204,7 @@ class ProcessLoop:
             if work.sink is not None:
                 await cluster.topic(work.sink, timeout=LOOKUP_TIMEOUT_S)
             producer = await stack.enter_async_context(Producer(cluster, work.producer_config()))
+            await self._check.open(producer._core)
             await self._source.open(stack)
             stack.callback(self._calls.close)
             stack.callback(self._marker_prompt.close)
@@ -184,32 +216,41 @@ class ProcessLoop:
         idle_since = clock()
         while True:
             calls.changed.clear()
-            is_stopping = self._stopping.is_set()
+            self._update_status(clock())
+            # What has finished before a record stops the worker is still committed, so that a restart
+            # makes progress.
+            if calls.error is not None and not isinstance(calls.error, ProcessingFailed | InvalidRecord):
+                raise calls.error
+            is_stopping = self._stopping.is_set() or calls.error is not None
             if is_stopping:
                 calls.wind_down()
-            is_last = is_stopping and calls.is_idle
+            is_last = is_stopping and (calls.is_idle or calls.error is not None)
             items = None
             try:
                 if not is_last:
                     await source.take(is_stopping=is_stopping)
-                calls.raise_error()
                 items = source.collect()
                 if items is not None:
                     await self._write_and_finish(producer, items)
-                    self._failures, idle_since = 0, clock()
+                    self._failures, self._failing_since, idle_since = 0, None, clock()
                 elif not is_last:
                     # A queue's check takes a request. A worker that has done nothing yet may be about to
                     # inherit the partitions of a predecessor that has just died.
                     may_check_end = self._config.order == "partition" and self.stats.records_in > 0
                     if clock() - idle_since >= POLL_S:
                         self._failures, idle_since, may_check_end = 0, clock(), True
+                        if calls.is_idle:
+                            self._failing_since = None
                     if may_check_end and self._work.until_end and await source.is_over():
-                        return
+                        break
                     await self._wait_for_change()
             except RaftlogError as error:
                 await self._try_again(items or [], error)
+                idle_since = clock()
             if is_last:
-                return
+                break
+        if calls.error is not None:
+            raise calls.error
 
     async def _wait_for_change(self) -> None:
         changed = self._calls.changed
@@ -226,6 +267,9 @@ class ProcessLoop:
         if error.fatal or not (error.retriable or error.abortable or isinstance(error, DeliveryFailed)):
             raise error
         log.info("group %s: retrying a batch: %s", self._work.group, error)
+        now = asyncio.get_running_loop().time()
+        self._report.note_error(reason_of(error), now)
+        self._failing_since = now if self._failing_since is None else self._failing_since
         self.stats.rewinds += 1
         self._failures += 1
         self._may_overlap = False
@@ -238,12 +282,12 @@ class ProcessLoop:
         self._work.note_step("transformed")
         clock = asyncio.get_running_loop().time
         started_at = clock()
-        calls_busy_s = self._calls.busy_s(started_at)
+        calls_busy_s = self._calls.running.busy_s(started_at)
         self._marker_prompt.cancel()
         await self._write(producer, items)
         await self._source.finish(items)
         self._work.note_step("committed")
-        busy_before_s, self._busy_at_commit_s = self._busy_at_commit_s, self._calls.busy_s(clock())
+        busy_before_s, self._busy_at_commit_s = self._busy_at_commit_s, self._calls.running.busy_s(clock())
         self._may_overlap = self._busy_at_commit_s - busy_before_s < OVERLAPPED_CALLS_S_MAX
         if len(items) >= self._config.batch_records:
             self._writing_s += clock() - started_at - (self._busy_at_commit_s - calls_busy_s)
@@ -261,6 +305,7 @@ class ProcessLoop:
                 stats.records_in += 1
             if item.is_dead:
                 stats.dead_letters += 1
+                self._report.log_dead_letter(item, asyncio.get_running_loop().time())
             elif item.kind == "late":
                 stats.late += 1
             else:
@@ -289,8 +334,20 @@ class ProcessLoop:
                     await self._dead_letter_topics.fix_rejected(item.outputs[0], item.record, error)
                 ]
             else:
-                self._source.note_rejected(item, error)
-                self._transformer.make_dead_letter(item, error, attempts=1)
+                await self._handle_rejection(item, error)
+
+    async def _handle_rejection(self, item: Item[Any], error: RaftlogError) -> None:
+        """Deal with an output that passed its check after the call, but that the producer has rejected."""
+        if not self._calls.policy.is_counting:
+            outputs = list(item.outputs) if item.value is None else [Output(item.value, item.record.key)]
+            try:
+                await self._check.check_after_lookup(outputs)
+            except FailedResult:
+                # The topic has changed, which may affect all records. The repeated calls will fail their
+                # checks, and the failure policy decides about them.
+                raise TransactionAborted(f"the topic of an output has changed: {error}") from error
+        self._report.make_dead_letter(item, error, attempts=1)
+        self._source.note_rejected(item, error)
 
     async def _in_transaction(self, producer: Producer, items: _Items) -> RejectedOutput | None:
         """Write the outputs and finish the records in one transaction."""

@@ -9,8 +9,9 @@ from typing import Any, Final
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import OffsetFinder
-from raftlog.client.processing.source import RejectedOutput, is_unrelated_to_record
-from raftlog.client.processing.transformer import Item
+from raftlog.client.processing.item import Item
+from raftlog.client.processing.output_check import is_unrelated_to_record
+from raftlog.client.processing.source import RejectedOutput
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import InvalidRecord, RaftlogError, UnknownTopic
@@ -36,7 +37,7 @@ async def send_outputs(
         try:
             for each in item.outputs if item.value is None else [Output(item.value, item.record.key)]:
                 topic = each.topic or sink
-                assert topic is not None, "the transformer ensures that every output has a topic"
+                assert topic is not None, "OutputCheck ensures that every output has a topic"
                 await producer.send(
                     topic, each.value, each.key, each.headers, each.partition, each.timestamp_ms
                 )

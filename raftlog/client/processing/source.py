@@ -12,13 +12,19 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.processing.calls import Calls
-from raftlog.client.processing.transformer import Item, RecordT
+from raftlog.client.processing.item import Item, RecordT
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
-from raftlog.errors import PermissionDenied, RaftlogError
+from raftlog.errors import RaftlogError
 
 POLL_S: Final = 0.25
 """How often an idle loop checks whether it has reached the end."""
+WITNESS_RECORDS_MAX: Final = 10_000
+"""How far a worker reads beyond ``batch_records`` to find a record that succeeds. A longer run of bad records
+cannot be told from an outage.
+"""
+WITNESS_BYTES_MAX: Final = 256 << 20
+"""The same limit for the size of the values that the worker holds."""
 
 
 class RejectedOutput(NamedTuple):
@@ -38,6 +44,8 @@ class Source(Protocol[RecordT]):
 
     async def take(self, *, is_stopping: bool) -> None:
         """Submit the available records for which there is room, without waiting for more.
+
+        While ``Calls.wants_witnesses`` is true, the source submits further records even without room.
 
         The source sets ``Calls.changed`` when more records arrive. In at-most-once mode, the submitted
         records are already marked as processed.
@@ -82,10 +90,3 @@ class Source(Protocol[RecordT]):
 
 
 MakeSource: TypeAlias = Callable[[ClusterClient, Work, Calls], Source[Any]]
-
-
-def is_unrelated_to_record(error: RaftlogError) -> bool:
-    """Return whether an output was rejected for a reason unrelated to its content, so that its record should
-    not be dead-lettered.
-    """
-    return error.retriable or error.abortable or error.fatal or isinstance(error, PermissionDenied)

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
@@ -20,8 +21,11 @@ import msgspec
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, UNKNOWN_TERM, OffsetFinder
+from raftlog.client.processing.call_watch import CallWatch
 from raftlog.client.processing.calls import Calls
-from raftlog.client.processing.partition_source import GroupReader
+from raftlog.client.processing.failure_policy import Ticket
+from raftlog.client.processing.group_reader import GroupReader
+from raftlog.client.processing.item import Item
 from raftlog.client.processing.partition_state import (
     KEY_PREFIX,
     PROGRESS_KEY,
@@ -31,10 +35,12 @@ from raftlog.client.processing.partition_state import (
     PartitionState,
     Progress,
 )
-from raftlog.client.processing.source import RejectedOutput
-from raftlog.client.processing.state_step import CallId, Step, call_id
+from raftlog.client.processing.running_calls import wait_for_calls
+from raftlog.client.processing.source import WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
+from raftlog.client.processing.state_call import StateCall
+from raftlog.client.processing.state_failures import StateFailures
+from raftlog.client.processing.state_step import Step
 from raftlog.client.processing.state_topic import StateTopic
-from raftlog.client.processing.transformer import Item
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import RaftlogError, TransactionAborted
@@ -46,6 +52,8 @@ log = logging.getLogger("raftlog.client")
 
 STEP_S: Final = 1.0
 """A step ends after this long, so that the results of a slow function are committed."""
+PAUSED_STEP_S: Final = 0.25
+"""A step that waits for a failed call or for the rate limit is committed once it is this old."""
 LOOKUP_S: Final = 1.0
 """The interval at which the topics' metadata and the inputs' ends are refreshed."""
 FORWARD_S: Final = 1.0
@@ -74,8 +82,9 @@ class StateSource:
         self._forwarding: dict[int, int | None] = {}
         """The watermarks that the current transaction forwards."""
         self._forward_at = 0.0
-        self._rejected: dict[CallId, BaseException] = {}
-        self._failures = 0
+        self._step_began_at = 0.0
+        self._state_call = StateCall(work, calls, self._topic)
+        self._failures = StateFailures(work, calls, self._state_call, self._parts)
         self._ends: tuple[float, dict[Input, int]] | None = None
         """A lookup of the inputs' high watermarks that has not been applied yet, and when it began."""
         self._has_warned = False
@@ -107,6 +116,9 @@ class StateSource:
         self._owned.difference_update(places)
         for _, index in places:
             self._parts.pop(index, None)
+            self._failures.give_up(index)
+            if self._step is not None:
+                self._step.is_cut_short = True
             if (loading := self._loading.pop(index, None)) is not None and not loading.cancel():
                 loading.exception()  # the result no longer matters
         if idle := [place for place in self._owned if place.partition not in self._parts]:
@@ -161,10 +173,27 @@ class StateSource:
     # -- taking records --------------------------------------------------------------------------------------
 
     async def take(self, *, is_stopping: bool) -> None:
-        """Follow the group's rebalances, and start a step if there is work and none is running."""
-        if is_stopping or self._step is not None:
-            await self._reader.poll(0)
+        """Follow the group's rebalances, and start or continue a step if no call is running."""
+        calls, loop = self._calls, asyncio.get_running_loop()
+        if not is_stopping and self._failures.is_open():
+            self._load_assigned()
+            reads_ahead = self._failures.lacks_trials() and self._has_room_for_trials()
+            await (self._poll(reads_ahead=True) if reads_ahead else self._reader.poll(0))
             return
+        if is_stopping or calls.running or self._step is not None:
+            await self._reader.poll(0)
+        else:
+            await self._prepare_step()
+        if is_stopping or calls.running or calls.error or self._failures.is_open():
+            return
+        if (step := self._step) is not None and not step.is_complete:
+            if permits := calls.permits(loop.time()):
+                self._state_call.update_limits(self._cluster.runtime.wall_ms())
+                calls.start(partial(self._run, step, permits))
+            elif calls.rate is not None:
+                loop.call_at(calls.rate.next_at, calls.changed.set)
+
+    async def _prepare_step(self) -> None:
         await self._topic.check()
         self._load_assigned()
         if any(part.has_work() for part in self._parts.values()):
@@ -174,18 +203,24 @@ class StateSource:
             self._advance_time()
         if working := [part for part in self._parts.values() if part.has_work()]:
             self._work.note_step("polled")
-            now_ms = self._cluster.runtime.wall_ms()
-            step = Step(self._work, self._calls, self._topic, working, now_ms, self._rejected, self._failures)
-            self._step = step
-            self._calls.start(lambda: self._run(step))
+            late = self._topic.late_name
+            self._step = Step(self._work, self._calls, self._state_call, self._failures, late, working)
+            self._step_began_at = asyncio.get_running_loop().time()
 
-    async def _poll(self) -> None:
-        """Poll the inputs that have no waiting records, and note which inputs are still behind."""
+    def _has_room_for_trials(self) -> bool:
+        waiting = [each.waiting for part in self._parts.values() for each in part.inputs]
+        if sum(map(len, waiting)) >= self._work.config.batch_records + WITNESS_RECORDS_MAX:
+            return False
+        return sum(len(record.value or b"") for each in waiting for record in each) < WITNESS_BYTES_MAX
+
+    async def _poll(self, *, reads_ahead: bool = False) -> None:
+        """Poll the inputs that have no waiting records, or with ``reads_ahead`` all inputs."""
         core = self._consumer._core
         for part in self._parts.values():
             for source in part.inputs:
-                if core.assignment.find(source.place).paused != bool(source.waiting):
-                    (core.pause if source.waiting else core.resume)([source.place])
+                is_paused = bool(source.waiting) and not reads_ahead
+                if core.assignment.find(source.place).paused != is_paused:
+                    (core.pause if is_paused else core.resume)([source.place])
         records = await self._reader.poll(self._work.config.batch_records)
         for (topic, index), run in groupby(records, attrgetter("topic", "partition")):
             source = self._parts[index].inputs[self._work.source.index(topic)]
@@ -240,14 +275,22 @@ class StateSource:
                 source.idle_ms = quiet_ms
             part.follow_inputs()
 
-    async def _run(self, step: Step) -> None:
-        timer = asyncio.get_running_loop().call_later(STEP_S, setattr, step, "is_cut_short", True)
+    async def _run(self, step: Step, permits: int, ticket: Ticket, watch: CallWatch) -> None:
+        calls, loop = self._calls, asyncio.get_running_loop()
+        timer = loop.call_at(self._step_began_at + STEP_S, setattr, step, "is_cut_short", True)
         try:
-            while attempts := await self._calls.caller.run(step.run):
-                await self._calls.transformer.pause(attempts)
+            await wait_for_calls(watch, calls.caller.run(partial(step.run, watch, permits)))
         finally:
             timer.cancel()
-            step.is_cut_short = True  # after a cancellation, the function's thread may still be in the step
+        failure = watch.abandoned or step.failure
+        if calls.rate is not None:
+            calls.rate.spend(step.successes + (failure is not None), ticket.time)
+        if step.successes:
+            calls.outcomes.note_success([], ticket)
+        if failure is not None and self._parts.get(step.current.record.partition) in step.items:
+            self._failures.begin(step.current)
+            ticket = Ticket(ticket.number, loop.time() - watch.mean_call_s())
+            await calls.outcomes.conclude([step.current], [failure], ticket)
 
     # -- writing ---------------------------------------------------------------------------------------------
 
@@ -256,12 +299,15 @@ class StateSource:
 
     def collect(self) -> list[Item[Record]] | None:
         """Return the items of the finished step, and choose the partitions that the transaction affects."""
-        if not self._calls.is_idle:
+        calls, step = self._calls, self._step
+        if calls.running:
             return None
-        step, self._step = self._step, None
+        may_pause = asyncio.get_running_loop().time() < self._step_began_at + PAUSED_STEP_S
+        if step is not None and may_pause and not (step.is_complete or calls.is_winding_down):
+            return None
+        self._step = None
         items: list[Item[Record]] = []
         if step is not None:
-            self._failures = step.failures
             for part, some in step.items.items():
                 if some and self._parts.get(part.index) is part:
                     items += some
@@ -307,7 +353,7 @@ class StateSource:
 
     def note_rejected(self, item: Item[Record], error: RaftlogError) -> None:
         """Have the step computed again without this call, because later calls have seen its state change."""
-        self._rejected[call_id(item.record)] = error
+        self._failures.note_rejected(item)
         raise TransactionAborted(
             f"an output was rejected, so its batch is computed again: {error}"
         ) from error
@@ -324,13 +370,13 @@ class StateSource:
             part.forwarded = self._forwarding.get(part.index, part.forwarded)
         if self._forwarding:
             self._forward_at = asyncio.get_running_loop().time() + FORWARD_S
-        for item in done if self._rejected else ():
-            self._rejected.pop(call_id(item.record), None)
+        self._failures.note_committed(done)
 
     async def give_back(self, left: Sequence[Item[Record]], pause_s: float) -> None:
         """Roll all partitions back to their last commit, and sleep for ``pause_s`` seconds."""
-        await self._calls.wait_until_idle()
-        self._step, self._failures = None, 0
+        await self._calls.running.wait_until_idle()
+        self._failures.give_up()
+        self._step = None
         for part in self._parts.values():
             part.roll_back()
             self._seek(part)

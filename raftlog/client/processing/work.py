@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
-from raftlog.config import ConsumerConfig, ProcessConfig, ProducerConfig
+from raftlog.config import ConsumerConfig, ProcessConfig, ProducerConfig, QueueConfig
 from raftlog.record.types import Headers
 
 
@@ -48,6 +48,10 @@ class Work:
     until_end: bool
     drains: bool = False
     """Whether all windows are closed at the end, because ``until`` is "drain"."""
+    waits_out_outages: bool = False
+    """Whether failing records are judged by the success of others, and not by counting their retries."""
+    finds_crashes: bool = False
+    """Whether the workers look for records that kill the process, even without ``failures_max``."""
 
     def __setstate__(self, state: list[Any]) -> None:
         """Restore a pickled instance. Fields added after the release that pickled it get their defaults."""
@@ -69,6 +73,19 @@ class Work:
             if ConsumerConfig.names_of([name]).isdisjoint(overrides)
         }
         return ConsumerConfig(**{**settings, **given, **overrides, "group": self.group})
+
+    def queue_config(self) -> QueueConfig:
+        """Build the settings for the queue from which a worker with ``order="none"`` or ``"key"`` reads."""
+        config = self.config
+        return QueueConfig(
+            group=self.group,
+            # At least one retry, because a lost worker may not have called the function for every task it
+            # held.
+            retries=max(config.retries, 1),
+            dead_letters=config.dead_letters,
+            order="key" if config.order == "key" else "none",
+            rate_limit=config.rate_limit,
+        )
 
     def producer_config(self) -> ProducerConfig:
         """Build the settings for the worker's producer."""

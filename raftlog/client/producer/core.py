@@ -263,6 +263,11 @@ class ProducerCore:
             return False
         return route is not None
 
+    def route(self, topic: str) -> Route | None:
+        """Return a topic's limits and queues, or None if it is not loaded or was deleted. Thread-safe."""
+        route = self._routes.get(topic)
+        return None if route is None or route.first.deleted else route
+
     def fits(self, topic: str, size: int) -> bool:
         """Return whether the topic is loaded, and accepts a record whose key and value have this size."""
         return self.knows_topic(topic) and size + RECORD_OVERHEAD <= self._routes[topic].record_bytes_max

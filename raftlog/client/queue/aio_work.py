@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
-import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
+from raftlog.client.processing.runner import start_thread
 from raftlog.client.queue.core import QueueCore
 from raftlog.client.queue.receiver import TaskReceiver
 from raftlog.client.queue.running import (
@@ -167,6 +167,6 @@ class AioWork:
                 with suppress(RuntimeError):  # the event loop is already closed
                     self._loop.call_soon_threadsafe(ended.set)
 
-        threading.Thread(None, contextvars.copy_context().run, "raftlog-task", (call,), daemon=True).start()
+        start_thread("raftlog-task", contextvars.copy_context().run, call)
         await ended.wait()
         return called[0]

@@ -67,6 +67,14 @@ async def record_at(cluster: ClusterClient, view: PartitionView, offset: int) ->
     return records[0] if records and records[0].offset == offset else None
 
 
+async def read_from(cluster: ClusterClient, view: PartitionView, offset: int) -> tuple[list[Record], int]:
+    """Return some committed records starting at this offset, and the next offset to read."""
+    try:
+        return await _read(cluster, view, offset, _READ_BYTES)
+    except OffsetOutOfRange:
+        return [], offset
+
+
 async def _read(
     cluster: ClusterClient, view: PartitionView, offset: int, bytes_max: int
 ) -> tuple[list[Record], int]:

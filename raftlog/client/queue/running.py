@@ -25,11 +25,11 @@ from weakref import WeakKeyDictionary
 from raftlog.client.cluster.waiting import Call, Waiters
 from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.processing.dead_letters import format_error
-from raftlog.client.processing.output import is_exit_request
+from raftlog.client.processing.runner import Raised, await_guarded, call_guarded, release_frames
 from raftlog.client.queue.core import QueueCore
 from raftlog.client.queue.receiver import TaskReceiver
 from raftlog.client.queue.task import ACTIVE, Task
-from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout
+from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout, RetryLater
 from raftlog.util.units import Span, seconds_of
 
 log = logging.getLogger("raftlog.client")
@@ -241,14 +241,10 @@ class RunningTasks:
         """Call the function and settle the task. If the function returns an awaitable, return that instead,
         for the caller to pass to :meth:`watch`.
         """
-        try:
-            result = fn(task)
-        except BaseException as error:  # noqa: BLE001  even sys.exit is a failure of the task
-            self._on_function_raised(task, error)
-            return None
+        result = call_guarded(fn, task)
         if inspect.isawaitable(result):
             return result
-        self._on_function_returned(task, result)
+        self._settle(task, result)
         return None
 
     async def watch(self, task: Task, work: Awaitable[Any]) -> None:
@@ -265,21 +261,13 @@ class RunningTasks:
         await _cancel(awaiting)
 
     async def _await(self, task: Task, work: Awaitable[Any]) -> None:
-        try:
-            result = await work
-        except BaseException as error:  # re-raised below unless it is a failure of the task
-            # A real Ctrl-C is raised only in the main thread.
-            is_own = isinstance(error, SystemExit) or (
-                isinstance(error, KeyboardInterrupt)
-                and threading.current_thread() is not threading.main_thread()
-            )
-            if is_exit_request(error) and not is_own:
-                raise
-            self._on_function_raised(task, error)
-        else:
-            self._on_function_returned(task, result)
+        self._settle(task, await await_guarded(lambda _: work, task))
 
-    def _on_function_returned(self, task: Task, result: Any) -> None:
+    def _settle(self, task: Task, result: Any) -> None:
+        if type(result) is Raised:
+            self._on_function_raised(task, result.error)
+            release_frames(result.error)
+            return
         with suppress(Closed), task:  # if the queue is closed, the task has already been released
             if result is not None:
                 task.result = result
@@ -292,6 +280,9 @@ class RunningTasks:
         """
         if task._state not in ACTIVE:
             log.warning("%r failed, but is no longer held by this worker: %s", task, format_error(error))
+        elif isinstance(error, RetryLater):
+            with suppress(Closed):
+                _raised(task, error)
         elif self._core.is_stopped:
             log.warning(
                 "%r failed while its worker was stopping, so the attempt is not counted: %s",

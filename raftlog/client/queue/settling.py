@@ -19,6 +19,7 @@ from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.processing.dead_letters import (
     format_error,
 )
+from raftlog.client.processing.failure_policy import judge_task, retry_delay_s
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.transaction_manager import FinishedTasks
 from raftlog.client.queue.context import QueueContext
@@ -42,10 +43,6 @@ from raftlog.util.units import Span
 
 log = logging.getLogger("raftlog.client")
 
-DELAY_MAX_S: Final = 3600.0
-"""The backoff before a retry stops doubling at this value. A longer ``retry_delay``, or a delay that is
-passed to ``retry``, is kept as it is.
-"""
 _offset_of: Final = attrgetter("offset")
 _TRACEBACK_INTERVAL_S: Final = 60.0
 """An exception is logged with its traceback if none from the same lines of code was logged in this interval.
@@ -142,8 +139,7 @@ class Settler:
 
     def _backoff_s(self, failed: int) -> float:
         """Return the delay before retrying a task that had failed ``failed`` times before this attempt."""
-        first = self._context.config.retry_delay
-        return min(first * 2.0**failed, max(first, DELAY_MAX_S))
+        return retry_delay_s(self._context.config.retry_delay, failed + 1)
 
     def fail(self, task: Task, why: str | BaseException, dead_letters: str | None = None) -> None:
         """Fail a task permanently and move it to a dead-letter topic."""
@@ -154,13 +150,17 @@ class Settler:
 
     def raised(self, task: Task, error: Exception) -> None:
         """Log an exception raised while processing a task, then retry or dead-letter the task."""
-        is_last = task.failed >= self._context.config.retries
-        has_traceback = self._is_new_traceback(error) or is_last
-        log.warning("%r failed: %s", task, format_error(error), exc_info=error if has_traceback else None)
-        if is_last:
+        config = self._context.config
+        delay_s, is_counted = judge_task(error, task.failed, config.retries, config.retry_delay)
+        if is_counted:
+            has_traceback = self._is_new_traceback(error) or delay_s is None
+            log.warning("%r failed: %s", task, format_error(error), exc_info=error if has_traceback else None)
+        else:
+            log.info("%r is postponed: %s", task, error)
+        if delay_s is None:
             self.fail(task, error)
         else:
-            self.give_back(task, None, counts=True)
+            self._add_outcome(task, partial(self.writer.release_task, int(is_counted), delay_s))
 
     def _is_new_traceback(self, error: BaseException) -> bool:
         now = self._context.cluster.runtime.clock_s()

@@ -6,19 +6,18 @@ run on one separate event loop while their threads wait, so they cannot block th
 
 from __future__ import annotations
 
-import asyncio
 import concurrent.futures
 import itertools
 import logging
-import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from raftlog.client.cluster.io_thread import IoThread
 from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
+from raftlog.client.processing.runner import LoopThread, start_thread
 from raftlog.client.queue.core import QueueCore
 from raftlog.client.queue.receiver import TaskReceiver
 from raftlog.client.queue.running import (
@@ -78,7 +77,7 @@ class WorkThreads:
         self._count = count
         self._retries_on_error = retries_on_error
         self._running = RunningTasks(queue._core, queue._io.call_soon, queue._changed, failed)
-        self._coroutines = _Coroutines()
+        self._coroutines = LoopThread("raftlog-async")
         self._thread_numbers = itertools.count()
         self._error: Exception | None = None
         """The error that stopped the queue, if any. :meth:`run` raises it."""
@@ -108,7 +107,7 @@ class WorkThreads:
 
     def _start_thread(self, *, is_first: bool) -> None:
         name = f"raftlog-task-{next(self._thread_numbers)}"
-        threading.Thread(target=self._run_worker, args=(is_first,), name=name, daemon=True).start()
+        start_thread(name, self._run_worker, is_first)
 
     def _replace_thread(self) -> None:
         # Without :meth:`run`, nothing would raise the error, and the process would live on without a worker.
@@ -135,7 +134,7 @@ class WorkThreads:
         flush_deadline = Deadline(None if timeout is None else timeout + flush_grace_s)
         self._wait(self._running.is_empty, timeout)
         left = self._running.cut_off(delay)
-        self._coroutines.cancel()
+        self._coroutines.close()
         with final_flush(left):
             self._queue.flush(flush_deadline.left())
         self._coroutines.join(INTERRUPT_GRACE_S)
@@ -210,55 +209,5 @@ class WorkThreads:
                 return
         work = running.call(self._fn, task)
         if work is not None:
-            self._coroutines.run(partial(running.watch, task, work))
-
-
-class _Coroutines:
-    """Runs coroutines on an event loop in a background thread, which starts on first use."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._loop_and_thread: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
-        self._is_cancelled = False
-        self._stopping = asyncio.Event()
-
-    def run(self, make: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run the coroutine that ``make`` returns, and block until it finishes or is cancelled."""
-        with self._lock:
-            if self._is_cancelled:
-                return
-            if self._loop_and_thread is None:
-                loop = asyncio.new_event_loop()
-                self._loop_and_thread = (
-                    loop,
-                    threading.Thread(None, _run, "raftlog-async", (loop, self._stopping), daemon=True),
-                )
-                self._loop_and_thread[1].start()
-            running = asyncio.run_coroutine_threadsafe(make(), self._loop_and_thread[0])
-        with suppress(concurrent.futures.CancelledError):
-            running.result()
-
-    def cancel(self) -> None:
-        """Cancel the running coroutines and shut down the event loop."""
-        with self._lock:
-            if self._loop_and_thread is not None and not self._is_cancelled:
-                self._loop_and_thread[0].call_soon_threadsafe(self._stopping.set)
-            self._is_cancelled = True
-
-    def join(self, timeout: float) -> None:
-        """Wait up to ``timeout`` seconds for the event loop's thread to exit."""
-        if self._loop_and_thread is not None:
-            self._loop_and_thread[1].join(timeout)
-
-
-def _run(loop: asyncio.AbstractEventLoop, stopping: asyncio.Event) -> None:
-    # On exit, the runner cancels all asyncio tasks and waits for them.
-    with asyncio.Runner(loop_factory=lambda: loop):
-        stopped = loop.create_task(stopping.wait())
-        while not stopping.is_set():
-            # If an asyncio task raises one of these, asyncio stores it in that task and also lets it escape
-            # from the loop. Continue, so that the function which awaits that task fails in the normal way.
-            with suppress(SystemExit, KeyboardInterrupt, asyncio.CancelledError):
-                loop.run_until_complete(stopped)
-            if stopped.cancelled():  # a function has cancelled all tasks of the loop
-                stopped = loop.create_task(stopping.wait())
+            with suppress(concurrent.futures.CancelledError):
+                self._coroutines.submit(partial(running.watch, task, work)).result()

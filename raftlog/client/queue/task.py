@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from asyncio import _get_running_loop, current_task
+from asyncio import CancelledError, _get_running_loop, current_task
 from contextlib import suppress
 from enum import Enum, auto
 from threading import get_ident
@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 
 import msgspec
 
-from raftlog.client.processing.output import EXIT_EXCEPTIONS, is_exit_request
+from raftlog.client.processing.runner import is_interruption
 from raftlog.errors import Closed, ConfigError, InvalidRecord, RecordTooLarge, SerializationError, UnknownTask
 from raftlog.net.rpc_queues import NOTE_CHARS_MAX
 from raftlog.record.task_records import ID_HEADER, priority_of
@@ -23,6 +23,8 @@ from raftlog.util.units import Span
 
 _ID: Final = re.compile(r"([0-9]{1,9})-([0-9]{1,18})-(-?[0-9]{1,19})")
 _ROUNDING_ERROR: Final = 1e-6
+_EXIT_EXCEPTIONS: Final = (KeyboardInterrupt, SystemExit, GeneratorExit, CancelledError)
+"""Exceptions that end a program or an asyncio task. ``with task`` does not swallow them."""
 
 
 class TaskState(Enum):
@@ -272,12 +274,12 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
                 # The work is done, and a retry would repeat it only to produce the same kind of result.
                 self.fail(unwritable)
             return False
-        if is_exit_request(error):
+        if _is_exit_request(error):
             with suppress(Closed):  # if the queue is closed, the task has already been released
                 self.release()
             return False
         self._owner.raised(self, error)
-        return not isinstance(error, EXIT_EXCEPTIONS)
+        return not isinstance(error, _EXIT_EXCEPTIONS)
 
     async def __aenter__(self) -> Self:
         return self.__enter__()
@@ -318,6 +320,17 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
         return Record(
             self.topic, self.partition, self.offset, self.timestamp_ms, self.key, value, self.headers
         )
+
+
+def _is_exit_request(error: BaseException) -> bool:
+    """Return whether an exception in ``with task`` ends the program's own loop instead of failing the task.
+
+    The block is part of the program, so unlike a function that a worker calls, it may end it with
+    ``sys.exit(0)``.
+    """
+    if isinstance(error, SystemExit):
+        return not error.code
+    return isinstance(error, KeyboardInterrupt | GeneratorExit) or is_interruption(error)
 
 
 def current_execution_id() -> int:

@@ -9,27 +9,36 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import Any
+from typing import Any, Final
+
+import msgspec
 
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.processing.calls import Calls
+from raftlog.client.processing.item import Item
+from raftlog.client.processing.output_check import is_unrelated_to_record
 from raftlog.client.processing.partition_source import PartitionSource
-from raftlog.client.processing.source import POLL_S, RejectedOutput, Source, is_unrelated_to_record
+from raftlog.client.processing.source import POLL_S, WITNESS_RECORDS_MAX, RejectedOutput, Source
 from raftlog.client.processing.state_source import StateSource
-from raftlog.client.processing.transformer import Item
+from raftlog.client.processing.trials import Trials
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
+from raftlog.client.queue.browsing import read_from
 from raftlog.client.queue.core import QueueCore
 from raftlog.client.queue.receiver import CHUNK_MAX, PREFETCH_S, TaskReceiver
 from raftlog.client.queue.task import Task
 from raftlog.client.queue.worker import STUCK_CHECK_INTERVAL_S
-from raftlog.config import QueueConfig
-from raftlog.errors import Busy, ConfigError, RaftlogError, UnknownTopic
+from raftlog.errors import Busy, RaftlogError, UnknownTopic
+from raftlog.record.types import Record
+
+_FAILING_TASKS_MAX: Final = 500
+_PEEK_AFTER_S: Final = 0.02
+"""How long a worker waits for the queue to deliver a witness before it tries a record that is withheld."""
 
 
 def source_for(cluster: ClusterClient, work: Work, calls: Calls) -> Source[Any]:
@@ -37,6 +46,20 @@ def source_for(cluster: ClusterClient, work: Work, calls: Calls) -> Source[Any]:
     if work.config.is_stateful:
         return StateSource(cluster, work, calls)
     return (PartitionSource if work.config.order == "partition" else TaskSource)(cluster, work, calls)
+
+
+def _trial_of(record: Record) -> tuple[Hashable, Item[Task]]:
+    """Return the identity of a record, and a trial whose task belongs to no worker."""
+    task: Task = Task(*msgspec.structs.astuple(record))
+    task._owner = _NoOwner()
+    return (record.partition, record.offset), Item(task)
+
+
+class _NoOwner:
+    """Ignores whatever the function reports about the task of a trial."""
+
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        return lambda *_args, **_kwargs: None
 
 
 class TaskSource:
@@ -58,31 +81,23 @@ class TaskSource:
         self._receiver: TaskReceiver
         self._ends: dict[int, int] = {}
         """The end offset of each partition when the source was opened."""
+        self._received_at = 0.0
+        self._trials = Trials(calls)
+        self._peeked: dict[int, int] = {}
+        """How far each partition has been read for trials."""
+        self._peek_at = 0.0
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Open the queue, and register its cleanup on ``stack``."""
         work, config = self._work, self._config
-        if len(work.source) != 1 or config.consumer:
-            raise ConfigError(
-                f"order={config.order!r} processes records as tasks, so it requires exactly one source "
-                "topic and does not accept consumer settings"
-            )
-        settings = QueueConfig(
-            group=work.group,
-            # At least one retry, because a lost worker may not have called the function for every task it
-            # held.
-            retries=max(config.retries, 1),
-            dead_letters=config.dead_letters,
-            order="key" if config.order == "key" else "none",
-        )
         call_soon = asyncio.get_running_loop().call_soon_threadsafe
-        queue = self._queue = QueueCore(self._cluster, work.source[0], settings, call_soon)
+        queue = self._queue = QueueCore(self._cluster, work.source[0], work.queue_config(), call_soon)
         stack.push_async_callback(queue.close)
         # Unlike queue.worker(), this call times out, so the caller can still stop the loop.
         self._view = await queue.context.open()
         room = None if self._calls.is_sequential else 1
         self._receiver = TaskReceiver(await queue.worker(), room, config.batch_records, PREFETCH_S)
-        self._calls.collect_s = STUCK_CHECK_INTERVAL_S
+        self._calls.running.check_s = STUCK_CHECK_INTERVAL_S
         if work.until_end:
             described = await QueueAdmin(self._cluster).describe_queue(work.source[0], work.group)
             self._ends = {each.partition: each.end for each in described.partitions}
@@ -99,8 +114,12 @@ class TaskSource:
             await self._receive()
         if is_stopping:
             return
-        if self._held and not self._pending:
+        calls = self._calls
+        needs_witness = calls.wants_witnesses and calls.policy.needs_witness
+        if self._held and (needs_witness or not self._pending):
             self._submit([self._held.popleft()], may_wait=False)
+        elif needs_witness and self._config.order == "key":
+            await self._try_withheld_records()
         room = self._room()
         if room > 0 and await queue.worker_within(POLL_S) is not None:
             receiver.measure(clock())
@@ -114,11 +133,45 @@ class TaskSource:
     def _room(self) -> int:
         """Return the number of tasks to ask for. For sequential calls, the receiver chooses the number."""
         config = self._config
+        if self._calls.wants_witnesses and not self._held and len(self._pending) < self._failing_tasks_max:
+            return config.batch_size or config.threads
         if self._calls.is_sequential:
             return int(not self._pending)
         if self._held or any(item.record.failed for item in self._pending):
             return 0
         return min(config.batch_records, 2 * (config.batch_size or 1) * config.threads) - len(self._pending)
+
+    @property
+    def _failing_tasks_max(self) -> int:
+        """The number of tasks that a failing worker may withhold from others, which may be healthy."""
+        return self._config.batch_records + _FAILING_TASKS_MAX
+
+    async def _try_withheld_records(self) -> None:
+        """Find witnesses among the later records of the failing keys, if the queue has no other task.
+
+        The queue withholds those records until the failing ones are finished, so no worker has processed
+        them, and they will be delivered for real afterwards.
+        """
+        now = asyncio.get_running_loop().time()
+        if now < max(self._received_at + _PEEK_AFTER_S, self._peek_at) or not self._trials.are_wanted:
+            return
+        if not self._trials.current:
+            self._peeked.clear()
+        failing = [item.record for item in self._calls.policy.suspects if not item.is_trial]
+        for index in sorted({task.partition for task in failing}):
+            first = {task.key: task.offset for task in failing if task.partition == index and task.key}
+            if not first:
+                continue
+            start = self._peeked.get(index, min(first.values()) + 1)
+            records, end = await read_from(self._cluster, self._view.partitions[index], start)
+            later = [each for each in records if each.offset > first.get(each.key or b"", each.offset)]
+            if self._calls.wants_witnesses and self._trials.submit(map(_trial_of, later)):
+                return
+            self._peeked[index] = end
+            if start < end < min(first.values()) + WITNESS_RECORDS_MAX:
+                self._calls.changed.set()
+                return
+        self._peek_at = now + POLL_S
 
     async def _receive(self) -> None:
         receiver, calls = self._receiver, self._calls
@@ -130,14 +183,17 @@ class TaskSource:
         items = [Item(task) for task in chunk.tasks]
         if not items:
             return
+        self._received_at = receiver.began_at
         if self._config.semantics == "at-most-once":
             for task in chunk:
                 task.done()
             await self._queue.flush()
-        elif calls.is_sequential:
+        elif calls.is_sequential and not (calls.policy.suspects or self._trials.verdicts()):
             # If one task is unusually slow, the worker takes back those behind it for other workers.
             unstarted = iter(chunk)
             calls.may_begin = lambda: next(unstarted, None) is not None
+            for item in items:
+                item.needs_permit = True
         else:
             chunk.at = len(chunk.tasks)
             self._held.extend(item for item in items if item.record.failed)
@@ -147,13 +203,19 @@ class TaskSource:
 
     def _submit(self, items: list[Item[Task]], *, may_wait: bool) -> None:
         self._pending += items
-        self._calls.submit(items, may_wait=may_wait)
+        if verdicts := self._trials.verdicts():
+            for item in items:
+                if (trial := verdicts.pop((item.record.partition, item.record.offset), None)) is not None:
+                    item.adopt_verdict(trial)
+        self._calls.submit([item for item in items if not item.is_done], may_wait=may_wait)
 
     def take_ahead(self) -> None:
         """Do nothing, because tasks that are taken early would be withheld from idle workers."""
 
     def collect(self) -> list[Item[Task]] | None:
         """Remove and return all tasks whose calls have finished."""
+        if self._calls.policy.suspects:
+            self._calls.discard([item for item in self._calls.policy.suspects if item.record.is_lost])
         done = [item for item in self._pending if item.is_done]
         pending = [item for item in self._pending if not (item.is_done or item.is_discarded)]
         if len(pending) < len(self._pending):

@@ -1,0 +1,488 @@
+"""Decides what a failed call means, and which call to make next. This module does no I/O and reads no clock.
+
+An exception does not tell whether the record is bad or the function is down. Only the success of another
+record does, which is called a *witness*. A record that has failed is a *suspect*, and it is judged to be bad
+after this sequence::
+
+    the suspect fails -> a witness succeeds -> the suspect fails again -> another witness succeeds
+
+The first witness shows that the function has worked since the first failure, and the second shows that it did
+not go down again. If several records fail with no success between them, the worker *probes*: it makes one
+call at a time, in rounds with a growing backoff, and each round retries the oldest suspect and then tries
+some later records.
+
+Some settings replace this with *counting*, where a record is bad once it has used up its retries. Queues
+always count. docs/contributing/ARCHITECTURE.md gives the reasons for the rules.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from random import Random
+from typing import Any, Final, NamedTuple
+
+from raftlog.client.cluster.retry import BACKOFF, Backoff
+from raftlog.client.processing.item import Item
+from raftlog.client.processing.work import Work
+from raftlog.errors import RetryLater
+
+DELAY_MAX_S: Final = 3600.0
+"""The backoff that starts at ``retry_delay`` stops doubling at this value, unless it starts higher."""
+PAUSE_MAX_S: Final = 5.0
+"""The longest default backoff, and thus about the time in which a worker notices the end of an outage."""
+LONE_S: Final = 8.0
+"""A few suspects are judged without a witness when no other record has arrived for this long."""
+LONE_AT_END_S: Final = 5.0
+"""The same for a call with ``until``, where no other record can arrive."""
+LONE_RECORDS_MAX: Final = 5
+"""More records than this that fail with no witness are an outage."""
+OUTAGE_AT_END_S: Final = 60.0
+"""A call with ``until`` waits out an outage for this long, and then counts retries."""
+PROBES_MAX: Final = 32
+"""The largest number of later records that one round of probing tries."""
+_QUICK_RETRIES: Final = 3
+_QUICK_BACKOFF: Final = Backoff(0.015, 1.3)
+_CHEAP_CALL_S: Final = 0.02
+"""A record whose calls fail faster than this gets all its retries before a later record overtakes it. For
+slower calls, the last retry is saved for after the first witness, so that a bad record costs no extra call.
+"""
+_SLOW_BACKOFF: Final = Backoff(0.1, 2.0, PAUSE_MAX_S / 1.25)
+_STREAK_MIN: Final = 3
+_STREAK_MAX: Final = 16
+"""Probing begins when as many records have failed in a row as calls may overlap, within these bounds."""
+_LINGER_S: Final = 0.25
+"""How long a round of probing waits for the source to supply another record."""
+_STALE_S: Final = 0.5
+"""After a backoff of this length, a success says nothing about the failures before it."""
+_PATIENCE_FACTOR: Final = 4
+_PATIENCE_MAX_S: Final = 4.0
+_PATIENCE_LASTS_S: Final = 30.0
+_CALLS_LOST_PER_RECOVERY: Final = 4
+"""Each success allows one more call at once, and each transient failure this many fewer. Under a rate limit,
+the number settles where about a fifth of the calls fail, and rare failures cost no throughput.
+"""
+
+
+def retry_delay_s(first_s: float, failures: int) -> float:
+    """Return the backoff after a record's or task's n-th failure, given the setting ``retry_delay``."""
+    return min(first_s * 2.0 ** min(failures - 1, 1000), max(first_s, DELAY_MAX_S))
+
+
+class TaskRuling(NamedTuple):
+    """What happens to a task of a queue whose function has raised."""
+
+    delay_s: float | None
+    """The time until the task is delivered again, or None if it becomes a dead letter."""
+    is_counted: bool
+    """Whether the attempt uses up one of the task's retries."""
+
+
+def judge_task(error: BaseException, failures: int, retries: int, first_delay_s: float) -> TaskRuling:
+    """Decide on a task that has just failed, and had failed ``failures`` times before."""
+    if isinstance(error, RetryLater):
+        return TaskRuling(error.delay, is_counted=False)
+    return TaskRuling(None if failures >= retries else retry_delay_s(first_delay_s, failures + 1), True)
+
+
+@dataclass(frozen=True, slots=True)
+class Rules:
+    """The settings of ``log.process`` on which the policy depends."""
+
+    waits_out_outages: bool = True
+    """Whether records are judged by witnesses. Otherwise their retries are counted."""
+    retries: int = 3
+    retry_delay: float | None = None
+    failures_max: int | None = None
+    threads: int = 1
+    is_ordered: bool = True
+    """Whether calls follow the order of the records, so that later ones are tried only as witnesses."""
+    has_end: bool = False
+
+    @classmethod
+    def of(cls, work: Work) -> Rules:
+        """Return the rules for these arguments of ``log.process``."""
+        config = work.config
+        return cls(
+            work.waits_out_outages,
+            config.retries,
+            config.retry_delay,
+            config.failures_max,
+            config.threads,
+            is_ordered=config.threads == 1 and config.order == "partition",
+            has_end=work.until_end,
+        )
+
+
+class Ticket(NamedTuple):
+    """Says when a call began."""
+
+    number: int
+    """Orders the beginnings and ends of calls, also where the clock does not advance between them."""
+    time: float
+
+
+@dataclass(slots=True, eq=False)
+class Suspect:
+    """A record that has failed, and has neither succeeded nor been judged since."""
+
+    item: Item[Any]
+    error: BaseException
+    opened: Ticket
+    """The moment of the first failure."""
+    successes: int
+    """The number of successful calls that the worker had made by then."""
+    quick_tries: int
+    """The number of failures before the worker looks for a witness."""
+    needed_tries: int
+    """The number of failures without which the record is not judged."""
+    tries: int = 0
+    tried: int = 0
+    """The ticket number of the latest try."""
+    due_at: float = 0.0
+    is_running: bool = False
+    witnessed: Ticket | None = None
+    """The moment at which the first witness succeeded."""
+    confirmed: int | None = None
+    """The ticket number of the failure after that, which only lacks the second witness."""
+    had_witness: bool = False
+    """Whether there has ever been a witness, even if it has become stale."""
+
+    @property
+    def needs_witness(self) -> bool:
+        """Whether further tries of this record alone cannot lead to a verdict."""
+        return self.confirmed is not None or (self.witnessed is None and self.tries >= self.quick_tries)
+
+
+@dataclass(slots=True)
+class Ruling:
+    """The consequences of a call's outcome."""
+
+    bad: list[Suspect] = field(default_factory=list)
+    """The records that become dead letters."""
+    cleared: list[Item[Any]] = field(default_factory=list)
+    """The records that are no longer suspects, and are called again as if they were new."""
+    broken_at: Suspect | None = None
+    """The record at which the worker stops, because ``failures_max`` is reached."""
+
+
+class Next(Enum):
+    """What to call next, if it is not a suspect."""
+
+    NEW = auto()
+    NOTHING = auto()
+
+
+class FailurePolicy:
+    """Follows the outcomes of one worker's calls.
+
+    Args:
+        rules: the settings.
+        random: the source of backoff jitter.
+    """
+
+    def __init__(self, rules: Rules, random: Random) -> None:
+        self.rules: Final = rules
+        self.suspects: Final[dict[Item[Any], Suspect]] = {}
+        self.failing_since: float | None = None
+        """The time of the first failure since the last success."""
+        self.wake_at = math.inf
+        """When to ask again, after :meth:`next_call` has named no call."""
+        self.paused_until = -math.inf
+        """The time before which the function has asked not to be called."""
+        self.has_given_up = False
+        """Whether a call with ``until`` has waited in vain, and counts retries until the next success."""
+        self._random = random
+        self._tickets = 0
+        self._successes = 0
+        self._limit = rules.threads
+        """The number of calls that may overlap at present."""
+        self._bad_in_a_row = 0
+        self._streak = 0
+        """The number of records that have become suspects since the last success."""
+        self._has_probed = False
+        self._newest_suspect_at = 0.0
+        self._has_new = False
+        self._patience = 0.0, 0.0
+        """For how long a suspect must keep failing after its first witness, and until when that applies."""
+        self._round = _Round()
+
+    @property
+    def is_counting(self) -> bool:
+        """Whether a record is bad as soon as it has used up its retries."""
+        return self.has_given_up or not self.rules.waits_out_outages
+
+    @property
+    def needs_witness(self) -> bool:
+        """Whether only the call of another record can decide about the suspects."""
+        if self.is_counting or not self.suspects:
+            return False
+        return self._is_probing or all(each.needs_witness for each in self.suspects.values())
+
+    @property
+    def _is_probing(self) -> bool:
+        return not self.is_counting and self._streak >= max(_STREAK_MIN, min(self._limit, _STREAK_MAX))
+
+    def ticket(self, now: float) -> Ticket:
+        """Note that a call begins."""
+        self._tickets += 1
+        return Ticket(self._tickets, now)
+
+    def forget(self, items: Iterable[Item[Any]]) -> None:
+        """Drop the suspects among these records, because the worker has given them up."""
+        for item in list(items):
+            self.suspects.pop(item, None)
+        if not self.suspects:
+            self._end_streak()
+
+    def _end_streak(self) -> None:
+        self._streak, self.failing_since = 0, None
+        if self._round.number:
+            self._round = _Round()
+
+    # -- choosing calls --------------------------------------------------------------------------------------
+
+    def next_call(self, now: float, running: int, *, has_new: bool) -> Item[Any] | Next:
+        """Return the suspect to retry now, or whether to call the function for new records.
+
+        Args:
+            running: the number of running calls, without those that seem to hang.
+            has_new: whether new records are ready for a call.
+        """
+        self.wake_at, self._has_new = math.inf, has_new
+        if now < self.paused_until:
+            self.wake_at = self.paused_until
+            return Next.NOTHING
+        if running >= self._limit:
+            return Next.NOTHING
+        if not self.suspects:
+            return Next.NEW if has_new else Next.NOTHING
+        choice = self._next_probe(now, running) if self._is_probing else self._next_retry(now, running)
+        if isinstance(choice, Next):
+            return choice
+        choice.is_running = True
+        return choice.item
+
+    def _next_retry(self, now: float, running: int) -> Suspect | Next:
+        rules, undecided = self.rules, 0
+        for suspect in self.suspects.values():
+            if suspect.is_running:
+                continue
+            if suspect.due_at <= now:
+                return suspect
+            self.wake_at = min(self.wake_at, suspect.due_at)
+            if self.is_counting or not suspect.needs_witness:
+                undecided += 1
+                if rules.is_ordered and (self.is_counting or suspect.witnessed is None):
+                    break  # no later record may overtake this one
+        if rules.retry_delay is not None and not rules.is_ordered:
+            undecided = 0
+        # A suspect keeps its thread during a short backoff, so that a short outage affects few records.
+        return Next.NEW if self._has_new and running + undecided < self._limit else Next.NOTHING
+
+    def _next_probe(self, now: float, running: int) -> Suspect | Next:
+        if running:
+            return Next.NOTHING
+        self._has_probed = True
+        current = self._round
+        idle = [each for each in self.suspects.values() if not each.is_running]
+        idle_since = current.idle_since = now if current.idle_since is None else current.idle_since
+        if current.probes_left and now < idle_since + _LINGER_S:
+            stalest = min(idle, key=lambda each: each.tried, default=None)
+            if self._has_new:
+                return current.spend(Next.NEW)
+            # The oldest suspect may be a bad record, and would then never show that the outage is over.
+            if not current.has_tried_new and stalest is not None and stalest.tried < current.began:
+                return current.spend(stalest)
+        if current.backoff_s is None:
+            current.backoff_s = self._backoff_s(_QUICK_RETRIES + 1 + current.number)
+        begins_at = min(idle_since + current.backoff_s, self._next_deadline(idle_since))
+        if now < begins_at:
+            self.wake_at = begins_at
+            return Next.NOTHING
+        if current.backoff_s >= _STALE_S:
+            for suspect in idle:
+                suspect.witnessed = suspect.confirmed = None
+        number = current.number + 1
+        self._round = _Round(number, self._tickets + 1, min(2 ** min(number, 16), PROBES_MAX))
+        return idle[0] if idle else Next.NEW if self._has_new else Next.NOTHING
+
+    def _backoff_s(self, failures: int) -> float:
+        if (first_s := self.rules.retry_delay) is not None:
+            doubled = retry_delay_s(first_s, failures)
+            if self.is_counting or failures <= _QUICK_RETRIES:
+                return doubled
+            # The retries are over, and the worker only needs to notice the end of an outage.
+            return max(first_s, _SLOW_BACKOFF.delay(failures - _QUICK_RETRIES, self._random))
+        if self.is_counting:
+            return BACKOFF.delay(failures, self._random)
+        if failures <= _QUICK_RETRIES:
+            return _QUICK_BACKOFF.delay(failures, self._random)
+        return _SLOW_BACKOFF.delay(failures - _QUICK_RETRIES, self._random)
+
+    def _lone_at(self) -> float:
+        """Return when the suspects are judged without a further witness."""
+        doubtful = sum(not each.had_witness for each in self.suspects.values())
+        if self._has_new or doubtful > LONE_RECORDS_MAX:
+            return math.inf
+        return self._newest_suspect_at + (LONE_AT_END_S if self.rules.has_end else LONE_S)
+
+    def _gives_up_at(self) -> float:
+        if self.failing_since is None or not self.rules.has_end:
+            return math.inf
+        return self.failing_since + OUTAGE_AT_END_S
+
+    def _next_deadline(self, after: float) -> float:
+        """Return the next time from which a failure means something else. No backoff extends beyond it."""
+        if self.rules.retry_delay is not None:
+            return math.inf
+        return min(
+            (each for each in (self._lone_at(), self._gives_up_at()) if each > after), default=math.inf
+        )
+
+    # -- outcomes --------------------------------------------------------------------------------------------
+
+    def succeeded(self, items: Sequence[Item[Any]], ticket: Ticket, now: float) -> Ruling | None:
+        """Note that the function has worked for these records. Return None if nothing follows from that."""
+        self._successes += 1
+        self._bad_in_a_row, self.has_given_up = 0, False
+        self._limit = min(self._limit + 1, self.rules.threads)
+        self._end_streak()
+        if not self.suspects:
+            self._has_probed = False
+            return None
+        ruling = Ruling()
+        if recovered := [self.suspects.pop(item) for item in items if item in self.suspects]:
+            self._note_recovery(recovered[0], now, ruling)
+        for suspect in () if self.is_counting else list(self.suspects.values()):
+            if suspect.witnessed is None:
+                if ticket.number > suspect.opened.number:
+                    suspect.witnessed, suspect.had_witness = self.ticket(now), True
+                    if suspect.tries >= suspect.quick_tries and self.rules.retry_delay is None:
+                        suspect.due_at = now
+            elif (
+                suspect.confirmed is not None and ticket.number > suspect.confirmed and not suspect.is_running
+            ):
+                ruling.bad.append(self.suspects.pop(suspect.item))
+        return ruling
+
+    def _note_recovery(self, recovered: Suspect, now: float, ruling: Ruling) -> None:
+        """Become more careful, because a record that had failed has turned out to be good."""
+        patience_s = min(_PATIENCE_FACTOR * (now - recovered.opened.time), _PATIENCE_MAX_S)
+        if patience_s >= self._patience_s(now):
+            self._patience = patience_s, now + _PATIENCE_LASTS_S
+        self._limit = 1 if self._has_probed else max(self._limit - _CALLS_LOST_PER_RECOVERY, 1)
+        if not self.is_counting and (self._has_probed or self.rules.is_ordered):
+            ruling.cleared = [item for item, each in self.suspects.items() if not each.is_running]
+            self.forget(ruling.cleared)
+        self._has_probed = False
+        for suspect in self.suspects.values():
+            suspect.confirmed = None
+
+    def _patience_s(self, now: float) -> float:
+        patience_s, until = self._patience
+        return patience_s if now < until else 0.0
+
+    def failed(
+        self, item: Item[Any], error: BaseException, ticket: Ticket, now: float, *, is_retried: bool = True
+    ) -> Ruling:
+        """Note that a record has failed by itself.
+
+        Args:
+            is_retried: False for a returned exception or a rejected output. Those use no retries, and the
+                function is called again only to tell them from an outage.
+        """
+        suspect = self.suspects.get(item) or self._open(item, error, now - ticket.time, now, is_retried)
+        suspect.error, suspect.is_running, suspect.tried = error, False, ticket.number
+        suspect.tries += 1
+        if self.failing_since is None:
+            self.failing_since = now
+        if not self.is_counting and now >= self._gives_up_at():
+            self.has_given_up = True
+            for each in self.suspects.values():
+                each.due_at = now
+            return Ruling()  # the verdicts must begin with the oldest suspect, which is due now
+        suspect.due_at = now + self._backoff_s(suspect.tries)
+        if self.is_counting:
+            return self._count(suspect) if suspect.tries > self.rules.retries or not is_retried else Ruling()
+        if suspect.witnessed is not None and suspect.confirmed is None:
+            self._confirm(suspect, suspect.witnessed, ticket, now)
+        if not self._is_probing:
+            suspect.due_at = min(suspect.due_at, self._next_deadline(now))
+        if self._streak > LONE_RECORDS_MAX or now < self._lone_at():
+            return Ruling()
+        bad = [
+            each for each in self.suspects.values() if each.tries >= each.needed_tries and not each.is_running
+        ]
+        self.forget(each.item for each in bad)
+        return Ruling(bad)
+
+    def _open(
+        self, item: Item[Any], error: BaseException, took_s: float, now: float, is_retried: bool
+    ) -> Suspect:
+        needed = self.rules.retries + 1 if is_retried else 2
+        is_witness = self._is_probing or (self.rules.is_ordered and bool(self.suspects))
+        is_cheap = is_retried and self.rules.is_ordered and took_s < _CHEAP_CALL_S
+        quick = 1 if is_witness else needed if is_cheap else needed - 1
+        suspect = self.suspects[item] = Suspect(item, error, self.ticket(now), self._successes, quick, needed)
+        self._streak += 1
+        self._newest_suspect_at = now
+        return suspect
+
+    def _confirm(self, suspect: Suspect, witnessed: Ticket, ticket: Ticket, now: float) -> None:
+        """Accept a failure that follows the first witness, if the suspect has had enough chances."""
+        patience_s = self._patience_s(now)
+        if ticket.number > witnessed.number and ticket.time >= witnessed.time + patience_s:
+            if suspect.tries >= suspect.needed_tries:
+                suspect.confirmed = self.ticket(now).number
+        elif self.rules.retry_delay is None:
+            suspect.due_at = min(suspect.due_at, now + patience_s / 8)
+
+    def _count(self, suspect: Suspect) -> Ruling:
+        """Judge a record that has no retries left, and stop the worker if its function seems to be broken."""
+        # Retries make bad records finish last, and thus next to each other. A failure only counts against the
+        # function if no other record has succeeded in the meantime.
+        if suspect.successes == self._successes:
+            self._bad_in_a_row += 1
+        if self._bad_in_a_row >= (self.rules.failures_max or math.inf):
+            return Ruling(broken_at=suspect)
+        self.forget([suspect.item])
+        return Ruling([suspect])
+
+    def postponed(self, items: Sequence[Item[Any]], delay_s: float, now: float) -> bool:
+        """Note that the function has raised RetryLater for these records, and pause all calls.
+
+        Return False if a call with ``until`` has waited long enough, and must end.
+        """
+        for item in items:
+            if (suspect := self.suspects.get(item)) is not None:
+                suspect.is_running = False
+        if self.failing_since is None:
+            self.failing_since = now
+        self.paused_until = max(self.paused_until, now + max(delay_s, BACKOFF.first_s))
+        self._limit = max(self._limit - _CALLS_LOST_PER_RECOVERY, 1)
+        return now < self._gives_up_at()
+
+
+@dataclass(slots=True)
+class _Round:
+    """One round of probing."""
+
+    number: int = 0
+    began: int = 0
+    """The ticket number of the round's first call."""
+    probes_left: int = 0
+    has_tried_new: bool = False
+    idle_since: float | None = None
+    """Since when the worker could have made another call."""
+    backoff_s: float | None = None
+    """The time between the round's last call and the next round."""
+
+    def spend(self, choice: Suspect | Next) -> Suspect | Next:
+        """Count a call, and return it."""
+        self.probes_left -= 1
+        self.has_tried_new |= choice is Next.NEW
+        self.idle_since = None
+        return choice

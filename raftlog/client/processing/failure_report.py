@@ -1,0 +1,169 @@
+"""Turns the failures of a ``log.process`` worker into dead letters, errors, log lines and its status."""
+
+from __future__ import annotations
+
+import logging
+import math
+import traceback
+from typing import Any, Final
+
+from raftlog.client.processing.dead_letters import dead_letter, dead_letter_topic_for, format_error
+from raftlog.client.processing.item import Item, place_of, stored_record
+from raftlog.client.processing.work import Work
+from raftlog.errors import InvalidRecord, ProcessingFailed
+from raftlog.record.types import Record
+from raftlog.record.worker_status import Activity
+
+log = logging.getLogger("raftlog.client")
+
+LOGGED_DEAD_LETTERS_MAX: Final = 10
+"""A worker logs its first dead letters up to this number, and then only the 100th, the 1000th and so on. If
+every record fails, there can be millions.
+"""
+WAITING_AFTER_S: Final = 2.0
+"""A worker counts as waiting when all of its calls have failed for this long."""
+REMINDER_S: Final = 60.0
+"""The shortest time between two warnings that a worker is waiting, or that it is stuck."""
+_FRAMES_MAX: Final = 5
+
+
+def reason_of(error: BaseException) -> tuple[str, str]:
+    """Return an error's message and the last frames of its traceback, for :attr:`Item.reason`."""
+    frames = traceback.format_tb(error.__traceback__, -_FRAMES_MAX)
+    return format_error(error), "\n".join(["", *map(str.rstrip, frames)])
+
+
+class FailureReport:
+    """Reports the failures of one worker."""
+
+    def __init__(self, work: Work) -> None:
+        self._group = work.group
+        self._config = work.config
+        self._dead_letter_count = 0
+        self._last_error: tuple[str, str] | None = None
+        self._last_error_at = 0.0
+        self._current = Activity()
+        self._since: float | None = None
+        self._warned_at = {"waiting": -math.inf, "stuck": -math.inf}
+        self._has_warned = False
+        """Whether the current state was logged, so that its end must be logged too."""
+
+    # -- dead letters ----------------------------------------------------------------------------------------
+
+    def make_dead_letter(self, item: Item[Any], error: BaseException, attempts: int) -> None:
+        """Replace the item's outputs with a dead letter, whose headers say why the record failed.
+
+        Raises:
+            ProcessingFailed: ``on_error`` is "raise".
+        """
+        record = stored_record(item.record)
+        if self._config.on_error == "raise":
+            raise self.stop_error(record, f"at {place_of(record)}: {format_error(error)}") from error
+        if error.__traceback__ is not None or not item.reason[0]:
+            item.reason = reason_of(error)
+        topic = self._config.dead_letters or dead_letter_topic_for(record.topic)
+        item.value = None
+        item.outputs = [dead_letter(record, topic, self._group, error, attempts)]
+        item.is_dead = item.is_done = True
+
+    def log_dead_letter(self, item: Item[Any], now: float) -> None:
+        """Log a dead letter that has been committed."""
+        count = self._dead_letter_count = self._dead_letter_count + 1
+        self.note_error(item.reason, now)
+        if count <= LOGGED_DEAD_LETTERS_MAX or str(count).strip("0") == "1":
+            log.warning(
+                "group %s: %s has become a dead letter%s: %s%s",
+                self._group,
+                place_of(item.record),
+                f" (number {count} for this worker)" if count > LOGGED_DEAD_LETTERS_MAX else "",
+                item.reason[0],
+                item.reason[1] if count == 1 else "",
+            )
+
+    # -- errors that stop the worker -------------------------------------------------------------------------
+
+    def stop_error(self, record: Record, why: str, **details: Any) -> ProcessingFailed:
+        """Build the error with which the worker stops at a record."""
+        return ProcessingFailed(
+            f"log.process of group {self._group} stopped {why}",
+            topic=record.topic,
+            partition=record.partition,
+            offset=record.offset,
+            **details,
+        )
+
+    def broken_function_error(self, record: Record, error: BaseException, **details: Any) -> ProcessingFailed:
+        """Build the error that ends a worker after ``failures_max`` consecutive records have failed."""
+        count = self._config.failures_max
+        return self.stop_error(
+            record,
+            f"after {count} consecutive records failed, the last at {place_of(record)}: "
+            + format_error(error),
+            hint="fix the function and start it again, or raise failures_max if all of these records are bad",
+            consecutive_failures=count,
+            **details,
+        )
+
+    def invalid_return_error(self, record: Record, returned: BaseException) -> InvalidRecord:
+        """Build the error that stops the worker when the function returns an invalid value."""
+        return InvalidRecord(
+            f"log.process of group {self._group} stopped: for {place_of(record)}, the function returned "
+            f"{returned}"
+        )
+
+    # -- the status ------------------------------------------------------------------------------------------
+
+    def note_error(self, reason: tuple[str, str], now: float) -> None:
+        """Remember the worker's latest error."""
+        self._last_error, self._last_error_at = reason, now
+
+    def note_working(self, now: float) -> None:
+        """Note that the worker is neither waiting nor stuck."""
+        if self._since is None or self._current.state != "working":
+            if self._has_warned:
+                self._has_warned = False
+                seconds = now - (self._since or 0.0)
+                log.warning("group %s: the worker continues after %.0f s", self._group, seconds)
+            self._current, self._since = Activity(), now
+
+    def note_waiting(self, record: Record | None, since: float, now: float) -> None:
+        """Note that every attempt has failed since this time. Without a record, it is writing that fails."""
+        place = None if record is None else place_of(record)
+        if self._enter(Activity("waiting", record=place), since, now):
+            message, frames = self._last_error or ("", "")
+            log.warning(
+                "group %s: the worker is waiting, because %s has failed for %.0f s. It keeps retrying, and "
+                "continues by itself. The last error: %s%s",
+                self._group,
+                "writing its results" if place is None else f"every call from {place} on",
+                now - since,
+                message,
+                frames if now - since < REMINDER_S else "",
+            )
+
+    def note_stuck(self, record: Record, count: int, since: float, now: float) -> None:
+        """Note that the call for ``count`` records, of which this is the first, began long ago."""
+        place = place_of(record) + (f" and {count - 1} more records" if count > 1 else "")
+        if self._enter(Activity("stuck", record=place), since, now):
+            log.warning(
+                "group %s: the call for %s has been running for %.0f s%s",
+                *(self._group, place, now - since),
+                ": set time_limit to give up on such calls" if self._config.time_limit is None else "",
+            )
+
+    def _enter(self, activity: Activity, since: float, now: float) -> bool:
+        """Change the state, and return whether a warning is due."""
+        self._current, self._since = activity, since
+        if now < self._warned_at[activity.state] + REMINDER_S:
+            return False
+        self._warned_at[activity.state], self._has_warned = now, True
+        return True
+
+    def activity(self, now: float) -> Activity:
+        """Return what the worker is doing."""
+        for_s = 0.0 if self._since is None else now - self._since
+        if self._last_error is None:
+            return Activity(self._current.state, for_s, self._current.record)
+        return Activity(
+            self._current.state, for_s, self._current.record, self._last_error[0], now - self._last_error_at
+        )

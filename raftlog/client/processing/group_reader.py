@@ -1,0 +1,72 @@
+"""Polls the consumer of a ``log.process`` worker, and adapts the worker to its place in the group."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from raftlog.client.consumer.aio_consumer import Consumer
+from raftlog.client.processing.calls import Calls
+from raftlog.errors import RaftlogError
+from raftlog.record.types import Record
+
+log = logging.getLogger("raftlog.client")
+
+SESSION_TIMEOUT_MAX_MS: Final = 1_800_000
+
+
+class GroupReader:
+    """Polls a worker's consumer without waiting, and wakes the loop when there is more to poll."""
+
+    def __init__(self, consumer: Consumer, calls: Calls) -> None:
+        self._consumer = consumer
+        self._calls = calls
+        self._wake = calls.changed.set
+        self._stop_watching: Callable[[], object] = lambda: None
+
+    async def poll(self, room: int) -> list[Record]:
+        """Return up to ``room`` buffered records. Even without room, follow the group's rebalances."""
+        consumer = self._consumer
+        self._stop_watching()
+        if not self._calls.caller.is_on_worker_loop:
+            self._outlast_stalls()
+        seen = consumer._core.arrivals
+        records = await (consumer.poll(0.0, room) if room > 0 else consumer._poll(0.0, list[Record]))
+        self._stop_watching = consumer._core.when_arrived(seen, self._wake)
+        self._share_rate_limit()
+        return records
+
+    def poll_buffered(self, room: int) -> list[Record]:
+        """Return up to ``room`` buffered records, or none if the group is rebalancing."""
+        core, records = self._consumer._core, []
+        if room > 0 and not core.needs_update:
+            with suppress(RaftlogError):  # the next regular poll meets the same error, and raises it
+                records = core.take(room)
+            core.assignment.undo = None  # the records are handed over, so they must not be put back
+        return records
+
+    def _share_rate_limit(self) -> None:
+        """Give the worker the same share of the rate limit as it has of the partitions."""
+        core, rate = self._consumer._core, self._calls.rate
+        if rate is not None and (owned := len(core.assignment.partitions)):
+            topics = core._cluster.cache.topics
+            total = sum(len(topics[name].partitions) for name in core.topics if name in topics)
+            rate.share = owned / max(total, owned)
+
+    def _outlast_stalls(self) -> None:
+        """Lengthen the session if a call has held the interpreter's lock for most of it.
+
+        No heartbeat is sent during such a call. The worker would lose its partitions before it could commit
+        the result, and would repeat the call for ever.
+        """
+        member, stall_ms = self._consumer._core.in_group.member, int(self._calls.running.stall_s * 1000)
+        if member.session_timeout_ms // 2 < stall_ms and member.session_timeout_ms < SESSION_TIMEOUT_MAX_MS:
+            member.session_timeout_ms = min(3 * stall_ms, SESSION_TIMEOUT_MAX_MS)
+            log.warning(
+                "group %s: the worker could not send heartbeats for %.0f s during a call, which probably "
+                "held the interpreter's lock. The call may be repeated. The worker has raised "
+                "session_timeout_ms to %d: set that in consumer= to avoid the repetition",
+                *(member.group, stall_ms / 1000, member.session_timeout_ms),
+            )

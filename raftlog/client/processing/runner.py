@@ -1,0 +1,224 @@
+"""Runs user code for ``log.process`` and ``queue.work``, and separates its failures from interruptions.
+
+Every call of a user's function passes through :func:`call_guarded` or :func:`await_guarded`, so an exception
+means the same in all modes. The threads here are daemons, because Python cannot end a thread, and a call that
+hangs must not keep the process from exiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import inspect
+import threading
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import Any, Final, TypeAlias, TypeVar
+
+from raftlog.errors import Closed
+
+T = TypeVar("T")
+
+Convert: TypeAlias = Callable[[Any, Any], Any]
+"""Converts the function's return value, given the function's argument."""
+
+
+class Raised:
+    """The outcome of a call that has failed."""
+
+    __slots__ = ("error",)
+
+    def __init__(self, error: BaseException) -> None:
+        self.error: Final = error
+
+
+def is_interruption(error: BaseException) -> bool:
+    """Return whether an exception came from outside the user's code: Ctrl-C, or the cancellation of the
+    asyncio task that runs it.
+
+    Any other exception is a failure of the call, including ``sys.exit``, a panic in a Rust library, and
+    awaiting something that was cancelled. Otherwise one record could stop every worker in turn.
+    """
+    if isinstance(error, KeyboardInterrupt):
+        return threading.current_thread() is threading.main_thread()
+    if isinstance(error, asyncio.CancelledError):
+        try:
+            running = asyncio.current_task()
+        except RuntimeError:  # there is no event loop
+            return False
+        return running is None or running.cancelling() > 0
+    return False
+
+
+def unconverted(made: Any, _argument: Any) -> Any:
+    """Return the function's return value as it is."""
+    return made
+
+
+def call_guarded(function: Callable[[Any], Any], argument: Any, convert: Convert = unconverted) -> Any:
+    """Call the function, and return its converted result, or a :class:`Raised`."""
+    try:
+        return convert(function(argument), argument)
+    except BaseException as error:
+        if is_interruption(error):
+            raise
+        return Raised(error)
+
+
+async def await_guarded(function: Callable[[Any], Any], argument: Any, convert: Convert = unconverted) -> Any:
+    """Call the function like :func:`call_guarded`, and await its result if that is awaitable."""
+    try:
+        made = function(argument)
+        if inspect.isawaitable(made):
+            made = await made
+        return convert(made, argument)
+    except BaseException as error:
+        if isinstance(error, GeneratorExit) or is_interruption(error):
+            raise
+        return Raised(error)
+
+
+def release_frames(error: BaseException) -> None:
+    """Drop the tracebacks of an exception and of its causes.
+
+    A traceback keeps the local variables of the failed call alive. If those are tensors, the retry of a call
+    that ran out of memory would run out of memory again.
+    """
+    left, seen = [error], set()
+    while left:
+        if id(each := left.pop()) not in seen:
+            seen.add(id(each))
+            each.with_traceback(None)
+            left += (cause for cause in (each.__cause__, each.__context__) if cause is not None)
+            if isinstance(each, BaseExceptionGroup):
+                left += each.exceptions
+
+
+def start_thread(name: str, target: Callable[..., object], *args: Any) -> threading.Thread:
+    """Start a daemon thread for user code.
+
+    Raises:
+        Closed: the interpreter is exiting, and starts no more threads.
+    """
+    thread = threading.Thread(None, target, name, args, daemon=True)
+    try:
+        thread.start()
+    except RuntimeError as error:
+        if threading.main_thread().is_alive():
+            raise
+        raise Closed("the process is exiting") from error
+    return thread
+
+
+class ThreadPool:
+    """Runs each job at once, on an idle thread if there is one, and otherwise on a new thread.
+
+    The caller limits the number of jobs. Jobs that follow one another run on the same thread, so the calls of
+    a class see the thread-local settings that its constructor has made.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._lock = threading.Lock()
+        self._threads = 0
+        self.busy = 0
+        """The number of jobs that have not returned, including those that nobody waits for any longer."""
+
+    def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
+        """Start a job, and return a future of the running event loop. Cancelling the future abandons the
+        job.
+        """
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[T] = loop.create_future()
+
+        def run() -> None:
+            outcome = call_guarded(lambda _: job(), None)
+            with self._lock:  # before the future is done, so that the next job finds this thread idle
+                self.busy -= 1
+            with suppress(RuntimeError):  # the event loop is closed
+                loop.call_soon_threadsafe(_resolve, future, outcome)
+
+        with self._lock:
+            if self.busy == self._threads:
+                start_thread(f"{self._name}_{self._threads}", self._serve)
+                self._threads += 1
+            self.busy += 1
+        self._jobs.put(run)
+        return future
+
+    def _serve(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            job()
+            del job  # an idle thread must not keep the model or its last batch alive
+        self._jobs.put(None)
+
+    def close(self) -> None:
+        """Let the threads end once their current jobs have returned."""
+        self._jobs.put(None)
+
+
+def _resolve(future: asyncio.Future[Any], outcome: Any) -> None:
+    if future.done():
+        return
+    if type(outcome) is not Raised:
+        future.set_result(outcome)
+    elif isinstance(outcome.error, Exception) and not isinstance(outcome.error, StopIteration):
+        future.set_exception(outcome.error)
+    else:  # a future cannot hold StopIteration, and SystemExit would end the event loop
+        error = RuntimeError(f"user code raised {outcome.error!r}")
+        error.__cause__ = outcome.error
+        future.set_exception(error)
+
+
+class LoopThread:
+    """Runs user coroutines on an event loop in a background thread, which starts on first use.
+
+    The loop survives ``sys.exit`` in a coroutine, and a coroutine that cancels all tasks.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._lock = threading.Lock()
+        self._loop_and_thread: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
+        self._is_closed = False
+        self._stopping = asyncio.Event()
+
+    def submit(self, make: Callable[[], Coroutine[Any, Any, T]]) -> concurrent.futures.Future[T]:
+        """Start the coroutine that ``make`` returns. After :meth:`close`, return a cancelled future.
+        Thread-safe.
+        """
+        with self._lock:
+            if self._is_closed:
+                cancelled: concurrent.futures.Future[T] = concurrent.futures.Future()
+                cancelled.cancel()
+                return cancelled
+            if self._loop_and_thread is None:
+                loop = asyncio.new_event_loop()
+                self._loop_and_thread = loop, start_thread(self._name, self._serve, loop)
+            return asyncio.run_coroutine_threadsafe(make(), self._loop_and_thread[0])
+
+    def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
+        # On exit, the runner cancels all asyncio tasks and waits for them.
+        with asyncio.Runner(loop_factory=lambda: loop):
+            stopped = loop.create_task(self._stopping.wait())
+            while not self._stopping.is_set():
+                # If an asyncio task raises one of these, asyncio stores it in that task and also lets it
+                # escape from the loop. Continue, so that the function which awaits that task fails normally.
+                with suppress(SystemExit, KeyboardInterrupt, asyncio.CancelledError):
+                    loop.run_until_complete(stopped)
+                if stopped.cancelled():  # a function has cancelled all tasks of the loop
+                    stopped = loop.create_task(self._stopping.wait())
+
+    def close(self) -> None:
+        """Cancel the running coroutines and shut down the event loop."""
+        with self._lock:
+            if self._loop_and_thread is not None and not self._is_closed:
+                self._loop_and_thread[0].call_soon_threadsafe(self._stopping.set)
+            self._is_closed = True
+
+    def join(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds for the event loop's thread to exit."""
+        if self._loop_and_thread is not None:
+            self._loop_and_thread[1].join(timeout)
