@@ -200,6 +200,13 @@ QUEUE_TASKS = Metric(
     "Tasks that are not finished, by state: waiting, running or delayed.",
     ("topic", "group", "state"),
 )
+QUEUE_FORGETTING_IDS = Metric(
+    "raftlog_queue_partitions_forgetting_ids",
+    Kind.GAUGE,
+    "Partitions that have no room for more task ids, and therefore forget those of finished tasks early. "
+    "Putting a forgotten id again adds a second task. Add partitions to make room.",
+    ("topic",),
+)
 QUEUE_FINISHED = Metric(
     "raftlog_queue_finished_total",
     Kind.COUNTER,
@@ -281,6 +288,7 @@ BROKER_METRICS: Final = (
     *(OPEN_TRANSACTIONS, GROUP_LAG, MEMORY, DISK_FREE, STORAGE_FAULT, REFUSALS, FAILED_LOGINS, THROTTLED),
     *(ARCHIVED_BYTES, ARCHIVE_READ_BYTES, ARCHIVE_ERRORS, QUEUE_TASKS, QUEUE_FINISHED, QUEUE_FAILED),
     *(ARCHIVE_AGE, ARCHIVE_CUT_KNOWN, ARCHIVE_HOLD, ARCHIVE_MISSING, ARCHIVE_REWRITTEN, DEAD_LETTERS),
+    QUEUE_FORGETTING_IDS,
 )
 CLUSTER_METRICS: Final = (OFFLINE, PARTITIONS, BROKERS, MOVES, OBSERVATION_AGE)
 

@@ -17,6 +17,7 @@ from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.metrics.group_lag import GroupLag
 from raftlog.broker.partitions.assigned_replica import AssignedReplica
 from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.queues.custom_task_ids import forgets_ids_early
 from raftlog.broker.replication.replica import Replica
 from raftlog.broker.requests.status import disk_wait_s, out_of_service_rows
 from raftlog.errors import RaftlogError
@@ -201,6 +202,15 @@ class BrokerSampler:
                 dead[topic.name] = max(dead[topic.name], self._dead_letters[topic.name])
         self._dead_letters = dead
 
+    def _partitions_forgetting_ids(self) -> Iterator[Sample]:
+        counts, expiry_ms = Counter[str](), self._broker.config.producer_expiry_ms
+        for replica in self._broker.replicas:
+            if isinstance(replica, PartitionReplica) and replica.staged is not None and replica.staged.queues:
+                expired_before_ms = replica.leader_time_ago(expiry_ms)
+                counts[replica.log.spec.topic] += forgets_ids_early(replica.staged, expired_before_ms)
+        for name, count in counts.items():
+            yield Sample(c.QUEUE_FORGETTING_IDS, (count,), (name,))
+
     def _queues(self) -> Iterator[Sample]:
         tasks: Counter[tuple[str, str, str]] = Counter()
         for replica in self._broker.replicas:
@@ -210,6 +220,7 @@ class BrokerSampler:
                         tasks[replica.log.spec.topic, group, state] += count
         for tags, count in tasks.items():
             yield Sample(c.QUEUE_TASKS, (count,), tags)
+        yield from self._partitions_forgetting_ids()
         for name, count in self._dead_letters.items():
             yield Sample(c.DEAD_LETTERS, (count,), (name,))
         for topic_id, group, ended in self._broker.queues.ended():

@@ -1,7 +1,8 @@
 """Broker support for tasks with caller-supplied ids.
 
 Each such task is the only batch of its own producer (``record/task_records.py``). Its id is remembered for as
-long as that producer's state: for at least a day, and until the task is finished.
+long as that producer's state: until the task is finished, and for at least a day unless the partition's
+producer table is full.
 """
 
 from __future__ import annotations
@@ -43,6 +44,18 @@ def has_room(state: PartitionState) -> bool:
     return not any(
         _is_unfinished_task(state, each) for each in islice(state.producers.values(), max(evicted_count, 0))
     )
+
+
+def forgets_ids_early(state: PartitionState, expired_before_ms: int) -> bool:
+    """Return whether the producer table is full, and is about to evict a task id that has not expired.
+
+    Ids expire if they were last used before the log time ``expired_before_ms``.
+    """
+    if len(state.producers) < state.PRODUCERS_MAX:
+        return False
+    next_evicted = islice(state.producers.values(), _EVICTION_LOOKAHEAD)
+    oldest = next((each for each in next_evicted if _task_of(each) is not None), None)
+    return oldest is not None and oldest.last_time_ms >= expired_before_ms
 
 
 class IdReservations:

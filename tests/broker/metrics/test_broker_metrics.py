@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 
 from raftlog.broker.metrics.broker_metrics import BrokerSampler
+from raftlog.broker.queues import custom_task_ids
 from raftlog.net.rpc import BrokerStatusRequest, MetadataRequest, ProducePartition, ProduceRequest
 from raftlog.state.metadata_commands import SetDraining
+from raftlog.state.partition import PartitionState
 from raftlog.telemetry import catalogue as c
 from raftlog.telemetry.catalogue import BROKER_METRICS, Metric, Sample
 from raftlog.telemetry.counters import Latency
@@ -18,6 +20,7 @@ from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
 from tests.broker.coordinators.coordination_kit import GROUP, CoordinatedWorld, begun
 from tests.broker.queues.queue_kit import Worker, put
+from tests.client.queue.queue_world import QueueWorld
 
 
 class Watched:
@@ -354,6 +357,18 @@ def test_tasks_of_queues_are_counted() -> None:
             (*queue, "time"): 2,
             (*queue, "worker"): 0,
         }
+
+
+def test_partitions_that_forget_task_ids_early_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(PartitionState, "PRODUCERS_MAX", 3)
+    with QueueWorld(1) as world:
+        watched = Watched(world, 0)
+        monkeypatch.setattr(custom_task_ids, "_IN_FLIGHT_HEADROOM", 1)
+        for number in range(3):
+            world.put(b"x", id=f"id-{number}")
+            assert watched.values(c.QUEUE_FORGETTING_IDS) == {(TOPIC,): int(number == 2)}
+        staged = world.replica(0).staged
+        assert not custom_task_ids.forgets_ids_early(staged, 2**62), "expired ids may be forgotten"
 
 
 def test_dead_letters_are_counted_under_the_name_of_their_queue() -> None:
