@@ -97,6 +97,7 @@ class GroupSettings:
         copies_records_to_dead_letters: whether dead letters include the original record.
         setters: the users who set the two dead-letter settings, except for users with unrestricted
             permissions.
+        topic_setter: the one of these users who named the dead-letter topic, or None.
     """
 
     __slots__ = (
@@ -110,6 +111,7 @@ class GroupSettings:
         "renews",
         "session_ms",
         "setters",
+        "topic_setter",
     )
 
     def __init__(self, given: Mapping[str, str]) -> None:
@@ -123,8 +125,10 @@ class GroupSettings:
         self.offset_reset: Final = values[_OFFSET_RESET]
         self.dead_letters: Final = values[_DEAD_LETTERS]
         self.copies_records_to_dead_letters: Final = values[_COPY_RECORD] == "true"
-        noted = (given[name].partition(" ") for name in _SET_BY.values() if name in given)
-        self.setters: Final = [Client(principal, host) for host, _, principal in noted]
+        noted = {name: given[key].partition(" ") for name, key in _SET_BY.items() if key in given}
+        setters = {name: Client(principal, host) for name, (host, _, principal) in noted.items()}
+        self.setters: Final = list(setters.values())
+        self.topic_setter: Final = setters.get(_DEAD_LETTERS)
 
     @property
     def lookback_ms(self) -> int:
@@ -144,6 +148,14 @@ def with_setter_recorded(changes: Mapping[str, str | None], setter: Client | Non
         if name in _SET_BY
     }
     return {**changes, **noted}
+
+
+def topic_written_for(changes: Mapping[str, str | None], stored: Mapping[str, str]) -> str | None:
+    """Return the dead-letter topic to which these changes make the brokers write on the user's behalf, or
+    None. The changes do so if they name the topic, or turn on the copies of records.
+    """
+    topic = changes.get(_DEAD_LETTERS, stored.get(_DEAD_LETTERS))
+    return topic if topic and (_DEAD_LETTERS in changes or changes.get(_COPY_RECORD) == "true") else None
 
 
 def check_setting(name: str, value: str) -> None:

@@ -25,6 +25,7 @@ from raftlog.kafka.group_settings import (
     check_levels,
     check_setting,
     setting_rows,
+    topic_written_for,
     with_setter_recorded,
 )
 from raftlog.kafka.items import Row, failure, serve_each
@@ -319,6 +320,8 @@ async def _alter(
             _check_group(name)
             changed_group = _group_changes(resource.configs, replace=replace)
             check_levels(changed_group, session.feature_level)
+            if written := topic_written_for(changed_group, session.image.group_settings.get(name, {})):
+                session.check(Operation.WRITE, Resource.TOPIC, written)
             if changed_group and not request.validate_only:
                 _check_group_settings_limit(session, name, changed_group)
                 setter = None if session.access.is_unrestricted(session.client) else session.client

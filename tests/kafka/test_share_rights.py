@@ -20,7 +20,7 @@ from tests.broker.users_kit import acl, set_acls
 from tests.kafka.share_kit import GROUP, REJECT, Member, read, set_group
 from tests.kafka.test_dead_letters import LETTERS, letters
 
-READ, DESCRIBE = Operation.READ, Operation.DESCRIBE
+READ, WRITE, DESCRIBE = Operation.READ, Operation.WRITE, Operation.DESCRIBE
 
 
 @pytest.fixture
@@ -83,8 +83,34 @@ def test_dead_letters_reveal_nothing_that_their_requester_may_not_read(world, se
     }
     set_group(world, share_auto_offset_reset="earliest", **wanted)
     rights = [allow(Operation.ALTER_CONFIGS, Resource.GROUP, GROUP), *reader("User:ann")]
+    rights.append(allow(WRITE, Resource.TOPIC, LETTERS))
     set_acls(world.cluster, *rights, *([allow(operation, Resource.TOPIC, TOPIC)] if operation else []))
     set_group(world, **{name: value for name, value in wanted.items() if name.endswith(setting)})
+    put(world, 0, 1)
+    ann = member_as(world, "User:ann")
+    assert ann.fetch().acquired == [(0, 0, 1)]
+    assert ann.acknowledge({(0, 0): [REJECT]}) == "none"
+    assert [each.value for each in letters(world)] == values
+
+
+@pytest.mark.parametrize(
+    ("setting", "value", "values"), [("topic.name", LETTERS, []), ("copy.record.enable", "true", [None])]
+)
+def test_dead_letters_need_a_requester_who_may_write_to_their_topic(world, setting, value, values):
+    name = f"errors.deadletterqueue.{setting}"
+    world.create(LETTERS, config={ACCEPTS_DEAD_LETTERS: "true"})
+    set_group(world, share_auto_offset_reset="earliest", errors_deadletterqueue_topic_name=LETTERS)
+    rights = [allow(Operation.ALTER_CONFIGS, Resource.GROUP, GROUP), *reader(ANONYMOUS), *reader("User:ann")]
+    set_acls(world.cluster, *rights)
+    configs = [{"name": name, "config_operation": 0, "value": value}]
+    resources = [{"resource_type": 32, "resource_name": GROUP, "configs": configs}]
+    (response,) = ask(Member(world, 0), "incremental_alter_configs", 1, resources=resources).responses
+    assert response.error_code.name == "topic_authorization_failed"
+    set_group(world, share_delivery_count_limit="3")  # other settings do not need the permission
+
+    set_acls(world.cluster, *rights, allow(WRITE, Resource.TOPIC, LETTERS))
+    set_group(world, **{name: value})
+    set_acls(world.cluster, *rights)  # the permission is checked again for each dead letter
     put(world, 0, 1)
     ann = member_as(world, "User:ann")
     assert ann.fetch().acquired == [(0, 0, 1)]
