@@ -22,6 +22,7 @@ from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResu
 
 from raftlog import Log, Queue, TaskStatus
 from raftlog.client.extension import FLUSH_GRACE_S, RUNNING
+from raftlog.compat.deprecation import warn_deprecated
 from raftlog.errors import ConfigError, RequestTimeout, TaskCancelled, TaskFailed
 from raftlog.serve.consumer import Consumer, Handler
 from raftlog.serve.messages import TASK_HEADER, decode, encode_call
@@ -314,6 +315,11 @@ def _delay(countdown: float | None, eta: datetime | None) -> float:
         return countdown or 0.0
     if not isinstance(eta, datetime):
         raise TypeError(f"eta must be a datetime, got {type(eta).__name__}")
-    # Naive datetimes are UTC, as in Celery.
-    moment = eta if eta.tzinfo is not None else eta.replace(tzinfo=UTC)
-    return max(moment.timestamp() - time.time(), 0.0)
+    if eta.utcoffset() is None:
+        warn_deprecated(
+            "an eta without a time zone",
+            since="1.2",
+            instead="eta.replace(tzinfo=UTC) for UTC, as now, or eta.astimezone() for local time",
+        )
+        eta = eta.replace(tzinfo=UTC)  # as in Celery
+    return max(eta.timestamp() - time.time(), 0.0)

@@ -321,8 +321,10 @@ def test_a_status_does_not_wait_for_results_that_cannot_be_read_yet(
 def test_delay_options_are_accepted_and_invalid_options_are_rejected(configure: Configures) -> None:
     queue = instantiate_adapter_from_config(configure())
     later = datetime.now(UTC) + timedelta(hours=1)
-    for options in ({"countdown": 3600}, {"eta": later}, {"eta": later.replace(tzinfo=None)}):
+    for options in ({"countdown": 3600}, {"eta": later}):
         assert queue.enqueue_task_sync("render", **options).status == "PENDING"
+    with pytest.warns(FutureWarning, match="an eta without a time zone"):
+        assert queue.enqueue_task_sync("render", eta=later.replace(tzinfo=None)).status == "PENDING"
     with pytest.raises(TypeError, match="does not support the task option 'expires', 'link'"):
         queue.enqueue_task_sync("render", link=3, expires=5)
     with pytest.raises(ConfigError, match='needs "order": "priority"'):

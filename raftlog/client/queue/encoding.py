@@ -10,6 +10,7 @@ from typing import Any, Final, TypeAlias
 from raftlog.client.producer.headers import above_all_limits, check_headers, read_headers
 from raftlog.client.queue.context import QueueContext
 from raftlog.client.queue.task import TaskId
+from raftlog.compat.deprecation import warn_deprecated
 from raftlog.errors import (
     ConfigError,
     DeserializationError,
@@ -71,6 +72,12 @@ class TaskEncoder:
         """Return the wall-clock time at which a task may start, or 0 if it may start now."""
         if type(delay) is float and not delay:
             return 0
+        if isinstance(delay, datetime) and delay.utcoffset() is None:
+            warn_deprecated(
+                "a delay that is a datetime without a time zone",
+                since="1.2",
+                instead="delay.astimezone() for local time, as now, or delay.replace(tzinfo=UTC) for UTC",
+            )
         now_ms = self._context.now_ms()
         seconds = (
             delay.timestamp() - now_ms / 1000 if isinstance(delay, datetime) else seconds_of(delay, "delay")

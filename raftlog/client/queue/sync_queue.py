@@ -75,8 +75,8 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
             value: bytes, or a value that the queue's ``serde`` can serialise.
             key: bytes. Tasks with the same key go to the same partition; see the ``order`` setting.
             delay: how long to wait before the task may start, in seconds or as a duration such as "2h". A
-                ``datetime`` is the earliest start, in local time if it has no time zone. A time in the past
-                and a negative delay both mean now.
+                ``datetime`` is the earliest start. One without a time zone is deprecated, and means local
+                time. A time in the past and a negative delay both mean now.
             headers: pairs of (str, bytes or None), or a dict. You can pass on the headers of another task:
                 those that hold its delay, priority and id are left out.
             priority: an integer from -100 to 100. With ``order="priority"``, higher priorities start first.
