@@ -656,7 +656,8 @@ class QueueConfig(Settings):
     """Settings of a task queue.
 
     All of them except ``group``, ``serde`` and ``result_serde`` are stored with the queue. When a process
-    begins to take tasks, its settings replace the stored ones, and the other workers adopt them.
+    that has passed none of the stored settings takes tasks, it uses the queue's. If it has passed any, its
+    settings and the defaults of the rest replace the stored ones, and the other workers adopt them.
     """
 
     group: Annotated[str, Field(min_length=1, max_length=ID_LENGTH_MAX)] = "workers"
@@ -677,7 +678,8 @@ class QueueConfig(Settings):
     """
     dead_letters: str | None = None
     """The dead-letter topic, for tasks that fail permanently. Defaults to the queue's name with ".dead"
-    appended. The topic is created if it does not exist.
+    appended. The topic is created if it does not exist. To change this setting, a user needs the permission
+    to write to the new topic, and to create it if it does not exist.
     """
     order: Literal["none", "key", "priority"] = "none"
     """The order in which tasks are delivered. With "key", tasks with the same key run one at a time, in the

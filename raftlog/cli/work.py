@@ -110,7 +110,8 @@ def work(
     code is 0. A second Ctrl-C exits immediately with 130. Unfinished tasks go to other workers, and the
     interruption does not count as a failed attempt.
 
-    The settings below, including their defaults, replace those that are stored with the queue.
+    Without any of the options from --retries to --results, the worker uses the settings that are stored with
+    the queue. If you pass any of them, they and the defaults of the rest replace the stored settings.
     """
     stop_watching_signals()
     from raftlog.client.queue.running import check_work

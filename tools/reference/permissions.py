@@ -59,6 +59,10 @@ _EXCEPTIONS: Final = """\
 - Produce needs `write` on a transactional id only if the records are part of a transaction.
 - To delete a share group, DeleteGroups also needs `read` on every topic on which the group has a queue. If
   the user lacks `read` on one of these topics, none of the queues is deleted.
+- To name a share group's dead-letter topic, or to turn on the copies of records in it, AlterConfigs and
+  IncrementalAlterConfigs also need `write` on that topic.
+- To change the topic to which a queue's workers write dead letters or results, a user of the Python client
+  needs `write` on the new topic, and `create` if it does not exist.
 """
 
 

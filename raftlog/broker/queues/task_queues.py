@@ -153,6 +153,7 @@ class TaskQueue:
         bytes_max: int,
         lost: dict[int, Runs],
         rights: WorkerRights,
+        may_store_settings: bool,
     ) -> None:
         """Handle a worker's request for tasks. Respond when there are tasks or notifications, or after
         ``wait_ms``.
@@ -161,6 +162,7 @@ class TaskQueue:
             lost: tasks that the worker claims but has lost, because the log now has different records at
                 those offsets.
             rights: the permissions of the worker's user.
+            may_store_settings: False if the user may not give the queue the settings in the request.
 
         Raises:
             NeedsUpgrade, ConfigError: the queue cannot be created.
@@ -184,7 +186,7 @@ class TaskQueue:
         for partition, tasks in lost.items():
             self.lost(request.worker, partition, tasks)
         self._claim(session, request, lost)
-        self._note_settings(session, request)
+        self._note_settings(session, request, may_store=may_store_settings)
         poll = session.poll = Poll(request, reply, bytes_max, self._host.now_ms())
         if (
             session.has_notifications
@@ -201,16 +203,16 @@ class TaskQueue:
         if self._lost_workers:
             asyncio.get_running_loop().call_later(_REPORT_LOST_DELAY_S, self._report_lost_workers)
 
-    def _note_settings(self, session: Session, request: TakeTasksRequest) -> None:
+    def _note_settings(self, session: Session, request: TakeTasksRequest, *, may_store: bool) -> None:
         """Adopt the settings in a worker's request if they are the newest, and follow the worker's order."""
         ordering, settings = Ordering(request.by_key, request.by_priority, request.key_rate), request.settings
         has_changed = (
             session.settings != settings or session.ordering != ordering or ordering != self._ordering
         )
         session.ordering, session.settings = ordering, settings
-        # A worker's settings have no revision if it started before the cluster reached feature level 8.
-        is_news = has_changed or not self._has_settings_of_worker
-        if settings is not None and is_news and self._host.feature_level >= QUEUE_SETTINGS_LEVEL:
+        is_storable = may_store and self._host.feature_level >= QUEUE_SETTINGS_LEVEL
+        # Unchanged settings can be new too, if the worker started before the cluster reached feature level 8.
+        if settings is not None and is_storable and (has_changed or self._is_new(settings, replaces=False)):
             self.configure(settings, replaces=False)
         if has_changed:
             self._follow_workers()
@@ -246,6 +248,19 @@ class TaskQueue:
                 known.arrange(ordering)
             self.wake()
 
+    def would_store(self, settings: StoredSettings, *, replaces: bool) -> bool:
+        """Return whether :meth:`configure` would put these settings in place of the current ones."""
+        if not self._is_new(settings, replaces=replaces):
+            return False
+        self._load_settings()
+        return self._is_new(settings, replaces=replaces)
+
+    def _is_new(self, settings: StoredSettings, *, replaces: bool) -> bool:
+        """Return whether these settings take precedence over ``self.settings``."""
+        if settings.revision or self.settings is None:
+            return settings.is_newer_than(self.settings)
+        return not self._has_settings_of_worker or (replaces and settings.values() != self.settings.values())
+
     def configure(self, settings: StoredSettings, *, replaces: bool) -> StoredSettings | None:
         """Store settings in the partitions that this broker leads, as ``AlterQueueRequest.settings``
         describes. Return the previous settings if they differed.
@@ -253,7 +268,7 @@ class TaskQueue:
         self._load_settings()
         before = self.settings
         changes = "" if before is None else settings.changes_from(before)
-        if not settings.revision and (not self._has_settings_of_worker or (replaces and changes)):
+        if not settings.revision and self._is_new(settings, replaces=replaces):
             revision = max(
                 self._host.wall_ms(), (PROVISIONAL_REVISION if before is None else before.revision) + 1
             )

@@ -8,6 +8,8 @@ apply:
 - A partition has a limited number of queues. When few are left, only users who have few queues may create
   more.
 - When a worker is lost, its open transaction is aborted only if the worker's user is allowed to abort it.
+- A queue's settings decide to which topics the workers of all users write. To choose a topic, the user must
+  be allowed to write to it, and to create it if it does not exist (``queue_settings_guard``).
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from __future__ import annotations
 from raftlog.broker.metadata.access import AccessControl
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import ConfigError
-from raftlog.security.acls import Operation, Resource
+from raftlog.security.acls import CLUSTER_NAME, Operation, Resource
 from raftlog.security.reserve import HEAVY_USER_THRESHOLD, is_only_reserve_left
 from raftlog.security.users import Client
 from raftlog.state.queues import QUEUES_MAX
@@ -40,6 +42,11 @@ class QueueRights:
         """The user's principal, or an empty string if the client knows the cluster secret."""
         return "" if self._client is None else self._client.principal
 
+    @property
+    def is_unrestricted(self) -> bool:
+        """Whether the client may do everything."""
+        return self._client is None or self._access.is_unrestricted(self._client)
+
     def _allows(self, operation: Operation, resource: Resource, name: str) -> bool:
         return self._client is None or self._access.allows(self._client, operation, resource, name)
 
@@ -59,6 +66,23 @@ class QueueRights:
         if self._client is not None:
             self._access.check(self._client, Operation.WRITE, Resource.TOPIC, topic)
 
+    def may_name(self, topic: str, *, exists: bool) -> bool:
+        """Return True if the client may make a queue's workers write to this topic.
+
+        Workers create the topic if it does not exist.
+        """
+        return self._allows(Operation.WRITE, Resource.TOPIC, topic) and (exists or self._may_create(topic))
+
+    def check_may_name(self, topic: str, *, exists: bool) -> None:
+        """Raise PermissionDenied unless :meth:`may_name` is true."""
+        self.check_write(topic)  # first, so that the error does not tell other users whether the topic exists
+        if self._client is not None and not (exists or self._may_create(topic)):
+            raise self._access.denial(self._client, Operation.CREATE, Resource.TOPIC, topic)
+
+    def _may_create(self, topic: str) -> bool:
+        places = (Resource.CLUSTER, CLUSTER_NAME), (Resource.TOPIC, topic)
+        return any(self._allows(Operation.CREATE, *each) for each in places)
+
     def check_room(self, replica: PartitionReplica) -> None:
         """Raise ConfigError if the partition is close to its limit of task queues, and this client already
         has many of them.
@@ -66,9 +90,7 @@ class QueueRights:
         A queue is attributed to the client if the client may read the queue's consumer group.
         """
         groups = replica.check_leading().queues.by_group
-        if self._client is None or self._access.is_unrestricted(self._client):
-            return
-        if not is_only_reserve_left(len(groups), QUEUES_MAX):
+        if self.is_unrestricted or not is_only_reserve_left(len(groups), QUEUES_MAX):
             return
         own = sum(self._allows(Operation.READ, Resource.GROUP, group) for group in groups)
         if own >= HEAVY_USER_THRESHOLD:

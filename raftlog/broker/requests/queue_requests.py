@@ -21,7 +21,8 @@ from raftlog.broker.replication.replica import Done
 from raftlog.broker.replication.wire_error import wire_error
 from raftlog.broker.requests import truncation_check
 from raftlog.broker.requests.queue_permissions import QueueRights
-from raftlog.broker.requests.replies import answer, answer_with
+from raftlog.broker.requests.queue_settings_guard import SettingsGuard
+from raftlog.broker.requests.replies import answer, answer_with, fail_reply_on_error
 from raftlog.config import QueueConfig
 from raftlog.errors import (
     Busy,
@@ -110,6 +111,7 @@ class QueueRequests:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
+        self._settings_guard = SettingsGuard(broker)
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
             TakeTasksRequest: self._take_tasks,
             SettleTasksRequest: self._settle,
@@ -133,11 +135,15 @@ class QueueRequests:
             )
         if len(worker) > _WORKER_CHARS_MAX:
             raise ConfigError(f"a worker id must have at most {_WORKER_CHARS_MAX} characters")
+        topic = self._topic(topic_id)
+        if topic.internal:
+            raise InvalidTopic(f"topic {topic.name!r} is internal and cannot be used as a queue")
+
+    def _topic(self, topic_id: bytes) -> Topic:
         topic = self._broker.image.topic_by_id(topic_id)
         if topic is None:
             raise UnknownReplica(f"broker {self._broker.broker_id} knows no topic with id {topic_id.hex()}")
-        if topic.internal:
-            raise InvalidTopic(f"topic {topic.name!r} is internal and cannot be used as a queue")
+        return topic
 
     def _queue_rights(self, reply: Reply) -> QueueRights:
         connection = reply.connection
@@ -180,8 +186,24 @@ class QueueRequests:
             bytes_max = quotas.fetch_bytes_max(connection.client, connection.peer.client_id, bytes_max)
         if not 0 <= request.limit_ms <= _DELAY_MS_MAX:
             request = replace(request, limit_ms=min(max(request.limit_ms, 0), _DELAY_MS_MAX))
+        rights = self._queue_rights(reply)
+        may_store_settings = self._admit_settings_of_worker(request, rights)
         queue = self._broker.queues.queue(request.topic_id, request.group_id)
-        queue.take(request, reply, bytes_max, lost, self._queue_rights(reply))
+        queue.take(request, reply, bytes_max, lost, rights, may_store_settings)
+
+    def _admit_settings_of_worker(self, request: TakeTasksRequest, rights: QueueRights) -> bool:
+        """Return whether the settings in a worker's request may be stored. Otherwise, start fetching the
+        stored ones.
+
+        The request does not wait for them, because it is also the worker's heartbeat.
+        """
+        if request.settings is None or self._broker.feature_level < QUEUE_SETTINGS_LEVEL:
+            return False
+        guard, topic = self._settings_guard, self._topic(request.topic_id)
+        if guard.admits(topic, request.group_id, request.settings, rights, replaces=False):
+            return True
+        self._broker.spawn(guard.refresh(topic, request.group_id, rights))
+        return False
 
     def _tasks_may_be_truncated(self, topic_id: bytes, partition: int, tasks: Runs, term: int) -> bool:
         """Return True if the records of these tasks may have been lost from the log since the worker received
@@ -539,6 +561,25 @@ class QueueRequests:
             request = replace(request, is_placeholder=False, settings=None)
         if request.settings is not None:
             _check_settings(request.settings)
+            self._broker.replicas.partition(request.topic_id, request.partition).check_leading()
+            topic, rights = self._topic(request.topic_id), self._queue_rights(reply)
+            if not self._settings_guard.admits(
+                topic, request.group_id, request.settings, rights, replaces=request.replaces
+            ):
+                self._broker.spawn(self._alter_with_stored_settings(topic, request, reply))
+                return
+        self._alter_verified(request, reply)
+
+    async def _alter_with_stored_settings(
+        self, topic: Topic, request: AlterQueueRequest, reply: Reply
+    ) -> None:
+        """Open a queue with the settings that it has in partition 0, instead of those in the request."""
+        with fail_reply_on_error(reply):
+            await self._settings_guard.fetch(topic, request.group_id, self._queue_rights(reply))
+            stored = self._broker.queues.queue(request.topic_id, request.group_id).settings
+            self._alter_verified(replace(request, settings=stored, replaces=False), reply)
+
+    def _alter_verified(self, request: AlterQueueRequest, reply: Reply) -> None:
         replica = self._broker.replicas.partition(request.topic_id, request.partition)
         staged, group = replica.check_leading(), request.group_id
         rights = self._queue_rights(reply)

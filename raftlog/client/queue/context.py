@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -34,9 +34,23 @@ from raftlog.net.rpc_queues import (
     AlterQueueRequest,
     AlterQueueResponse,
 )
-from raftlog.record.queue_settings import PROVISIONAL_REVISION, StoredSettings
+from raftlog.record.queue_settings import PROVISIONAL_REVISION, STORED_NAMES, StoredSettings
 
 log = logging.getLogger("raftlog.client")
+
+
+class _QueueDeadLetterTopics(DeadLetterTopics):
+    """Creates and resizes a queue's dead-letter topics, but resizes none that is in ``adopted``.
+
+    The user who named such a topic may lack the permission to change its settings.
+    """
+
+    def __init__(self, cluster: ClusterClient, source: str, adopted: Container[str]) -> None:
+        super().__init__(cluster, (source,))
+        self._adopted = adopted
+
+    async def _raise_size_limit(self, letter: Output) -> bool:
+        return letter.topic not in self._adopted and await super()._raise_size_limit(letter)
 
 
 class QueueContext:
@@ -68,6 +82,9 @@ class QueueContext:
         only as a placeholder.
         """
         self._given: Final = config
+        self._names_settings: Final = not config.model_fields_set.isdisjoint(STORED_NAMES)
+        self._adopted_topics: Final[set[str]] = set()
+        """The dead-letter topics that this worker has used only because another program named them."""
         self._found: StoredSettings | None = None
         """The settings that were stored when the queue was opened, until they were compared with ours."""
         self.call_soon: Final = call_soon
@@ -153,7 +170,7 @@ class QueueContext:
         if is_new:
             self.ids = TaskIds(self.cluster, view, began_ms)
             self.results = ResultTopic(self.cluster, view)
-            self.dead_letters = DeadLetterTopics(self.cluster, (self.topic,))
+            self.dead_letters = _QueueDeadLetterTopics(self.cluster, self.topic, self._adopted_topics)
         self._view, self._opened_partitions = view, count
         return view
 
@@ -211,25 +228,33 @@ class QueueContext:
 
     # -- settings --------------------------------------------------------------------------------------------
 
+    def _own_settings(self, *, replaces: bool) -> StoredSettings:
+        """Return the program's settings, either to replace the stored ones or to apply if there are none."""
+        return replace(StoredSettings.of(self._given), revision=0 if replaces else PROVISIONAL_REVISION)
+
     async def _store(self, view: TopicView, *, replaces: bool) -> list[AlterQueueResponse]:
         """Open the queue with the program's settings, and return the response of each partition."""
         # Partition 0 goes first and assigns the revision, so that workers which start at the same time agree.
-        own = replace(StoredSettings.of(self._given), revision=0 if replaces else PROVISIONAL_REVISION)
+        own = self._own_settings(replaces=replaces)
         responses = await self.open_in(view.partitions[:1], settings=own, replaces=replaces)
         return responses + await self.open_in(view.partitions[1:], settings=responses[0].settings)
 
     async def open_as_worker(self) -> None:
-        """Open the queue, and replace its stored settings with the program's. Raises as :meth:`open` does."""
+        """Open the queue, and replace its stored settings with the program's. If the program has named no
+        settings, use the stored ones instead.
+
+        Raises:
+            PermissionDenied: the user may not take the queue's tasks, or may not make this change.
+            RaftlogError: as in :meth:`open`.
+        """
         view = await self.open()
         try:
-            response, *_ = await self._store(view, replaces=True)
-        except PermissionDenied:  # the first request for tasks raises this error, too
-            return
+            response, *_ = await self._store(view, replaces=self._names_settings)
         except UnknownTopic:  # the metadata cache held a topic that has since been deleted
             await self.open_as_worker()
             return
         self._found = None
-        self._use(response.settings or StoredSettings.of(self._given))
+        self._use(response.settings or self._own_settings(replaces=self._names_settings))
         if response.replaced is not None:
             changes = self.settings.changes_from(response.replaced)
             log.warning("this worker has changed the settings of %s: %s", self._name, changes)
@@ -243,6 +268,9 @@ class QueueContext:
 
     def _use(self, settings: StoredSettings) -> None:
         self.config, self.settings = self._given.model_copy(update=settings.values()), settings
+        named = settings.dead_letters
+        if named is not None and named not in (self._given.dead_letters, dead_letter_topic_for(self.topic)):
+            self._adopted_topics.add(named)
 
     def warn_of_unused_settings(self) -> None:
         """Warn, once, if the program has passed settings that differ from the stored ones."""

@@ -67,6 +67,18 @@ def test_a_delay_may_be_a_time_and_the_past_means_now(world):
     on_queue(world, use)
 
 
+def test_a_time_without_a_zone_is_still_local_time_but_is_deprecated(world):
+    async def use(queue):
+        local = datetime.fromtimestamp(queue._core.context.now_ms() / 1000 + 3600, UTC).astimezone()
+        with pytest.warns(FutureWarning, match="without a time zone") as caught:
+            task_id = await queue.put(b"later", delay=local.replace(tzinfo=None))
+        assert caught[0].filename == __file__
+        assert await take_all(queue) == []
+        assert 3590 < (await queue.inspect(task_id)).due_in <= 3600
+
+    on_queue(world, use)
+
+
 def test_an_id_is_one_task_for_a_client_that_has_not_seen_new_partitions(world):
     ids = [f"invoice-{number}" for number in range(8)]
 
@@ -187,7 +199,7 @@ def test_a_new_leader_tells_lost_workers_from_other_failures(world):
         await asyncio.sleep(3)
 
     async def hold():
-        queue = world.log("victim").queue(TOPIC)
+        queue = world.log("victim").queue(TOPIC, time_limit=None)
         while len(held) < 3:
             held.extend(await queue.take(3))
         held[0].release(20)

@@ -91,6 +91,32 @@ def test_a_worker_replaces_the_settings_with_its_own_and_its_defaults(wide, capl
     assert [each.values() for each in stored(wide)] == [second] * 3
 
 
+@pytest.mark.parametrize("stored_by", ["worker", "create"])
+def test_a_worker_that_names_no_settings_uses_the_stored_ones(wide, stored_by):
+    async def use(log):
+        async with log.queue(TOPIC, order="key", rate_limit=5, retries=9) as first:
+            await (first.take(timeout=0) if stored_by == "worker" else first.create())
+            await first.put_many([b"a", b"b"], keys=[b"ann"] * 2)
+        tasks = await take_all(log.queue(TOPIC, group="workers", serde=serde.string))
+        assert [task.value for task in tasks] == ["a"], "the second task waits for the first"
+
+    wide.use(use)
+    assert [(each.order, each.rate_limit, each.retries) for each in stored(wide)] == [("key", 5, 9)] * 3
+
+
+def test_a_worker_that_names_no_settings_adopts_later_ones_and_a_named_default_resets_them(world):
+    async def use(log):
+        plain, seen = log.queue(TOPIC), []
+        await plain.take(timeout=0)
+        for settings in ({"retries": 9}, {"rate_limit": None}):
+            await log.queue(TOPIC, **settings).take(timeout=0)
+            await plain.take(timeout=1)
+            seen.append(plain._core.context.config.retries)
+        return seen
+
+    assert world.use(use) == [9, 3]
+
+
 def test_callers_change_no_settings_and_are_warned_of_unused_ones(world, caplog):
     async def use(log):
         await log.queue(TOPIC, retries=9).take(timeout=0)
@@ -212,13 +238,15 @@ def test_a_running_worker_stores_its_settings_when_the_level_is_raised(monkeypat
         assert stored(world)[0].retries == 7
 
 
-def test_create_does_not_replace_the_settings_of_a_worker_from_before_the_upgrade(monkeypatch):
+@pytest.mark.parametrize("call", ["create", "take"])
+def test_a_plain_handle_does_not_replace_the_settings_of_a_worker_from_before_the_upgrade(monkeypatch, call):
     async def use(log):
         worker = log.queue(TOPIC, order="key", retries=9)
         await worker.take(timeout=2)
         await log.upgrade()
         await asyncio.sleep(1)
-        await log.queue(TOPIC).create()
+        async with log.queue(TOPIC) as plain:
+            await (plain.create() if call == "create" else plain.take(timeout=0))
         await worker.put_many([b"a", b"b"], keys=[b"ann"] * 2)
         return len(await take_all(worker)), (await log.describe_queue(TOPIC)).settings["retries"]
 
@@ -296,7 +324,7 @@ def test_a_dead_letter_is_never_done_even_if_results_are_kept_later(world):
         with pytest.raises(ConfigError, match='results="none"'):
             await caller.result(dead)
         fine = await caller.put(b"13 euros")
-        await end_next(log.queue(TOPIC))
+        await end_next(log.queue(TOPIC, results="keep"))
         with pytest.raises(UnknownTask, match="was not recorded"):
             await caller.result(dead)
         return [(await caller.inspect(each)).state for each in (dead, fine)]
@@ -311,7 +339,7 @@ def test_a_task_in_flight_is_not_done_when_results_begin_to_be_kept(world, new_l
         return task
 
     async def use(log):
-        await log.queue(TOPIC).take(timeout=0)
+        await log.queue(TOPIC, results="keep").take(timeout=0)
         # The old worker had dropped the task's value, and only its acknowledgement was still on the way.
         world.replica(world.leader()).queue_command(SettleTasks("workers", (0, 1)), ignore_result)
         await asyncio.sleep(1)
