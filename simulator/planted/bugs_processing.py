@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from simulator.planted.mutation import Mutation
+from simulator.workloads.failing_service import Trouble
 from simulator.workloads.processors import ProcessorsProfile
 
 _ALONE: Final = {"pipeline": None, "compacted": None, "total_loss": False, "liveness": False, "values": 5}
@@ -24,7 +25,41 @@ def _in_state(name: str, module: str, old: str, new: str, **changes: Any) -> Mut
     return Mutation(name, f"raftlog.client.processing.{module}", old, new, ("client crash",), profile)
 
 
+def _in_outage(name: str, module: str, old: str, new: str, trouble: Trouble, **changes: Any) -> Mutation:
+    profile = _ALONE | {"processors": ProcessorsProfile(trouble=trouble, **changes), "producers": 1}
+    return Mutation(name, f"raftlog.client.processing.{module}", old, new, ("client crash",), profile)
+
+
 PROCESSING: Final = (
+    _in_outage(
+        "the success that ends an outage condemns the records that failed in it",
+        "failure_policy",
+        "suspect.witnessed, suspect.had_witness = self.ticket(now), True",
+        "ruling.bad.append(self.suspects.pop(suspect.item))",
+        Trouble(outage_s=4.0),
+    ),
+    _in_outage(
+        "any number of records in an outage counts as a few lone ones",
+        "failure_policy",
+        "LONE_RECORDS_MAX: Final = 5",
+        "LONE_RECORDS_MAX: Final = 5000",
+        Trouble(outage_s=30.0),
+    ),
+    _in_outage(
+        "a rejected output counts as the success of its call",
+        "output_check",
+        "route.queue(each.partition)",
+        "pass",
+        Trouble(outage_s=4.0, kind="rejected output"),
+    ),
+    _in_outage(
+        "a call that has exceeded its time limit counts as a call without outputs",
+        "call_watch",
+        "self.results.append(self.abandoned)",
+        "self.results.append([])",
+        Trouble(hangs=True),
+        batch_size=None,
+    ),
     Mutation(
         "a commit passes an unfinished call",
         "raftlog.client.processing.partition_source",

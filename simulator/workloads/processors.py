@@ -1,8 +1,9 @@
 """The real loop of ``log.process`` under faults, compared with a sequential computation.
 
 A feeder writes numbered records, and workers pass them through a model whose calls overlap and take random
-times, or through a plain function. The nemesis kills, pauses and isolates the workers. At the end, each
-partition of the sink must hold exactly the results of the same source partition, in order.
+times, or through a plain function. The nemesis kills, pauses and isolates the workers, and in some runs the
+function's service fails too. At the end, each partition of the sink must hold exactly the results of the same
+source partition, in the order that the mode promises.
 """
 
 from __future__ import annotations
@@ -11,8 +12,9 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
-from typing import Any, Final
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final, Literal
 
 from raftlog import aio
 from raftlog.client.processing.work import Output
@@ -20,6 +22,7 @@ from raftlog.errors import RaftlogError
 from raftlog.record.types import Record
 from simulator.checks.observed_state import Violation
 from simulator.environment.sim_cluster import SimCluster
+from simulator.workloads.failing_service import TIME_LIMIT_S, FailingService, Trouble
 
 PREFIX: Final = "process-"
 """The start of the names of all topics and groups of these workers."""
@@ -55,6 +58,9 @@ class ProcessorsProfile:
     """
     idle: str | None = None
     """With state, the setting ``idle``. It is only for runs in which no fault can delay the feeder."""
+    order: Literal["partition", "none", "key"] = "partition"
+    trouble: Trouble | None = None
+    """The failures of the function's service. Without any, the workers count retries instead of waiting."""
 
 
 def draw_processors(seed: int, brokers: int) -> ProcessorsProfile | None:
@@ -62,7 +68,7 @@ def draw_processors(seed: int, brokers: int) -> ProcessorsProfile | None:
     rng = random.Random(f"processors {seed}")
     if rng.random() > 0.15:
         return None
-    return ProcessorsProfile(
+    profile = ProcessorsProfile(
         partitions=rng.randint(1, 3),
         workers=rng.randint(1, 3),
         batch_size=rng.choice([None, None, 1, 3, 8]),
@@ -71,6 +77,17 @@ def draw_processors(seed: int, brokers: int) -> ProcessorsProfile | None:
         is_stateful=rng.random() < 0.4 and brokers <= 3,  # with more, a run takes minutes
         only_stalls_at=rng.choice([None, None, "sent"]),
     )
+    if rng.random() < 0.3:
+        return profile
+    trouble = Trouble(
+        outage_s=rng.choice([0.1, 2.0, 4.0, 30.0]),
+        begins_at_record=rng.randint(1, profile.records // 2),
+        kind=rng.choice(["raises", "returns an exception", "rejected output"]),
+        hangs=not profile.is_stateful and rng.random() < 0.5,
+    )
+    if profile.is_stateful:
+        return replace(profile, trouble=trouble)
+    return replace(profile, trouble=trouble, order=rng.choice(["partition", "partition", "none", "key"]))
 
 
 class Processors:
@@ -85,6 +102,7 @@ class Processors:
         self.clients: dict[str, asyncio.Task[None]] = {}
         """The task of each worker's node."""
         self.counts: Counter[str] = Counter()
+        self.service = FailingService(profile.trouble, self.counts)
         self._replication = replication
         self._feeder: asyncio.Task[None]
 
@@ -134,14 +152,20 @@ class Processors:
         except RaftlogError as error:
             self.counts[type(error).__name__] += 1
 
-    async def _model(self, records: list[Record]) -> list[Output]:
+    async def _model(self, node: str, records: list[Record]) -> list[Any]:
         await asyncio.sleep(self.random.choice([0, 0.01, 0.05, 0.4]))
+        await self.service.perhaps_hang(records)
+        if (failure := self.service.failure(node, records)) is not None:
+            return [failure] * len(records)
         if any(int(each.value) % BAD_EVERY == 0 for each in records):
             raise ValueError("a bad record")
         return [Output(each.value, partition=each.partition) for each in records]
 
-    async def _function(self, record: Record) -> bytes:
+    async def _function(self, node: str, record: Record) -> Any:
         await asyncio.sleep(self.random.choice([0, 0, 0.002, 0.05]))
+        await self.service.perhaps_hang([record])
+        if (failure := self.service.failure(node, [record])) is not None:
+            return failure
         if int(record.value) % BAD_EVERY == 0:
             raise ValueError("a bad record")
         return bytes(record.value)
@@ -158,11 +182,17 @@ class Processors:
 
     async def _work(self, node: str) -> None:
         log, profile = self.log(node), self.profile
-        # With this many retries, the nemesis cannot make an innocent record look as if it killed its workers.
-        settings = self.settings(node) | {"retries": 6}
-        function: Any = self._function
+        settings = self.settings(node) | {"order": profile.order}
+        if profile.trouble is None:
+            # With this many retries, the nemesis cannot make a record look as if it killed its workers.
+            settings["retries"] = 6
+        elif profile.trouble.hangs:
+            settings["time_limit"] = TIME_LIMIT_S
+        if profile.order != "partition":
+            del settings["consumer"]
+        function: Any = partial(self._function, node)
         if profile.batch_size is not None:
-            function = self._model
+            function = partial(self._model, node)
             settings |= {"batch_size": profile.batch_size, "threads": profile.threads}
         while True:
             processing = log.process(SOURCE, SINK, GROUP, function, **settings)
@@ -203,13 +233,20 @@ class Processors:
             while True:
                 await asyncio.sleep(5.0)  # longer than an abandoned transaction can hide the last outputs
                 try:
-                    group = await log.describe_group(GROUP)
+                    is_done = await self._has_caught_up(log)
                 except RaftlogError as error:
                     self.counts[type(error).__name__] += 1
                     continue
-                if len(group.offsets) == self.profile.partitions and not group.lag:
+                if is_done:
                     await asyncio.sleep(10.0)
                     return
+
+    async def _has_caught_up(self, log: aio.Log) -> bool:
+        if self.profile.order != "partition":
+            queue = await log.describe_queue(SOURCE, GROUP)
+            return not (queue.waiting or queue.running or queue.delayed)
+        group = await log.describe_group(GROUP)
+        return len(group.offsets) == self.profile.partitions and not group.lag
 
     async def read(self, topic: str) -> list[Record]:
         """Return the committed records of a topic, sorted by partition and offset."""
@@ -220,9 +257,16 @@ class Processors:
     async def _audit(self) -> None:
         numbers = [int(each.value) for each in await self.read(SOURCE)]
         results = [int(each.value) for each in await self.read(SINK)]
-        dead = sorted(int(each.value) for each in await self.read(DEAD))
-        expect_equal("results", results, [each for each in numbers if each % BAD_EVERY])
-        expect_equal("dead letters", dead, sorted(each for each in numbers if not each % BAD_EVERY))
+        letters = await self.read(DEAD)
+        bad = {each for each in numbers if not each % BAD_EVERY} | self.service.excused(letters)
+        good = [each for each in numbers if each not in bad]
+        if self.profile.order != "partition":
+            # Sorting is stable, so sorting by key keeps the order within each key.
+            modulus = KEYS if self.profile.order == "key" else self.profile.records + 1
+            for each in (results, good):
+                each.sort(key=lambda number: number % modulus)
+        expect_equal("dead letters", sorted(int(each.value) for each in letters), sorted(bad))
+        expect_equal("results", results, good)
         self.counts["records through log.process"] += len(numbers)
 
 

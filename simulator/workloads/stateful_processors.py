@@ -138,19 +138,28 @@ class StatefulProcessors(Processors):
                 await asyncio.sleep(0.1 if self.profile.idle else rng.choice([0, 0, 0.05, 0.3, 0.5]))
             await self.despite_errors(producer.flush())
 
+    def _count_with_service(self, node: str, record: Record, state: KeyState) -> Any:
+        """Count a record, and then call the service, so that a failure has a change of state to undo."""
+        try:
+            made = _count(record, state)
+        finally:
+            failure = self.service.failure(node, [record])
+        return failure or made
+
     async def _work(self, node: str) -> None:
         log = self.log(node)
         await asyncio.gather(self._run_stage(log, node, FIRST), self._run_stage(log, node, SECOND))
 
     async def _run_stage(self, log: aio.Log, node: str, group: str) -> None:
-        settings = self.settings(f"{node}-{group}") | {"retries": 0}
+        settings = self.settings(f"{node}-{group}") | ({} if self.profile.trouble else {"retries": 0})
+        count = partial(self._count_with_service, node)
         while True:
             if group == FIRST:
                 time = EventTime(f"{LATENESS_MS}ms", idle=self.profile.idle, forward=True)
                 state = State(_COUNT.state.on_timer)
                 settings["on_step"] = partial(self._perhaps_stall, node)
                 processing = log.process(
-                    INPUTS, MIDDLE, group, _count, 1, self._until, state=state, event_time=time, **settings
+                    INPUTS, MIDDLE, group, count, 1, self._until, state=state, event_time=time, **settings
                 )
             else:
                 processing = log.process(
@@ -214,12 +223,12 @@ class StatefulProcessors(Processors):
     async def _audit(self) -> None:
         counts: Counter[tuple[bytes | None, int]] = Counter()
         highest: Counter[tuple[str, int]] = Counter()
-        late, dead = [], []
+        late, dead, excused = [], [], self.service.excused(await self.read(DEAD))
         for record in [*await self.read(INPUTS[0]), *await self.read(INPUTS[1])]:
             place, at, number = (record.topic, record.partition), record.timestamp_ms, int(record.value)
             if at < highest[place] - LATENESS_MS:
                 late.append(number)
-            elif number % RAISES_EVERY == 0 or number % REJECTED_EVERY == 0:
+            elif number % RAISES_EVERY == 0 or number % REJECTED_EVERY == 0 or number in excused:
                 dead.append(number)
             else:
                 counts[record.key, at - at % WINDOW_MS] += 1

@@ -1,0 +1,95 @@
+"""The service that the functions of ``log.process`` call in a simulation, with its outages and hung calls."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Final, Literal
+
+from raftlog.client.processing.dead_letters import dead_letter_headers
+from raftlog.client.processing.failure_policy import LONE_AT_END_S, LONE_RECORDS_MAX
+from raftlog.client.processing.work import Output
+from raftlog.record.types import Record
+
+TIME_LIMIT_S: Final = 1.0
+HANGS_EVERY: Final = 31
+"""The first call for every record whose number is a multiple of this never returns."""
+
+
+@dataclass(frozen=True)
+class Trouble:
+    """What goes wrong with the service in one run. The workers then use the default failure policy."""
+
+    outage_s: float = 5.0
+    begins_at_record: int = 30
+    """The outage begins when the function is first called for a record with at least this number."""
+    kind: Literal["raises", "returns an exception", "rejected output"] = "raises"
+    hangs: bool = False
+    """Whether some calls hang. A function with state cannot, because it would block the simulation."""
+
+
+class FailingService:
+    """Decides which calls fail, and which good records the workers may take for bad ones.
+
+    Args:
+        trouble: what goes wrong, or None if nothing does.
+        counts: receives the number of failures of each kind.
+    """
+
+    def __init__(self, trouble: Trouble | None, counts: Counter[str]) -> None:
+        self._trouble = trouble
+        self._counts = counts
+        self._down_until: float | None = None
+        self._hung: set[int] = set()
+        self._failed_at: dict[str, dict[int, tuple[float, float]]] = {}
+        """For each worker, the first and the latest time at which each record has failed in the outage."""
+        self._lone: set[int] = set()
+
+    def failure(self, node: str, records: Iterable[Record]) -> Any:
+        """Return None if the service is up. Otherwise raise, or return what the function must return."""
+        trouble, now = self._trouble, asyncio.get_running_loop().time()
+        numbers = [int(each.value) for each in records]
+        if trouble is not None and self._down_until is None and max(numbers) >= trouble.begins_at_record:
+            self._down_until = now + trouble.outage_s
+        if trouble is None or now >= (self._down_until or -math.inf):
+            return None
+        self._note_failure(self._failed_at.setdefault(node, {}), numbers, now)
+        self._counts["calls of log.process in an outage"] += 1
+        if trouble.kind == "raises":
+            raise ConnectionError("the service is down")
+        if trouble.kind == "returns an exception":
+            return ConnectionError("the service is down")
+        return Output(b"", partition=99)
+
+    def _note_failure(self, failed: dict[int, tuple[float, float]], numbers: list[int], now: float) -> None:
+        """Note the records that the policy may judge without a witness, because few have failed for long."""
+        for number in numbers:
+            failed[number] = failed.get(number, (now, now))[0], now
+        recent = {number: first for number, (first, last) in failed.items() if last > now - LONE_AT_END_S}
+        if len(recent) <= LONE_RECORDS_MAX and max(recent.values()) <= now - LONE_AT_END_S:
+            self._lone.update(recent)
+
+    async def perhaps_hang(self, records: Iterable[Record]) -> None:
+        """Never return if this is the first call for one of the records that hang."""
+        numbers = {int(each.value) for each in records if int(each.value) % HANGS_EVERY == 0}
+        if self._trouble is not None and self._trouble.hangs and numbers - self._hung:
+            self._hung |= numbers
+            self._counts["hung calls of log.process"] += 1
+            await asyncio.Future()
+
+    def excused(self, dead_letters: Iterable[Record]) -> set[int]:
+        """Return the numbers of the records that may be dead letters although they are good.
+
+        These are lone records in a long outage, and records whose workers the nemesis has killed again and
+        again, which looks as if the record had killed them.
+        """
+        if self._trouble is None:
+            return set()
+        return {
+            int(each.value)
+            for each in dead_letters
+            if int(each.value) in self._lone or "workers died" in dead_letter_headers(each)["error"]
+        }
