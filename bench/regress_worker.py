@@ -10,6 +10,7 @@ This file also runs with the code of earlier releases, so it may use only their 
 from __future__ import annotations
 
 import ctypes
+import itertools
 import json
 import logging
 import os
@@ -148,6 +149,56 @@ def kafka_produce(run: Run) -> None:
         raise RuntimeError(f"the topic has {written} records, expected {count + 1}")
 
 
+def _process(run: Run, count: int, function: Callable[..., Any], **settings: Any) -> None:
+    """Process a backlog of records with 1,000 keys, exactly once."""
+    sink = f"{run.topic}-out"
+    run.log.create_topic(sink, partitions=1, replication_factor=BROKERS)
+    with run.log.producer() as producer:
+        producer.send_batch(run.topic, [SMALL] * count, [b"%d" % (n % 1000) for n in range(count)])
+    with run.measure(count):
+        stats = run.log.process(run.topic, sink, run.topic, function, until="end", **settings).wait(TIMEOUT_S)
+    if stats.records_in != count:
+        raise RuntimeError(f"{stats.records_in} records were processed, expected {count}")
+    for name in run.log.topics():
+        if name.startswith((sink, f"{run.topic}.")):
+            run.log.delete_topic(name)
+
+
+def process(run: Run) -> None:
+    """Copy records with ``log.process`` and default settings."""
+    _process(run, 60_000, lambda record: record.value)
+
+
+def process_threads(run: Run) -> None:
+    """Copy records on eight threads."""
+    _process(run, 5_000, lambda record: record.value, threads=8)
+
+
+def process_bad_records(run: Run) -> None:
+    """Copy records, of which one in a hundred becomes a dead letter."""
+    _process(run, 2_000, lambda record: record.value if record.offset % 100 != 50 else 1 // 0)
+
+
+def process_state(run: Run) -> None:
+    """Count the records of each key."""
+    import raftlog
+
+    def count(_record: Any, state: Any) -> bytes:
+        state.value = (state.value or 0) + 1
+        return b"%d" % state.value
+
+    _process(run, 20_000, count, state=raftlog.State())
+
+
+def queue_work(run: Run) -> None:
+    """Run a backlog of empty tasks with ``queue.work``."""
+    count, numbers = 20_000, itertools.count(1)
+    with run.log.queue(run.topic) as queue:
+        queue.put_many([SMALL] * count)
+        with run.measure(count):
+            queue.work(lambda _: queue.stop() if next(numbers) == count else None, threads=1)
+
+
 WORKLOADS: Final[dict[str, Callable[[Run], None]]] = {
     "latency": one_record_at_a_time,
     "send": send,
@@ -155,6 +206,11 @@ WORKLOADS: Final[dict[str, Callable[[Run], None]]] = {
     "large-values": large_values,
     "consume": consume,
     "kafka-produce": kafka_produce,
+    "process": process,
+    "process-threads": process_threads,
+    "process-bad-records": process_bad_records,
+    "process-state": process_state,
+    "queue-work": queue_work,
 }
 
 
