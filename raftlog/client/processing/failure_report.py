@@ -29,7 +29,10 @@ _FRAMES_MAX: Final = 5
 
 def reason_of(error: BaseException) -> tuple[str, str]:
     """Return an error's message and the last frames of its traceback, for :attr:`Item.reason`."""
-    frames = traceback.format_tb(error.__traceback__, -_FRAMES_MAX)
+    trace = error.__traceback__
+    while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith("raftlog."):
+        trace = trace.tb_next  # the frames above the user's function would only distract
+    frames = traceback.format_tb(trace, -_FRAMES_MAX)
     return format_error(error), "\n".join(["", *map(str.rstrip, frames)])
 
 

@@ -83,12 +83,15 @@ class RunningCalls:
         watch, now = self._watches.pop(task), task.get_loop().time()
         self._busy_s += now - watch.started_at
         if watch in self._slow:
-            self._slow.remove(watch)
-            # A call that ends after a long hang is no reason to expect the same of other calls.
-            if watch.abandoned is None:
-                self._slowest_s = max(self._slowest_s, min(now - watch.since, self._stuck_after_s))
+            self._note_slow_call_ended(watch, now - watch.since)
             self._observe(now)
         self._changed()
+
+    def _note_slow_call_ended(self, watch: CallWatch, seconds: float) -> None:
+        self._slow.remove(watch)
+        if watch.abandoned is None:
+            # One call that returns after hours must not hide the next one that hangs.
+            self._slowest_s = max(self._slowest_s, min(seconds, self._stuck_after_s))
 
     @property
     def _stuck_after_s(self) -> float:
@@ -113,7 +116,10 @@ class RunningCalls:
     def _observe(self, now: float) -> None:
         self.stuck = None
         for watch in self._watches.values():
-            if (argument := watch.observe(now)) is None:
+            since, argument = watch.since, watch.observe(now)
+            if watch.since != since and watch in self._slow:
+                self._note_slow_call_ended(watch, now - since)
+            if argument is None:
                 continue
             running_s = now - watch.since
             if running_s >= SLOW_S:

@@ -134,7 +134,9 @@ class TaskSource:
         """Return the number of tasks to ask for. For sequential calls, the receiver chooses the number."""
         config = self._config
         if self._calls.wants_witnesses and not self._held and len(self._pending) < self._failing_tasks_max:
-            return config.batch_size or config.threads
+            # Asking ends the previous chunk, whose last task may be just about to start.
+            is_starting = any(item.needs_permit for item in self._pending)
+            return 0 if is_starting else config.batch_size or config.threads
         if self._calls.is_sequential:
             return int(not self._pending)
         if self._held or any(item.record.failed for item in self._pending):

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftlog.errors import ConfigError, TaskFailed, UnknownTopic
+from raftlog.errors import ConfigError, RetryLater, TaskFailed, UnknownTopic
 from tests.client.queue.queue_world import TOPIC, QueueWorld
 
 
@@ -27,6 +27,34 @@ async def attempts_of(queue, count: int) -> dict[bytes, int]:
             found[task.value] = task.attempt
             task.done()
     return found
+
+
+@pytest.mark.parametrize("form", ["work", "with"])
+def test_retry_later_postpones_a_task_without_counting_an_attempt(world: QueueWorld, form: str) -> None:
+    times = []
+
+    async def render(task):
+        times.append(asyncio.get_running_loop().time())
+        if len(times) < 3:
+            raise RetryLater(7)
+        return b"attempt %d" % task.attempt
+
+    async def iterate(queue):
+        async for task in queue:
+            with task:
+                task.result = await render(task)
+
+    async def use(log):
+        async with log.queue(TOPIC, retries=0) as queue:
+            task_id = await queue.put(b"cat")
+            working = asyncio.ensure_future(queue.work(render) if form == "work" else iterate(queue))
+            result = await queue.result(task_id)
+            queue.stop()
+            await working
+            return result
+
+    assert world.use(use) == b"attempt 1"
+    assert [round(each - times[0]) for each in times] == [0, 7, 14]
 
 
 def test_work_handles_results_failures_and_concurrency(world: QueueWorld) -> None:
