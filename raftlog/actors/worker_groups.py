@@ -89,6 +89,9 @@ def _autoscaler_config() -> _AutoscalerConfig | None:
     """Return the configuration of this Ray cluster's autoscaler, or None if it has no autoscaler."""
     # KubeRay disables the monitor exactly when it runs the autoscaler in a container of its own.
     if "--no-monitor" in os.environ.get("KUBERAY_GEN_RAY_START_CMD", ""):
+        # KubeRay sets this variable only in the autoscaler's container. Ray reads it on import, and before
+        # 2.58 falls back to the deprecated API version v1alpha1.
+        os.environ.setdefault("KUBERAY_CRD_VER", "v1")
         from ray.autoscaler._private.kuberay.autoscaling_config import AutoscalingConfigProducer
 
         namespace = os.environ.get("RAY_CLUSTER_NAMESPACE") or _NAMESPACE_FILE.read_text().strip()

@@ -61,6 +61,7 @@ def test_kuberays_minimum_comes_from_the_raycluster_and_survives_a_failed_reques
 
     monkeypatch.setenv("KUBERAY_GEN_RAY_START_CMD", "ray start --head --no-monitor")
     monkeypatch.setenv("RAY_CLUSTER_NAME", "ray")
+    monkeypatch.setattr(worker_groups.os, "environ", dict(worker_groups.os.environ))
     monkeypatch.setenv("RAY_CLUSTER_NAMESPACE", "default")
     monkeypatch.setattr(autoscaling_config, "AutoscalingConfigProducer", lambda *_: read)
     monkeypatch.setattr(worker_groups, "_node_types", lambda _: {"head": "cpus", "a": "cpus", "by hand": ""})
@@ -71,6 +72,7 @@ def test_kuberays_minimum_comes_from_the_raycluster_and_survives_a_failed_reques
     assert "cannot read the autoscaler's configuration" in caplog.text
     for _ in range(2):
         assert groups._read(hosts) == {"head": None, "a": WorkerGroup("cpus", 2), "by hand": None}
+    assert worker_groups.os.environ["KUBERAY_CRD_VER"] == "v1"
 
 
 def test_a_node_that_outlives_its_deadline_no_longer_counts_as_stopping(monkeypatch):
