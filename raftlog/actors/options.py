@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any, Final, TypeAlias
 
 NAMESPACE: Final = "raftlog"
@@ -22,6 +22,17 @@ _ENVIRONMENT: Final = {
     # Ray runs workers at niceness 15. On a busy node a broker would starve first.
     "env_vars": {"RAY_worker_niceness": "0"}
 }
+
+_FIXED_PROCESSOR_OPTIONS: Final = {
+    # Ray's memory monitor kills actors that may be restarted before those that may not, and the newest first.
+    # With 0, a leaking worker would outlive the metadata actor and any broker that started after it. The
+    # restart itself is never used: the supervisor kills the restarted actor, and starts a new one.
+    "max_restarts": 1,
+    "max_task_retries": 0,
+    # Only with 1 does Ray run an actor's methods on the main thread, which some models need for loading.
+    "max_concurrency": 1,
+}
+"""The options of a ``log.process`` worker that ``actor_options`` cannot override."""
 
 
 def metadata_name(cluster: str) -> str:
@@ -84,25 +95,36 @@ def promises_options() -> dict[str, Any]:
 
 
 def processor_options(
-    excluded_node_ids: Collection[str] = (), *, reserves_cpu: bool = False
+    chosen: Mapping[str, Any],
+    excluded_node_ids: Collection[str] = (),
+    *,
+    reserves_cpu: bool = False,
+    inherits_placement_group: bool = False,
 ) -> dict[str, Any]:
     """Return the Ray options of a ``log.process`` worker.
 
-    Workers belong to the job. Their supervisor replaces them, not Ray. They run user code, so they keep Ray's
-    default niceness.
+    Workers belong to the job. They run user code, so they keep Ray's default niceness.
 
     Args:
+        chosen: The user's ``actor_options``, which override the defaults.
         excluded_node_ids: The ids of nodes without CPUs, on which no worker should run. Ray would otherwise
-            place workers there, because they reserve no CPU.
-        reserves_cpu: Whether the worker reserves one CPU, so that Ray's autoscaler adds nodes for it.
+            place workers there that reserve no CPU.
+        reserves_cpu: Whether the worker reserves one CPU by default, so that Ray's autoscaler adds nodes.
+        inherits_placement_group: Whether the caller runs in a placement group that captures its actors.
     """
-    elsewhere = (
-        {"label_selector": {"ray.io/node-id": f"!in({','.join(excluded_node_ids)})"}}
-        if excluded_node_ids
-        else {}
-    )
-    return {
-        **_MINIMAL_RESOURCES,
-        **({"num_cpus": 1} if reserves_cpu else elsewhere),
-        "max_concurrency": 4,
-    }
+    options: dict[str, Any] = {"num_cpus": int(reserves_cpu), **chosen}
+    strategy = chosen.get("scheduling_strategy")
+    group = getattr(strategy, "placement_group", None) or chosen.get("placement_group", "default")
+    is_in_group = (inherits_placement_group and strategy is None) if group == "default" else bool(group)
+    if not is_in_group:
+        if "placement_group" not in chosen:  # Ray rejects a strategy next to this older option
+            # By default, Ray fills half of a node before it uses the next, which small workers never do.
+            options.setdefault("scheduling_strategy", "SPREAD")
+        if excluded_node_ids and not reserves_cpu:
+            options.setdefault("label_selector", {"ray.io/node-id": f"!in({','.join(excluded_node_ids)})"})
+        # A request for memory fits neither a bundle nor an autoscaler's node type that declares no memory.
+        # The byte is therefore reserved only if nothing else keeps the worker's node from counting as idle.
+        amounts = [options.get(name) for name in ("num_cpus", "num_gpus", "accelerator_type")]
+        if not any([*amounts, *(options.get("resources") or {}).values()]):
+            options.setdefault("memory", _MINIMAL_RESOURCES["memory"])
+    return options | _FIXED_PROCESSOR_OPTIONS

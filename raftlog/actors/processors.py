@@ -17,14 +17,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 import ray
-from ray.exceptions import RayActorError, RayTaskError
+from ray.exceptions import ActorUnavailableError, RayActorError, RayTaskError, RuntimeEnvSetupError
 
 from raftlog.actors.options import Actor, processor_options
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.processing.caller import Caller
 from raftlog.client.processing.meter import Backlog, measure_backlog, showing_progress
 from raftlog.client.processing.outcome import STOP_S, Processing, outcome
-from raftlog.client.processing.supervisor import Report, Supervisor, WorkerLost
+from raftlog.client.processing.supervisor import LoadFailed, Report, Supervisor, WorkerLost
 from raftlog.client.processing.sync_processing import ThreadProcessing
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.errors import Closed, RequestTimeout
@@ -38,6 +38,8 @@ GRACE_S: Final = 5.0
 REPORT_S: Final = 0.5
 """The interval at which workers report their statistics."""
 _FIRST_SUCCESS_POLL_S: Final = 0.02
+_DIED: Final = "the worker's process crashed, was killed (for example for lack of memory) or lost its node"
+"""Ray does not tell the caller why an actor died if it may restart that actor."""
 
 
 class ProcessorHost:
@@ -47,23 +49,37 @@ class ProcessorHost:
         self._log = log
         self._work = work
         self._caller = Caller(function, work, may_use_loop=False)
-        self._processing: ThreadProcessing
+        self._is_placed = False
+        self._processing: ThreadProcessing | None = None
         self._has_succeeded = False
 
     def place(self) -> None:
-        """Do nothing. The response shows that Ray has placed the actor."""
+        """Note that the supervisor knows this process. The response shows that Ray has placed the actor."""
+        self._is_placed = True
+
+    def _check_not_restarted(self) -> None:
+        """Raise WorkerLost if the process died between two calls, and Ray has restarted it."""
+        if not self._is_placed:
+            raise WorkerLost(_DIED)
+
+    def _running(self) -> ThreadProcessing:
+        self._check_not_restarted()
+        assert self._processing is not None, "the supervisor calls begin() first"
+        return self._processing
 
     def load(self) -> None:
         """Construct the user's class."""
+        self._check_not_restarted()
         asyncio.run(self._caller.load(run_on_main_thread=lambda construct: construct()))
 
     def begin(self) -> None:
         """Start the processing loop."""
+        self._check_not_restarted()
         self._processing = self._log._start_work(self._work, self._caller, measures_lag=False)
 
     def report(self) -> Report:
         """Return the worker's progress after REPORT_S, or earlier at its end or its first success."""
-        processing, deadline = self._processing, time.monotonic() + REPORT_S
+        processing, deadline = self._running(), time.monotonic() + REPORT_S
         while not processing.has_ended(REPORT_S if self._has_succeeded else _FIRST_SUCCESS_POLL_S):
             if not self._has_succeeded and processing.stats.records_in > processing.stats.dead_letters:
                 self._has_succeeded = True
@@ -74,11 +90,15 @@ class ProcessorHost:
 
     def result(self) -> None:
         """Raise the error that has ended the loop, if any."""
-        self._processing.wait()
+        self._running().wait()
 
     def stop(self) -> None:
-        """Ask the loop to end after its current calls."""
-        self._processing.request_stop()
+        """Ask the loop to end after its current calls. If the loop has not begun, close the model here."""
+        self._check_not_restarted()
+        if self._processing is None:
+            asyncio.run(self._caller.close())
+        else:
+            self._processing.request_stop()
 
 
 ProcessorActor: Any = ray.remote(ProcessorHost)
@@ -98,11 +118,16 @@ class ActorWorker:
         _check_ray()
         try:
             return await asyncio.wrap_future(getattr(self._actor, method).remote().future())
-        except RayTaskError:  # user code has raised, perhaps about an actor of its own
+        except RayTaskError as error:  # user code has raised, perhaps about an actor of its own
+            if isinstance(error.cause, WorkerLost):
+                raise WorkerLost(str(error.cause)) from error
             raise
-        except RayActorError as error:
-            if error.actor_init_failed:  # for example, the function cannot be unpickled there
-                raise
+        except ActorUnavailableError as error:
+            raise WorkerLost(_DIED) from error
+        except (RayActorError, RuntimeEnvSetupError) as error:
+            # An actor's constructor fails if, for example, the function cannot be unpickled on its node.
+            if isinstance(error, RuntimeEnvSetupError) or error.actor_init_failed:
+                raise LoadFailed(str(error), error) from error
             raise WorkerLost(" ".join(str(error).split())) from error
         except (ray.exceptions.OutOfMemoryError, ray.exceptions.NodeDiedError) as error:
             raise WorkerLost(str(error)) from error
@@ -113,7 +138,11 @@ class ActorWorker:
 
     async def load(self) -> None:
         """Construct the user's class in the actor."""
-        await self._call("load")
+        try:
+            await self._call("load")
+        except RayTaskError as error:
+            reason = f"the constructor raised {type(error.cause).__name__}: {error.cause}"
+            raise LoadFailed(reason, error) from error
 
     async def begin(self) -> None:
         """Start the actor's processing loop."""
@@ -129,7 +158,7 @@ class ActorWorker:
         await self._call("result")
 
     async def stop(self) -> None:
-        """Ask the actor's loop to end."""
+        """Ask the actor's loop to end, or close its model if it has no loop."""
         await self._call("stop")
 
     def kill(self) -> None:
@@ -146,6 +175,14 @@ def _check_ray() -> None:
             "Ray was shut down while the workers of log.process were running",
             hint="stop the processing before you call ray.shutdown()",
         )
+
+
+def _inherits_placement_group() -> bool:
+    """Return whether Ray puts the actors of the calling task or actor into the caller's placement group."""
+    return bool(
+        ray.util.get_current_placement_group()
+        and ray.get_runtime_context().should_capture_child_tasks_in_placement_group
+    )
 
 
 class ActorProcessing(Processing):
@@ -171,9 +208,12 @@ class ActorProcessing(Processing):
         if not ray.is_initialized():
             ray.init()
         without_cpus = [node["NodeID"] for node in ray.nodes() if not node["Resources"].get("CPU")]
-        options = processor_options(without_cpus, reserves_cpu=reserves_cpu) | work.config.actor_options
-        # The supervisor replaces workers. An actor that Ray restarted would neither be loaded nor running.
-        options |= {"max_restarts": 0, "max_task_retries": 0}
+        options = processor_options(
+            work.config.actor_options,
+            without_cpus,
+            reserves_cpu=reserves_cpu,
+            inherits_placement_group=_inherits_placement_group(),
+        )
 
         def launch(number: int) -> ActorWorker:
             return ActorWorker(options, log, replace(work, name=f"{work.name}-{number}"), function)

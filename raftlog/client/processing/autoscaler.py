@@ -23,6 +23,7 @@ class Sample(NamedTuple):
     running: int
     loading: int
     unplaced: int
+    """The number of workers that are waiting for a node, or for the backoff after a failure."""
     busy: float
     """The sum of the fractions of time for which the running workers were busy."""
     records: int
@@ -75,7 +76,7 @@ class Autoscaler:
         wanted = max(sample.running + sample.loading, self._minimum)
         if self._is_behind(sample) or wanted >= sample.running + sample.loading + sample.unplaced:
             return None
-        return Decision(wanted, "the lag is gone, so the workers that Ray has not placed are not needed")
+        return Decision(wanted, "the lag is gone, so the workers that have not started are not needed")
 
     def _grow(self, sample: Sample) -> Decision | None:
         behind = self._behind

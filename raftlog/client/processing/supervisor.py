@@ -2,7 +2,7 @@
 
 The supervisor knows nothing about Ray. It reaches its workers through the :class:`Worker` protocol, and keeps
 one asyncio task for each *slot*. The workers of a slot succeed each other under the same transactional id, so
-each one immediately fences its predecessor.
+each one immediately fences its predecessor. Only a slot's task calls its worker, one call at a time.
 """
 
 from __future__ import annotations
@@ -10,30 +10,34 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Final, Literal, NamedTuple, Protocol
 
 from raftlog.client.processing.autoscaler import Autoscaler, Sample
 from raftlog.client.processing.meter import SAMPLE_S, Backlog, Meter
+from raftlog.client.processing.replacements import Replacements, is_replaceable, load_backoff_s, reason_of
+from raftlog.client.processing.replacements import WorkerLost as WorkerLost
 from raftlog.client.processing.work import COUNTERS, ProcessStats, Work
 from raftlog.errors import ProcessingFailed, RaftlogError
 
 log = logging.getLogger("raftlog.client")
 
-REPLACEMENTS_MAX: Final = 10
-"""A slot's worker is replaced this many times without a successful record before the pipeline fails."""
-BACKOFF_STEP_S: Final = 0.2
-"""Each replacement without a successful record waits this much longer than the one before."""
-BACKOFF_MAX_S: Final = 10.0
+LOAD_OUTAGE_S: Final = 60.0
+"""Work with an end fails if no worker has run for this long, and new workers still fail to load."""
+LOADING_GRACE_S: Final = 2.0
+"""How long a dismissed worker may take to finish loading, so that its model can be closed."""
 UNPLACED_WARNING_S: Final = 20.0
 RECOMMIT_S: Final = 3600.0
 """How often the offsets of a group without workers are committed again, so that they do not expire."""
 
 
-class WorkerLost(Exception):
-    """The process of a worker has died, or cannot be reached."""
+class LoadFailed(Exception):
+    """A worker's runtime environment could not be set up, or its function could not be loaded."""
+
+    def __init__(self, reason: str, original: Exception) -> None:
+        super().__init__(reason)
+        self.original = original
 
 
 class Report(NamedTuple):
@@ -52,10 +56,10 @@ class Worker(Protocol):
         """A description of the resources that the worker needs."""
 
     async def place(self) -> None:
-        """Wait until the worker has a process."""
+        """Wait until the worker has a process. Raise LoadFailed if that process cannot be set up."""
 
     async def load(self) -> None:
-        """Construct the user's class, and raise what its constructor raises."""
+        """Construct the user's class, and raise LoadFailed if its constructor raises."""
 
     async def begin(self) -> None:
         """Make the worker join the group and process records."""
@@ -67,7 +71,7 @@ class Worker(Protocol):
         """Raise the error that has ended the worker, if any."""
 
     async def stop(self) -> None:
-        """Ask the worker to end after its current calls."""
+        """Ask the worker to end after its current calls. If it has not begun, close its model instead."""
 
     def kill(self) -> None:
         """End the worker's process, or cancel the request for one."""
@@ -81,6 +85,10 @@ class _Slot:
     has_begun: bool = False
     """Whether any worker of this slot has joined the group."""
     is_leaving: bool = False
+    loaded_at: float | None = None
+    """When the current worker finished loading, or None if it has not."""
+    failed_loads: int = 0
+    """The number of consecutive workers of this slot that have failed to load."""
     report: Report = field(default_factory=lambda: Report(ProcessStats(), 0.0, False))
     task: asyncio.Task[None] = field(init=False)
 
@@ -117,6 +125,10 @@ class Supervisor:
         self._changed = asyncio.Event()
         self._is_stopping = False
         self._has_reached_end = False
+        self._has_loaded = False
+        """Whether any worker has loaded, which shows that the constructor and the environment can work."""
+        self._last_ran_at = 0.0
+        """When a worker that had loaded last ended."""
         self._error: Exception | None = None
         self._busy_s = 0.0
         self._loading_s = 0.0
@@ -130,15 +142,14 @@ class Supervisor:
         """Supervise the workers until all have ended, and raise the first error that ended one for good."""
         for number, worker in enumerate(self._first):
             self._add(number, worker)
-        helpers = [asyncio.create_task(self.meter.run()), asyncio.create_task(self._guarded(self._scale()))]
+        jobs = self.meter.run(), self._guarded(self._scale()), self._warn_of_idle_workers()
+        helpers = [asyncio.create_task(job) for job in jobs]
         try:
             while self._slots or not (self._is_stopping or self._has_reached_end):
                 self._changed.clear()
-                await self._dismiss_unneeded()
+                self._dismiss_unneeded()
                 await self._changed.wait()
-        except Exception as error:  # noqa: BLE001  it is raised below, unless there was an earlier one
-            self._fail(error)
-        finally:
+        finally:  # slots remain only if this task was cancelled
             for slot in self._slots.values():
                 slot.worker.kill()
             for task in (*helpers, *(slot.task for slot in self._slots.values())):
@@ -163,22 +174,27 @@ class Supervisor:
             self._error = error
         self.stop()
 
-    async def _dismiss_unneeded(self) -> None:
+    def _dismiss_unneeded(self) -> None:
         slots = list(self._slots.values())
         # A worker that has never joined the group has no share of the work, so it need not be awaited.
         if self._is_stopping or (self._has_reached_end and not any(slot.has_begun for slot in slots)):
             for slot in slots:
-                await self._dismiss(slot)
+                self._dismiss(slot)
 
-    async def _dismiss(self, slot: _Slot) -> None:
+    def _dismiss(self, slot: _Slot) -> None:
+        """Give up a slot. If its worker has loaded, the slot's task stops that worker in good order."""
+
+        def cancel_unless_loaded() -> None:
+            if slot.loaded_at is None:
+                slot.task.cancel()
+
         if slot.is_leaving:
             return
         slot.is_leaving = True
-        if slot.phase == "running":
-            with suppress(WorkerLost):
-                await slot.worker.stop()
+        if slot.phase == "loading":
+            asyncio.get_running_loop().call_later(LOADING_GRACE_S, cancel_unless_loaded)
         else:
-            slot.task.cancel()
+            cancel_unless_loaded()
 
     # -- one slot --------------------------------------------------------------------------------------------
 
@@ -197,63 +213,135 @@ class Supervisor:
         self.stats.workers = sum(slot.phase == "running" for slot in self._slots.values())
 
     async def _keep_filled(self, slot: _Slot) -> None:
-        """Run the slot's worker, and replace it whenever it dies or its function seems to be broken."""
-        config, fruitless = self._work.config, 0
+        """Run the slot's worker, and replace it whenever it dies, fails to load or seems to be broken."""
+        replacements = Replacements(self._work)
         while True:
             try:
+                await self._load(slot)
                 await self._run_worker(slot)
-            except (WorkerLost, ProcessingFailed) as error:
-                is_lost = isinstance(error, WorkerLost)
-                if isinstance(error, ProcessingFailed) and "consecutive_failures" not in error.details:
+            except (WorkerLost, LoadFailed, ProcessingFailed) as error:
+                if isinstance(error, ProcessingFailed) and not is_replaceable(error):
                     raise
-                if slot.is_leaving or self._is_stopping:
-                    return
-                reason = getattr(error, "message", error)  # without the traceback that Ray adds
-                if slot.report.stats.records_in > slot.report.stats.dead_letters:
-                    fruitless = 0
-                elif not (is_lost and slot.phase == "running" and self.stats.lag == 0):  # it died while idle
-                    fruitless += 1
-                # Identifying a record that kills the process costs a worker for each of its retries.
-                limit = REPLACEMENTS_MAX + (config.retries if is_lost else 0)
-                if config.failures_max is not None and fruitless > limit:
-                    raise ProcessingFailed(
-                        f"log.process of group {self._work.group} stopped, because a worker was replaced "
-                        f"{limit} times without a successful record. The last failure: {reason}",
-                        topic=getattr(error, "topic", None),
-                        partition=getattr(error, "partition", None),
-                        offset=getattr(error, "offset", None),
-                    ) from error
-                log.warning("group %s: replacing worker %d: %s", self._work.group, slot.number, reason)
+                failure = error
             else:
                 self._has_reached_end |= not slot.is_leaving
                 return
+            if slot.is_leaving or self._is_stopping:
+                return
+            if isinstance(failure, LoadFailed) or (slot.loaded_at is None and self._has_loaded):
+                if self._is_work_done():
+                    return
+                backoff_s = self._note_failed_load(slot, failure)
+            else:
+                backoff_s = self._note_failed_worker(slot, failure, replacements)
             slot.worker.kill()
-            slot.phase, slot.report = "unplaced", Report(ProcessStats(), 0.0, False)
+            slot.phase, slot.loaded_at, slot.report = "unplaced", None, Report(ProcessStats(), 0.0, False)
             self._count_workers()
-            await asyncio.sleep(min(fruitless * BACKOFF_STEP_S, BACKOFF_MAX_S))
+            await asyncio.sleep(backoff_s)
             slot.worker = self._launch(slot.number)
 
-    async def _run_worker(self, slot: _Slot) -> None:
-        worker, loop = slot.worker, asyncio.get_running_loop()
+    def _is_work_done(self) -> bool:
+        """Return whether the other workers have reached the end, and have done the share of lost ones."""
+        # With state, a partition without lag may still have timers to fire and windows to close.
+        return self._has_reached_end and self.stats.lag == 0 and not self._work.config.is_stateful
+
+    def _note_failed_load(self, slot: _Slot, error: Exception) -> float:
+        """Log why a worker failed to load, and return the backoff. Raise if the pipeline should give up."""
+        original = error.original if isinstance(error, LoadFailed) else error
+        if not self._has_loaded:
+            raise original
+        slot.failed_loads += 1
+        outage_s = asyncio.get_running_loop().time() - self._last_ran_at
+        may_continue = any(
+            each.phase != "unplaced" and not each.failed_loads for each in self._slots.values()
+        )
+        if self._work.until_end and not may_continue and outage_s >= LOAD_OUTAGE_S:
+            raise ProcessingFailed(
+                f"log.process of group {self._work.group} stopped, because it has had no worker for "
+                f"{outage_s:.0f} s, and new workers fail to load. The last failure: {error}",
+                hint="start it again when workers can load: it resumes from the group's committed offsets",
+                topic=None,
+                partition=None,
+                offset=None,
+            ) from original
+        backoff_s = load_backoff_s(slot.failed_loads)
+        log.warning(
+            "group %s: worker %d failed to load, and will be started again in %.0f s (attempts so far: %d, "
+            "workers that are running: %d): %s",
+            *(self._work.group, slot.number, backoff_s, slot.failed_loads, self.stats.workers, error),
+        )
+        return backoff_s
+
+    def _note_failed_worker(
+        self, slot: _Slot, error: WorkerLost | ProcessingFailed, replacements: Replacements
+    ) -> float:
+        """Log why a worker is replaced, and return the backoff. Raise if the pipeline should give up."""
+        replacements.count(
+            error,
+            ran_s=0.0 if slot.loaded_at is None else asyncio.get_running_loop().time() - slot.loaded_at,
+            has_succeeded=slot.report.stats.records_in > slot.report.stats.dead_letters,
+            was_idle=slot.phase == "running" and self.stats.lag == 0,
+        )
+        log.warning("group %s: replacing worker %d: %s", self._work.group, slot.number, reason_of(error))
+        return replacements.backoff_s
+
+    async def _load(self, slot: _Slot) -> None:
+        loop = asyncio.get_running_loop()
         warning = loop.call_later(UNPLACED_WARNING_S, self._warn_unplaced, slot)
         try:
-            await worker.place()
+            await slot.worker.place()
         finally:
             warning.cancel()
         slot.phase, placed_at = "loading", loop.time()
-        await worker.load()
-        self._loading_s = loop.time() - placed_at
+        await slot.worker.load()
+        if slot.failed_loads:
+            log.info("group %s: worker %d has loaded after earlier failures", self._work.group, slot.number)
+        slot.loaded_at, slot.failed_loads = loop.time(), 0
+        self._has_loaded, self._loading_s = True, slot.loaded_at - placed_at
+
+    async def _run_worker(self, slot: _Slot) -> None:
+        """Run a worker that has loaded until its loop has ended, and raise the error that ended it."""
+        try:
+            if await self._begin(slot):
+                await self._follow_reports(slot)
+                await slot.worker.result()
+        finally:
+            self._last_ran_at = asyncio.get_running_loop().time()
+
+    async def _begin(self, slot: _Slot) -> bool:
+        """Start the worker's loop and return True, or close its model if the worker is no longer needed."""
+        if slot.is_leaving or self._is_stopping:
+            await self._close_unused(slot)
+            return False
         slot.has_begun = True
-        await worker.begin()
+        try:
+            await slot.worker.begin()
+        except WorkerLost:
+            raise
+        except Exception:
+            await self._close_unused(slot)
+            raise
         slot.phase = "running"
         self._count_workers()
+        return True
+
+    async def _close_unused(self, slot: _Slot) -> None:
+        try:
+            await slot.worker.stop()
+        except Exception as error:  # noqa: BLE001  the worker has done no work, so no result depends on it
+            log.warning("group %s: could not close worker %d: %s", self._work.group, slot.number, error)
+
+    async def _follow_reports(self, slot: _Slot) -> None:
+        is_asked_to_stop = False
         while not slot.report.has_ended:
-            before, slot.report = slot.report, await worker.report()
+            if slot.is_leaving and not is_asked_to_stop:
+                is_asked_to_stop = True
+                await slot.worker.stop()
+            before, slot.report = slot.report, await slot.worker.report()
             self._busy_s += slot.report.busy_s - before.busy_s
             for name in COUNTERS:
                 added = getattr(slot.report.stats, name) - getattr(before.stats, name)
                 setattr(self.stats, name, getattr(self.stats, name) + added)
-        await worker.result()
 
     def _warn_unplaced(self, slot: _Slot) -> None:
         log.warning(
@@ -264,6 +352,23 @@ class Supervisor:
 
     # -- the size of the pool --------------------------------------------------------------------------------
 
+    async def _warn_of_idle_workers(self) -> None:
+        """Warn if some workers get no partition. A pool never grows that far, so only the minimum matters."""
+        partitions = (await self.meter.first_backlog()).workers_max
+        if partitions is None or self._minimum <= partitions:
+            return
+        way_out = (
+            "or use a topic with more partitions"
+            if self._work.config.is_stateful
+            else "add partitions, or pass order='key' or order='none', with which workers share partitions"
+        )
+        log.warning(
+            "group %s: %d of the %d workers will be idle, and so will any GPUs that they reserve, because "
+            "order='partition' gives each partition to one worker, and the number of partitions is %d. "
+            "Run fewer workers, %s",
+            *(self._work.group, self._minimum - partitions, self._minimum, partitions, way_out),
+        )
+
     async def _scale(self) -> None:
         if self._minimum == self._maximum:
             return
@@ -272,7 +377,7 @@ class Supervisor:
         backlog = await self.meter.first_backlog()
         wanted = min(self._maximum, backlog.workers_max or self._maximum)
         if wanted > len(self._slots):
-            await self._resize(wanted, "the work has an end, so all workers start at once")
+            self._resize(wanted, "the work has an end, so all workers start at once")
 
     async def _follow_load(self) -> None:
         config, clock = self._work.config, asyncio.get_running_loop().time
@@ -297,7 +402,7 @@ class Supervisor:
                 loading_s=self._loading_s,
             )
             if (decision := autoscaler.decide(sample)) is not None:
-                await self._resize(*decision)
+                self._resize(*decision)
             elif not phases and backlog.offsets and clock() - committed_at >= RECOMMIT_S:
                 committed_at = clock()
                 try:
@@ -307,7 +412,7 @@ class Supervisor:
                         "group %s: could not renew the committed offsets: %s", self._work.group, error
                     )
 
-    async def _resize(self, wanted: int, reason: str) -> None:
+    def _resize(self, wanted: int, reason: str) -> None:
         if self._is_stopping or self._has_reached_end:
             return
         slots = self._slots
@@ -316,4 +421,4 @@ class Supervisor:
             number = next(each for each in count() if each not in slots)
             self._add(number, self._launch(number))
         for slot in sorted(slots.values(), key=lambda each: (each.phase == "unplaced", each.number))[wanted:]:
-            await self._dismiss(slot)
+            self._dismiss(slot)
