@@ -308,26 +308,32 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         return await run_schedule(self._cluster, topic, name)
 
     async def dead_letters(
-        self, topic: str, *, source: str | None = None, limit: int = 100, after: str | None = None
+        self,
+        topic: str,
+        *,
+        source: str | None = None,
+        limit: int = 100,
+        after: str | None = None,
+        group: str | None = None,
     ) -> list[DeadLetter]:
         """List dead letters. See :meth:`raftlog.Log.dead_letters`."""
-        return await DeadLetterAdmin(self._cluster, topic, source).some(limit, after)
+        return await DeadLetterAdmin(self._cluster, topic, source, group).some(limit, after)
 
     async def describe_dead_letter(self, topic: str, letter: str, *, source: str | None = None) -> DeadLetter:
         """Describe one dead letter. See :meth:`raftlog.Log.describe_dead_letter`."""
         return await DeadLetterAdmin(self._cluster, topic, source).one(letter)
 
     async def retry_dead_letters(
-        self, topic: str, letters: Letters, *, source: str | None = None
+        self, topic: str, letters: Letters, *, source: str | None = None, group: str | None = None
     ) -> list[LetterOutcome]:
         """Retry dead letters. See :meth:`raftlog.Log.retry_dead_letters`."""
-        return await DeadLetterAdmin(self._cluster, topic, source).finish(letters, retry=True)
+        return await DeadLetterAdmin(self._cluster, topic, source, group).finish(letters, retry=True)
 
     async def remove_dead_letters(
-        self, topic: str, letters: Letters, *, source: str | None = None
+        self, topic: str, letters: Letters, *, source: str | None = None, group: str | None = None
     ) -> list[LetterOutcome]:
         """Remove dead letters. See :meth:`raftlog.Log.remove_dead_letters`."""
-        return await DeadLetterAdmin(self._cluster, topic, source).finish(letters, retry=False)
+        return await DeadLetterAdmin(self._cluster, topic, source, group).finish(letters, retry=False)
 
     async def close(self) -> None:
         """Close the Log and everything that it created on the running event loop, like

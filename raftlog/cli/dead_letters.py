@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -15,6 +16,7 @@ from raftlog.cli.queues import FromOption, TopicArgument, YesOption, report_fail
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json
 from raftlog.cli.tables import Table
 from raftlog.cli.times import say_time
+from raftlog.telemetry.visible import visible
 
 if TYPE_CHECKING:
     from raftlog.client.queue.dead_letter_admin import LetterOutcome
@@ -28,6 +30,9 @@ LettersArgument = Annotated[
     typer.Argument(metavar="[LETTER]...", help="Ids of dead letters, as listed (for example 0:12)."),
 ]
 AllOption = Annotated[bool, flag_option("--all", help="Select all current dead letters.")]
+GroupOption = Annotated[
+    str | None, typer.Option("--group", metavar="GROUP", help="Select only the dead letters of this group.")
+]
 
 
 @app.command("list")
@@ -35,15 +40,16 @@ def list_letters(
     ctx: typer.Context,
     topic: TopicArgument,
     source: FromOption = None,
+    group: GroupOption = None,
     limit: LimitOption = 100,
     after: AfterOption = None,
     cluster: ClusterOption = "default",
     quiet: QuietOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """List a queue's dead letters, oldest first. Dead letters that were retried or removed are omitted."""
+    """List a topic's dead letters, oldest first. Dead letters that were retried or removed are omitted."""
     with connected(ctx, cluster) as log:
-        found = log.dead_letters(topic, source=source, limit=limit + 1, after=after)
+        found = log.dead_letters(topic, source=source, limit=limit + 1, after=after, group=group)
     letters = found[:limit]
     if quiet:
         print_names(each.id for each in letters)
@@ -51,14 +57,21 @@ def list_letters(
         print_json(json_of(letters))
     else:
         rows = Table(
-            *("letter", "task", "attempts", "value", "reason"),
+            *("letter", "task", "group", "attempts", "value", "reason"),
             right=frozenset({"attempts"}),
             names=("value", "reason"),
-            optional=("attempts", "task"),
+            optional=("attempts", "task", "group"),
         )
         for each in letters:
             attempts = "-" if each.attempts is None else str(each.attempts)
-            rows.add_row(each.id, each.task or "-", attempts, preview(each.value), preview(each.reason))
+            rows.add_row(
+                each.id,
+                each.task or "-",
+                preview(each.group),
+                attempts,
+                preview(each.value),
+                preview(each.reason),
+            )
         console().print(rows, markup=False)
     if len(found) > limit:
         print_pagination_hint(letters[-1].id)
@@ -99,17 +112,18 @@ def retry(
     topic: TopicArgument,
     letters: LettersArgument = None,
     every: AllOption = False,
+    group: GroupOption = None,
     source: FromOption = None,
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Put dead letters back into their queue, each only once. They become new tasks with a full set of
-    attempts.
+    """Retry dead letters, each only once. Those of log.process run again in their own group only. Those of a
+    queue become new tasks with a full set of attempts.
     """
     chosen = _selected_dead_letters(letters, every)
     with connected(ctx, cluster) as log:
-        outcomes = log.retry_dead_letters(topic, chosen, source=source)
-    _print_outcomes(outcomes, f"were put back into {topic}" if every else None, as_json)
+        outcomes = log.retry_dead_letters(topic, chosen, source=source, group=group)
+    _print_outcomes(outcomes, retry_summary(outcomes, topic) if every else None, as_json)
 
 
 @app.command()
@@ -118,6 +132,7 @@ def remove(
     topic: TopicArgument,
     letters: LettersArgument = None,
     every: AllOption = False,
+    group: GroupOption = None,
     source: FromOption = None,
     cluster: ClusterOption = "default",
     yes: YesOption = False,
@@ -128,10 +143,26 @@ def remove(
     """
     chosen = _selected_dead_letters(letters, every)
     if every and not yes:
-        typer.confirm(f"Remove all dead letters of queue {topic}?", abort=True, err=True)
+        owner = f"queue {topic}" if group is None else f"group {group} in topic {topic}"
+        typer.confirm(f"Remove all dead letters of {owner}?", abort=True, err=True)
     with connected(ctx, cluster) as log:
-        outcomes = log.remove_dead_letters(topic, chosen, source=source)
-    _print_outcomes(outcomes, "were removed" if every else None, as_json)
+        outcomes = log.remove_dead_letters(topic, chosen, source=source, group=group)
+    _print_outcomes(
+        outcomes,
+        f"{sum(each.refusal is None for each in outcomes)} dead letters were removed" if every else None,
+        as_json,
+    )
+
+
+def retry_summary(outcomes: Sequence[LetterOutcome], topic: str) -> str:
+    """Say how many dead letters were retried, with a line for the queue and for each processor's group."""
+    counts = Counter(each.group for each in outcomes if each.refusal is None) or {None: 0}
+    return "\n".join(
+        f"{count} dead letters were put back into {topic}"
+        if group is None
+        else f"{count} dead letters will run again in group {visible(group)}"
+        for group, count in counts.items()
+    )
 
 
 def _selected_dead_letters(letters: list[str] | None, every: bool) -> Literal["all"] | list[str]:
@@ -141,14 +172,16 @@ def _selected_dead_letters(letters: list[str] | None, every: bool) -> Literal["a
 
 
 def _print_outcomes(outcomes: Sequence[LetterOutcome], summary: str | None, as_json: bool) -> None:
-    """Print one line per dead letter or, if ``summary`` is given, a single line with their count."""
+    """Print one line per dead letter or, if ``summary`` is given, only that."""
     done = [each for each in outcomes if each.refusal is None]
     if as_json:
         print_json(outcomes)
     elif summary is not None:
-        console().print(f"{len(done)} dead letters {summary}", markup=False)
+        console().print(summary, markup=False)
     else:
         for each in done:
             now = "removed" if each.task is None else f"now task {each.task}"
+            if each.group is not None:
+                now = f"retried in group {visible(each.group)}"
             console().print(f"dead letter {each.letter} is {now}", markup=False)
     report_failed_dead_letters(outcomes)

@@ -44,7 +44,7 @@ from raftlog.client.consumer.offsets import (
     to_topic_partition,
 )
 from raftlog.client.log import Log
-from raftlog.client.processing.dead_letters import DeadLetterTopics, dead_letter, dead_letter_topic_for
+from raftlog.client.processing.dead_letters import DeadLetterTopics, dead_letter_topic_for, plain_dead_letter
 from raftlog.client.processing.failure_policy import DELAY_MAX_S
 from raftlog.client.producer.accumulator import RECORD_OVERHEAD
 from raftlog.client.producer.routes import too_large
@@ -89,7 +89,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "READ_UNCOMMITTED",
     # writing
     "send_encoded", "send_offsets", "identity_of", "wait_for_markers", "Identity", "too_large",
-    "RECORD_OVERHEAD", "DeadLetterTopics", "dead_letter", "dead_letter_topic_for",
+    "RECORD_OVERHEAD", "DeadLetterTopics", "plain_dead_letter", "dead_letter_topic_for",
     # queues
     "TaskId", "WorkThreads", "DELAY_MAX_S", "RUNNING", "FLUSH_GRACE_S", "DeadLetter", "LetterOutcome",
     "TaskDetails", "Unfinished",

@@ -444,20 +444,27 @@ class Log(BlockingMethods):
     # -- dead letters ----------------------------------------------------------------------------------------
 
     def dead_letters(
-        self, topic: str, *, source: str | None = None, limit: int = 100, after: str | None = None
+        self,
+        topic: str,
+        *,
+        source: str | None = None,
+        limit: int = 100,
+        after: str | None = None,
+        group: str | None = None,
     ) -> list[DeadLetter]:
-        """List a queue's dead letters, oldest first, excluding those that were retried or removed.
+        """List a topic's dead letters, oldest first, excluding those that were retried or removed.
 
         Args:
-            topic: The queue's topic.
+            topic: The queue's topic, or the source topic of :meth:`process`.
             source: The dead-letter topic. The default is the queue's name followed by ``.dead``.
             limit: The maximum number of dead letters to return.
             after: To get the next page, the id of the last dead letter of the previous page.
+            group: List only the dead letters of this group.
 
         Raises:
             ConfigError, UnknownTopic, ConnectionLost, RequestTimeout.
         """
-        return self._call(self._dead_letter_admin(topic, source).some(limit, after))
+        return self._call(self._dead_letter_admin(topic, source, group).some(limit, after))
 
     def describe_dead_letter(self, topic: str, letter: str, *, source: str | None = None) -> DeadLetter:
         """Describe the dead letter whose id is ``letter``. See :meth:`dead_letters`.
@@ -469,42 +476,46 @@ class Log(BlockingMethods):
         return self._call(self._dead_letter_admin(topic, source).one(letter))
 
     def retry_dead_letters(
-        self, topic: str, letters: Letters, *, source: str | None = None
+        self, topic: str, letters: Letters, *, source: str | None = None, group: str | None = None
     ) -> list[LetterOutcome]:
-        """Put dead letters back into their queue as new tasks, which are due immediately and start with no
-        failed attempts.
+        """Run dead letters again.
+
+        A dead letter of :meth:`process` runs again in its own group, and no other reader of the topic sees
+        it. A queue's dead letter is put back into the topic as a new task, which is due immediately and
+        starts with no failed attempts.
 
         Each dead letter is enqueued only once, even if several callers retry it concurrently. The move is
         atomic: after an error or an interrupt, each dead letter has either become a task or is still a dead
         letter.
 
         Args:
-            topic: The queue's topic.
+            topic: The queue's topic, or the source topic of :meth:`process`.
             letters: The ids of the dead letters, or "all".
             source: The dead-letter topic, as for :meth:`dead_letters`.
+            group: Select only the dead letters of this group.
 
         Returns:
             One outcome per dead letter, with either the id of the new ``task`` or a ``refusal``. A refusal
-            means that the record is no longer a dead letter, or that the topic rejected it.
+            means that the record is no longer a dead letter, or says why it cannot be retried.
 
         Raises:
             ConfigError, UnknownTopic, NeedsUpgrade, ConnectionLost, RequestTimeout.
         """
-        return self._call(self._dead_letter_admin(topic, source).finish(letters, retry=True))
+        return self._call(self._dead_letter_admin(topic, source, group).finish(letters, retry=True))
 
     def remove_dead_letters(
-        self, topic: str, letters: Letters, *, source: str | None = None
+        self, topic: str, letters: Letters, *, source: str | None = None, group: str | None = None
     ) -> list[LetterOutcome]:
         """Discard dead letters. Their records stay in the dead-letter topic until retention deletes them.
 
         The arguments, result and errors are those of :meth:`retry_dead_letters`.
         """
-        return self._call(self._dead_letter_admin(topic, source).finish(letters, retry=False))
+        return self._call(self._dead_letter_admin(topic, source, group).finish(letters, retry=False))
 
-    def _dead_letter_admin(self, topic: str, source: str | None) -> DeadLetterAdmin:
+    def _dead_letter_admin(self, topic: str, source: str | None, group: str | None = None) -> DeadLetterAdmin:
         from raftlog.client.queue.dead_letter_admin import DeadLetterAdmin
 
-        return DeadLetterAdmin(self._connected().cluster, topic, source)
+        return DeadLetterAdmin(self._connected().cluster, topic, source, group)
 
     # -- closing ---------------------------------------------------------------------------------------------
 

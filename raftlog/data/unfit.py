@@ -12,7 +12,13 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from raftlog.client.extension import DeadLetterTopics, client_of, connect, dead_letter, dead_letter_topic_for
+from raftlog.client.extension import (
+    DeadLetterTopics,
+    client_of,
+    connect,
+    dead_letter_topic_for,
+    plain_dead_letter,
+)
 from raftlog.data.naming import ERROR
 from raftlog.data.sink import all_or_nothing, write_topic
 from raftlog.data.source import Isolation, TopicDatasource, dataset_of
@@ -152,5 +158,5 @@ class DeadLetters(TypedValues):
     def _headers(self, row: dict[str, Any]) -> list[dict[str, Any]]:
         before = tuple((each["key"], each["value"]) for each in row["headers"])
         record = Record(row["topic"], row["partition"], row["offset"], -1, None, None, before)
-        letter = dead_letter(record, "", self.group, Unfit(row[ERROR]), 1)
+        letter = plain_dead_letter(record, "", self.group, Unfit(row[ERROR]), 1)
         return [{"key": name, "value": value} for name, value in letter.headers]

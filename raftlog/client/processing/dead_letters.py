@@ -10,6 +10,7 @@ that is not enough, the dead letter stores only the record's location.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
@@ -23,7 +24,7 @@ from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.errors import InvalidRecord, RaftlogError, RecordTooLarge
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.task_records import DEAD_LETTER_SUFFIX, DUE_HEADER, ID_HEADER
-from raftlog.record.types import Record
+from raftlog.record.types import Headers, Record
 from raftlog.util.names import name_with_suffix
 
 log = logging.getLogger("raftlog.client")
@@ -32,8 +33,9 @@ ERROR_CHARS_MAX: Final = 1_000
 """Maximum length of the error text in a dead letter. Some errors quote the entire record."""
 EXTRA_BYTES: Final = 16 << 10
 """Allowance for the headers that make a dead letter larger than its original record."""
-_ADDED_HEADER_COUNT: Final = 6
-"""The number of headers that a dead letter adds to those of its original record."""
+PROCESSOR_HEADER: Final = "dead.kind", b"processor"
+"""Marks a dead letter of ``log.process``, which is retried in its group only. Release 1.1 omits it."""
+_FIRST_ADDED_HEADER: Final = "dead.topic"
 _LEFT_OUT: Final = "dead.left_out"
 _AUTO_REPLICAS: Final = 3
 """The replication factor that "auto" chooses when there are enough brokers."""
@@ -70,6 +72,12 @@ async def replication_factor_like(cluster: ClusterClient, sources: Sequence[str]
 
 
 def dead_letter(record: Record, topic: str, group: str, error: BaseException, attempts: int) -> Output:
+    """Build a dead letter of ``log.process``."""
+    letter = plain_dead_letter(record, topic, group, error, attempts)
+    return replace(letter, headers=(*letter.headers, PROCESSOR_HEADER))
+
+
+def plain_dead_letter(record: Record, topic: str, group: str, error: BaseException, attempts: int) -> Output:
     """Build a dead letter: a copy of the record, with extra headers that give its origin and why it
     failed.
     """
@@ -142,13 +150,13 @@ class DeadLetterTopics:
         if isinstance(error, RecordTooLarge):
             if await self._raise_size_limit(letter):
                 return letter
-            if len(letter.headers) != _ADDED_HEADER_COUNT + 1 or letter.headers[-1][0] != _LEFT_OUT:
+            if _added_from(letter.headers) or letter.headers[-1][0] != _LEFT_OUT:
                 log.warning("%s; the dead letter will only contain the record's location", error.message)
                 left_out = _LEFT_OUT, b"%d bytes" % _size_of(letter)
-                headers = (*letter.headers[-_ADDED_HEADER_COUNT:], left_out)
+                headers = (*letter.headers[_added_from(letter.headers) :], left_out)
                 return replace(letter, value=None, key=None, headers=headers)
         elif isinstance(error, InvalidRecord) and letter.key is None:  # a compacted topic needs keys
-            return replace(letter, key=f"{record.topic}/{record.partition}/{record.offset}".encode())
+            return replace(letter, key=_substitute_key(record.topic, record.partition, record.offset))
         raise error
 
     async def _raise_size_limit(self, letter: Output) -> bool:
@@ -189,6 +197,34 @@ def _size_of(letter: Output) -> int:
     """Return the size of a dead letter's key, value and headers, excluding length prefixes."""
     headers = sum(len(name.encode()) + len(value or b"") for name, value in letter.headers)
     return len(letter.value or b"") + len(letter.key or b"") + headers
+
+
+def _substitute_key(topic: str, partition: int, offset: int) -> bytes:
+    return f"{topic}/{partition}/{offset}".encode()
+
+
+def _added_from(headers: Headers) -> int:
+    """Return the index of the first header that a dead letter has added. The original record may itself be a
+    dead letter, whose headers come earlier.
+    """
+    return max((at for at, (name, _) in enumerate(headers) if name == _FIRST_ADDED_HEADER), default=0)
+
+
+def added_headers(letter: Record) -> Headers:
+    """Return the headers that a dead letter has added to those of its original record."""
+    return letter.headers[_added_from(letter.headers) :]
+
+
+def original_record(letter: Record) -> Record | None:
+    """Return the record that a dead letter is a copy of, or None if its headers do not name one."""
+    why = dead_letter_headers(letter)
+    place = re.fullmatch(r"([0-9]{1,9}):(-1|[0-9]{1,18})", f"{why.get('partition')}:{why.get('offset')}")
+    if place is None or "topic" not in why:
+        return None
+    origin = why["topic"], int(place[1]), int(place[2])
+    key = None if letter.key == _substitute_key(*origin) else letter.key
+    headers = letter.headers[: _added_from(letter.headers)]
+    return Record(*origin, letter.timestamp_ms, key, letter.value, headers)
 
 
 def dead_letter_headers(letter: Record) -> dict[str, str]:

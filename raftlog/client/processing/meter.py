@@ -13,8 +13,9 @@ from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, Offset, OffsetFinder, PartitionName
+from raftlog.client.processing.retries import find_retry_topic
 from raftlog.client.processing.work import ProcessStats, Work
-from raftlog.errors import RaftlogError, UnknownGroup
+from raftlog.errors import RaftlogError, UnknownGroup, UnknownQueue, UnknownTopic
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.gap import offsets_between
 
@@ -35,7 +36,17 @@ class Backlog(NamedTuple):
 
 
 async def measure_backlog(cluster: ClusterClient, work: Work) -> Backlog:
-    """Look up how many records of the source topics the group has not finished."""
+    """Look up how many records and retried dead letters the group has not finished."""
+    backlog = await _measure_sources(cluster, work)
+    for source in work.source:
+        if (view := await find_retry_topic(cluster, work.group, source)) is not None:
+            with suppress(UnknownQueue, UnknownTopic):
+                retries = await QueueAdmin(cluster).describe_queue(view.name, work.group)
+                backlog = backlog._replace(lag=backlog.lag + retries.size)
+    return backlog
+
+
+async def _measure_sources(cluster: ClusterClient, work: Work) -> Backlog:
     if work.config.order != "partition":
         queue = await QueueAdmin(cluster).describe_queue(work.source[0], work.group)
         return Backlog(queue.waiting + queue.running, None, {})

@@ -79,6 +79,8 @@ class Input:
         self.watermark = saved.watermark
         self.upstream = saved.upstream
         self.waiting.clear()
+        self.retried = 0
+        """How many of the first waiting records are retried dead letters, which do not move the offset."""
         self.first_time: int | Raised | None = None
         """The time of the first waiting record, or why it has none. The value is None until it is needed."""
         self.has_lag = False
@@ -90,6 +92,11 @@ class Input:
         """How far the clock has advanced the watermark since then."""
         if saved.upstream is not None:
             self.accept_forwarded(saved.upstream)
+
+    def add_retried(self, records: list[Record]) -> None:
+        """Put retried dead letters ahead of the waiting records."""
+        self.waiting.extendleft(reversed(records))
+        self.retried, self.first_time = self.retried + len(records), None
 
     def accept_forwarded(self, forwarded: Forwarded) -> None:
         """Note upstream watermarks, and follow their minimum once every upstream partition has reported."""

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -60,12 +60,20 @@ FORWARD_S: Final = 1.0
 STALLED_WARNING_S: Final = 60.0
 """After this long without records, a worker warns that timers cannot fire."""
 
+ReadRetried: TypeAlias = Callable[[TopicPartition, int], Awaitable[list[Record]]]
+"""Returns the next retried dead letters of a source partition, given the offset that the state has reached.
+
+The source calls this before each step, if all the records from the previous call are committed or dropped.
+It passes the very same objects to ``finish_in_transaction``, as the records of items.
+"""
+
 
 class StateSource:
     """A :class:`~raftlog.client.processing.source.Source` whose partitions have state and a watermark."""
 
-    def __init__(self, cluster: ClusterClient, work: Work, calls: Calls) -> None:
+    def __init__(self, cluster: ClusterClient, work: Work, calls: Calls, read_retried: ReadRetried) -> None:
         self._cluster = cluster
+        self._read_retried = read_retried
         self._work = work
         self._calls = calls
         self._event_time = work.config.event_time
@@ -196,6 +204,9 @@ class StateSource:
     async def _prepare_step(self) -> None:
         await self._topic.check()
         self._load_assigned()
+        for source in [each for part in self._parts.values() for each in part.inputs if not each.retried]:
+            if retried := await self._read_retried(source.place, source.offset):
+                source.add_retried(retried)
         if any(part.has_work() for part in self._parts.values()):
             await self._reader.poll(0)
         else:
@@ -226,7 +237,7 @@ class StateSource:
             source = self._parts[index].inputs[self._work.source.index(topic)]
             source.waiting.extend(run)
             source.quiet_since = None
-            if source.waiting[0].offset < source.offset:
+            if source.waiting[source.retried].offset < source.offset:
                 raise self._topic.went_back(source.place)
         if records:
             self._calls.changed.set()  # a join may have to poll again before it has work

@@ -140,7 +140,12 @@ class Step:
                 if part.due_timer() is not None:
                     return None
             self._call(part, item, at)
-        source.offset, source.first_time = source.waiting.popleft().offset + 1, None
+        source.waiting.popleft()
+        source.first_time = None
+        if source.retried:
+            source.retried -= 1
+        else:
+            source.offset = record.offset + 1
         return item
 
     def _time_of(self, source: Input) -> int | Raised:

@@ -16,10 +16,14 @@ from raftlog.errors import InvalidTopic, OffsetOutOfRange
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.net.rpc_queues import (
     FINISHED,
+    NO_WORKER,
     OPEN,
     AlterQueueRequest,
     DescribeQueuesRequest,
     DescribeQueuesResponse,
+    QueueRow,
+    SettledTasks,
+    SettleTasksRequest,
     TaskRow,
 )
 from raftlog.record.batch import TRANSACTIONAL, BatchHeader
@@ -124,12 +128,24 @@ class QueuePartition:
         self._cluster = cluster
         self._group = group
 
-    async def open(self) -> None:
-        """Create the queue in this partition if it does not exist. A queue that this method creates does not
-        protect its unfinished tasks from the topic's retention.
+    async def open(self, *, start: int = 0, keeps: bool = False) -> None:
+        """Create the queue in this partition, beginning at the offset ``start``, if it does not exist.
+        ``keeps`` protects its unfinished tasks from the topic's retention.
         """
-        request = AlterQueueRequest(self.view.topic_id, self.view.index, self._group, OPEN, keeps=False)
+        request = AlterQueueRequest(self.view.topic_id, self.view.index, self._group, OPEN, start, keeps)
         await self._cluster.call_leader(self.view, request, timeout=CALL_TIMEOUT_S)
+
+    async def finish(self, offsets: Runs) -> None:
+        """Finish these tasks, whichever worker holds them."""
+        if offsets:
+            finished = [SettledTasks(self.view.index, offsets.packed())]
+            request = SettleTasksRequest(self.view.topic_id, self._group, NO_WORKER, finished)
+            await self._cluster.call_leader(self.view, request, timeout=CALL_TIMEOUT_S)
+
+    async def status(self) -> QueueRow | None:
+        """Return the state of the queue in this partition, or None if the queue does not exist."""
+        rows = (await self._describe_offsets([0])).queues
+        return next((row for row in rows if row.partition == self.view.index), None)
 
     async def rows(self, offsets: Sequence[int]) -> dict[int, TaskRow]:
         """Return the states of these tasks by offset, or an empty dict if the queue does not exist."""

@@ -17,6 +17,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.processing.dead_letters import (
     DeadLetterTopics,
     dead_letter_topic_for,
+    plain_dead_letter,
 )
 from raftlog.client.processing.work import Output
 from raftlog.client.queue.results import ResultTopic
@@ -35,6 +36,7 @@ from raftlog.net.rpc_queues import (
     AlterQueueResponse,
 )
 from raftlog.record.queue_settings import PROVISIONAL_REVISION, STORED_NAMES, StoredSettings
+from raftlog.record.types import Record
 
 log = logging.getLogger("raftlog.client")
 
@@ -88,6 +90,8 @@ class QueueContext:
         self._found: StoredSettings | None = None
         """The settings that were stored when the queue was opened, until they were compared with ours."""
         self.call_soon: Final = call_soon
+        self.dead_letter: Callable[[Record, str, str, BaseException, int], Output] = plain_dead_letter
+        """Builds the dead letter of a task. ``log.process`` replaces it, because its dead letters differ."""
         self.is_closed = False
         self.is_inherited = False
         """True in a forked child process, where the queue still belongs to the parent."""

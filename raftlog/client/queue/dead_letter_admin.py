@@ -1,9 +1,9 @@
-"""Lists, retries and removes the dead letters of a queue.
+"""Lists, retries and removes the dead letters of a topic's queues and processors.
 
 The dead-letter topic is itself a queue, with the group ``<queue>.revive``. A dead letter is listed until it
 is finished in that queue. Removing a dead letter finishes it. Retrying finishes it in a transaction that also
 adds the new task, so a dead letter is retried exactly once, even if several callers try at the same time or
-are interrupted.
+are interrupted. ``dead_letter_routes`` decides to which topic the new task is added.
 
 As of commit a711ed59, ``raftlog queues revive`` read dead letters with a consumer group of the same name.
 Dead letters below that group's committed offsets therefore count as finished.
@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import replace
 from typing import Final, Literal, TypeAlias
 
 import msgspec
@@ -24,12 +25,20 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.consumer.offsets import OffsetFinder, check_count
-from raftlog.client.processing.dead_letters import dead_letter_headers, dead_letter_topic_for, exists, revived
+from raftlog.client.processing.dead_letters import (
+    added_headers,
+    dead_letter_headers,
+    dead_letter_topic_for,
+    exists,
+    revived,
+)
+from raftlog.client.processing.retries import retry_topic_for
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.producer.delivery import Delivery
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
 from raftlog.client.queue.browsing import Page, QueuePartition, current_topic, id_of, record_at
+from raftlog.client.queue.dead_letter_routes import DeadLetterRoutes
 from raftlog.client.queue.encoding import task_id_of
 from raftlog.client.queue.outcomes import TRANSACTION_TIMEOUT_MS, wait_for_outcome
 from raftlog.client.queue.task import TaskId
@@ -47,8 +56,6 @@ from raftlog.errors import (
 from raftlog.net.rpc import OFFSET_LATEST
 from raftlog.net.rpc_queues import (
     NO_WORKER,
-    SettledTasks,
-    SettleTasksRequest,
     transactional_id_of,
 )
 from raftlog.record.runs import Runs
@@ -100,9 +107,11 @@ class LetterOutcome(msgspec.Struct, frozen=True):
     letter: str
     """The id of the dead letter."""
     task: str | None = None
-    """The id of the new task, if the dead letter was retried."""
+    """The id of the new task, if the dead letter was retried. For a processor, it is in the retry topic."""
     refusal: str | None = None
     """Why the dead letter could not be retried or removed, or None on success."""
+    group: str | None = None
+    """The processor's group in which the record runs again, or None if it was not retried in one."""
 
 
 class DeadLetterAdmin:
@@ -112,9 +121,14 @@ class DeadLetterAdmin:
         cluster: the client on whose event loop this runs.
         topic: the queue's topic.
         source: the dead-letter topic, or None for the queue's default one.
+        group: the only group whose dead letters are listed, retried or removed, or None for all groups.
     """
 
-    def __init__(self, cluster: ClusterClient, topic: str, source: str | None) -> None:
+    def __init__(
+        self, cluster: ClusterClient, topic: str, source: str | None, group: str | None = None
+    ) -> None:
+        if group is not None and not (isinstance(group, str) and group):
+            raise ConfigError(f"group must be a non-empty string or None, got {group!r}")
         if source == topic:
             raise ConfigError(
                 f"the dead-letter topic must differ from the queue's own topic, but both are {topic!r}"
@@ -124,6 +138,8 @@ class DeadLetterAdmin:
         self.source: Final = dead_letter_topic_for(topic) if source is None else source
         self._has_explicit_source = source is not None
         self._group = dead_letter_admin_group(topic)
+        self._only_group = group
+        self._routes = DeadLetterRoutes(cluster, topic)
         self._legacy_committed_offsets: dict[int, int] = {}
 
     # -- listing ---------------------------------------------------------------------------------------------
@@ -134,7 +150,7 @@ class DeadLetterAdmin:
         found: list[DeadLetter] = []
         async with aclosing(self._pages(await self._partitions(), after)) as pages:
             async for _, page in pages:
-                found += [_describe(letter) for letter, _ in page.unfinished[: limit - len(found)]]
+                found += map(_describe, (await self._selected(page))[: limit - len(found)])
                 if len(found) == limit:
                     break
         return found
@@ -166,6 +182,18 @@ class DeadLetterAdmin:
                         letter.timestamp_ms >= put_ms
                     ):
                         return _describe(letter)
+        return None
+
+    async def _selected(self, page: Page) -> list[Record]:
+        return [letter for letter, _ in page.unfinished if await self._why_excluded(letter) is None]
+
+    async def _why_excluded(self, letter: Record) -> str | None:
+        """Return why a dead letter is not among those that the caller has asked for, or None if it is."""
+        why = dead_letter_headers(letter)
+        if self._only_group not in (None, why.get("group")):
+            return f"the dead letter belongs to group {why.get('group')!r}, not to {self._only_group!r}"
+        if await self._routes.belongs_elsewhere(letter):
+            return f"the dead letter belongs to topic {why['topic']!r}, not to {self._topic!r}"
         return None
 
     async def _partitions(self) -> list[QueuePartition]:
@@ -214,6 +242,9 @@ class DeadLetterAdmin:
         async with self._producer() as producer:
             for place in places:
                 letter = await self._find(partitions, place)
+                if letter is not None and (reason := await self._why_excluded(letter)):
+                    outcomes.append(LetterOutcome(_id(*place), refusal=reason))
+                    continue
                 done = (
                     []
                     if letter is None
@@ -223,11 +254,11 @@ class DeadLetterAdmin:
             async with aclosing(self._pages(partitions if is_all else (), None)) as pages:
                 async for partition, page in pages:
                     outcomes += await self._finish_batch(
-                        producer, partition, [each for each, _ in page.unfinished], retry
+                        producer, partition, await self._selected(page), retry
                     )
                     # Also mark offsets without a record as finished. Otherwise each would remain as a hole in
                     # the queue's ranges of finished offsets.
-                    await self._settle(partition, page.empty_offsets)
+                    await partition.finish(page.empty_offsets)
         return outcomes
 
     async def _open(self, partitions: Sequence[QueuePartition]) -> None:
@@ -243,14 +274,7 @@ class DeadLetterAdmin:
             await partition.open()
             if below := self._legacy_committed_offsets.get(view.index, 0):
                 end = await OffsetFinder(self._cluster).find(view, OFFSET_LATEST)
-                await self._settle(partition, Runs([(0, min(below, end))] if end else ()))
-
-    async def _settle(self, partition: QueuePartition, offsets: Runs) -> None:
-        view = partition.view
-        if offsets:
-            finished = [SettledTasks(view.index, offsets.packed())]
-            request = SettleTasksRequest(view.topic_id, self._group, NO_WORKER, finished)
-            await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
+                await partition.finish(Runs([(0, min(below, end))] if end else ()))
 
     @asynccontextmanager
     async def _producer(self) -> AsyncIterator[Producer]:
@@ -273,9 +297,16 @@ class DeadLetterAdmin:
         clock = asyncio.get_running_loop().time
         deadline, failures = clock() + _RETRY_TIMEOUT_S, 0
         refused: list[LetterOutcome] = []
+        groups: dict[int, str | None] = {}
+        for letter in letters if retry else ():
+            try:
+                groups[letter.offset] = await self._routes.group_for(letter)
+            except UnknownTask as error:
+                refused.append(LetterOutcome(_id(letter.partition, letter.offset), refusal=error.message))
+        letters = [each for each in letters if not retry or each.offset in groups]
         while letters:
             try:
-                outcomes = await self._commit(producer, partition, letters, retry)
+                outcomes = await self._commit(producer, partition, letters, groups if retry else None)
             except RaftlogError as error:
                 if not (error.retriable or error.abortable) or clock() > deadline:
                     raise
@@ -291,17 +322,24 @@ class DeadLetterAdmin:
         return refused
 
     async def _commit(
-        self, producer: Producer, partition: QueuePartition, letters: Sequence[Record], retry: bool
+        self,
+        producer: Producer,
+        partition: QueuePartition,
+        letters: Sequence[Record],
+        groups: Mapping[int, str | None] | None,
     ) -> list[LetterOutcome]:
         """Retry or remove these dead letters in one transaction, and return their outcomes.
 
         If some of them cannot be turned back into tasks, abort the transaction and return only the outcomes
         of those that failed.
+
+        Args:
+            groups: the processor's group of each dead letter to retry, by offset, or None to remove them.
         """
         view = partition.view
         owner = TaskOwner(view.topic, view.topic_id, self._group, NO_WORKER)
         tasks = {view.index: FinishedTasks(Runs.of(each.offset for each in letters).packed(), -1)}
-        deliveries: dict[str, Delivery] = {}
+        deliveries: list[Delivery] = []
         refused: list[LetterOutcome] = []
         txn = producer.transaction()
         try:
@@ -309,17 +347,19 @@ class DeadLetterAdmin:
                 # Claim the dead letters first, so that no task is written for one that another caller has
                 # claimed.
                 await producer._manager.finish_tasks(owner, tasks, lambda: None)
-                for letter in letters if retry else ():
+                for letter in () if groups is None else letters:
                     letter_id = _id(letter.partition, letter.offset)
                     try:
-                        task = await self._task_of(letter)
-                        deliveries[letter_id] = await txn.send(
-                            self._topic,
-                            task.value,
-                            task.key,
-                            task.headers,
-                            partition_for_retry(task.key, task.headers),
-                            task.timestamp_ms,
+                        task = await self._task_of(letter, (groups or {})[letter.offset])
+                        deliveries.append(
+                            await txn.send(
+                                str(task.topic),
+                                task.value,
+                                task.key,
+                                task.headers,
+                                task.partition,
+                                task.timestamp_ms,
+                            )
                         )
                     except (InvalidRecord, RecordTooLarge, UnknownTask) as error:
                         refused.append(LetterOutcome(letter_id, refusal=error.message))
@@ -328,27 +368,48 @@ class DeadLetterAdmin:
                     return refused
         except CommitInDoubt:
             await wait_for_outcome(txn, self._group)
-        if not retry:
+        if groups is None:
             return [LetterOutcome(_id(each.partition, each.offset)) for each in letters]
-        return [LetterOutcome(name, task_id_of(await each)) for name, each in deliveries.items()]
+        return [
+            LetterOutcome(_id(each.partition, each.offset), task_id_of(await sent), group=groups[each.offset])
+            for each, sent in zip(letters, deliveries, strict=True)
+        ]
 
-    async def _task_of(self, letter: Record) -> Output:
-        """Rebuild the task from its dead letter. If the task was too large to copy, read it from its original
-        topic.
+    async def _task_of(self, letter: Record, group: str | None) -> Output:
+        """Build the record that retries a dead letter in a processor's group or, with None, in its queue."""
+        whole = await self._with_payload(letter)
+        if group is None:
+            task = revived(whole)
+            return replace(task, topic=self._topic, partition=partition_for_retry(task.key, task.headers))
+        place = _original_location(dead_letter_headers(letter))
+        assert place is not None, "only a dead letter that names its origin is routed to a group"
+        topic = retry_topic_for(group, self._topic)
+        return Output(whole.value, whole.key, topic, whole.headers, place[0], whole.timestamp_ms)
+
+    async def _with_payload(self, letter: Record) -> Record:
+        """Return a dead letter with its key, value and headers. If those were too large to copy, read them
+        from the original topic.
 
         Raises:
             UnknownTask: the original record no longer exists.
         """
         why = dead_letter_headers(letter)
         if "left_out" not in why:
-            return revived(letter)
+            return letter
+        # Every user who may write dead letters can choose these headers. Following them to another topic
+        # would copy a record that only the caller may read to a topic that those users may read.
+        if why.get("topic") != self._topic:
+            raise UnknownTask(
+                "cannot retry the task: its dead letter holds only a location, which is in another topic "
+                f"than {self._topic!r}"
+            )
         place = _original_location(why)
         with suppress(UnknownTopic, InvalidTopic):
-            views = (await current_topic(self._cluster, why.get("topic", ""))).partitions
+            views = (await current_topic(self._cluster, self._topic)).partitions
             if place is not None and place[0] < len(views):
                 record = await record_at(self._cluster, views[place[0]], place[1])
                 if record is not None and record.timestamp_ms <= letter.timestamp_ms:
-                    return revived(record)
+                    return msgspec.structs.replace(record, headers=(*record.headers, *added_headers(letter)))
         raise UnknownTask(
             "cannot retry the task: it was too large to be copied into its dead letter, and its original "
             "record no longer exists"

@@ -12,7 +12,6 @@ from typing import Any, Final
 from raftlog.client.admin.transactions import TransactionAdmin
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.processing.dead_letters import (
-    dead_letter,
     dead_letter_topic_for,
     format_error,
 )
@@ -176,7 +175,9 @@ class OutcomeWriter:
         """Build a task's dead letter and, if the queue keeps results, the result that records the failure."""
         topic = topic or self._context.config.dead_letters or dead_letter_topic_for(self._context.topic)
         await self._context.dead_letters.create(topic)
-        letter = dead_letter(task.record, topic, self._context.config.group, error, task.failed + 1)
+        letter = self._context.dead_letter(
+            task.record, topic, self._context.config.group, error, task.failed + 1
+        )
         return (
             [letter, await self.failure_result_of(task, letter)] if self._context.keeps_results else [letter]
         )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from asyncio import CancelledError, _get_running_loop, current_task
+from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from threading import get_ident
@@ -338,3 +339,17 @@ def current_execution_id() -> int:
     thread.
     """
     return get_ident() if _get_running_loop() is None else id(current_task())
+
+
+def detached_task(record: Record) -> Task:
+    """Return a record as a task that belongs to no worker, for a trial or a retry in ``log.process``."""
+    task: Task = Task(*msgspec.structs.astuple(record))
+    task._owner = _NoOwner()
+    return task
+
+
+class _NoOwner:
+    """Ignores whatever the function reports about a detached task."""
+
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        return lambda *_args, **_kwargs: None

@@ -9,31 +9,31 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any, Final
-
-import msgspec
 
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.processing.calls import Calls
+from raftlog.client.processing.dead_letters import dead_letter
 from raftlog.client.processing.item import Item
-from raftlog.client.processing.output_check import is_unrelated_to_record
 from raftlog.client.processing.partition_source import PartitionSource
 from raftlog.client.processing.source import POLL_S, WITNESS_RECORDS_MAX, RejectedOutput, Source
-from raftlog.client.processing.state_source import StateSource
 from raftlog.client.processing.trials import Trials
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.queue.browsing import read_from
 from raftlog.client.queue.core import QueueCore
 from raftlog.client.queue.receiver import CHUNK_MAX, PREFETCH_S, TaskReceiver
-from raftlog.client.queue.task import Task
+from raftlog.client.queue.retrying_source import RetryingSource
+from raftlog.client.queue.state_retries import RetryingStateSource
+from raftlog.client.queue.task import Task, detached_task
+from raftlog.client.queue.task_results import send_task_results
 from raftlog.client.queue.worker import STUCK_CHECK_INTERVAL_S
-from raftlog.errors import Busy, RaftlogError, UnknownTopic
+from raftlog.errors import RaftlogError
 from raftlog.record.types import Record
 
 _FAILING_TASKS_MAX: Final = 500
@@ -44,22 +44,14 @@ _PEEK_AFTER_S: Final = 0.02
 def source_for(cluster: ClusterClient, work: Work, calls: Calls) -> Source[Any]:
     """Return the record source that provides the state and the ordering which ``work`` requests."""
     if work.config.is_stateful:
-        return StateSource(cluster, work, calls)
-    return (PartitionSource if work.config.order == "partition" else TaskSource)(cluster, work, calls)
+        return RetryingStateSource(cluster, work, calls)
+    source = (PartitionSource if work.config.order == "partition" else TaskSource)(cluster, work, calls)
+    return RetryingSource(cluster, work, calls, source)
 
 
 def _trial_of(record: Record) -> tuple[Hashable, Item[Task]]:
     """Return the identity of a record, and a trial whose task belongs to no worker."""
-    task: Task = Task(*msgspec.structs.astuple(record))
-    task._owner = _NoOwner()
-    return (record.partition, record.offset), Item(task)
-
-
-class _NoOwner:
-    """Ignores whatever the function reports about the task of a trial."""
-
-    def __getattr__(self, name: str) -> Callable[..., None]:
-        return lambda *_args, **_kwargs: None
+    return (record.partition, record.offset), Item(detached_task(record))
 
 
 class TaskSource:
@@ -92,6 +84,7 @@ class TaskSource:
         work, config = self._work, self._config
         call_soon = asyncio.get_running_loop().call_soon_threadsafe
         queue = self._queue = QueueCore(self._cluster, work.source[0], work.queue_config(), call_soon)
+        queue.context.dead_letter = dead_letter
         stack.push_async_callback(queue.close)
         # Unlike queue.worker(), this call times out, so the caller can still stop the loop.
         self._view = await queue.context.open()
@@ -159,7 +152,7 @@ class TaskSource:
             return
         if not self._trials.current:
             self._peeked.clear()
-        failing = [item.record for item in self._calls.policy.suspects if not item.is_trial]
+        failing = [item.record for item in self._pending if item in self._calls.policy.suspects]
         for index in sorted({task.partition for task in failing}):
             first = {task.key: task.offset for task in failing if task.partition == index and task.key}
             if not first:
@@ -227,25 +220,7 @@ class TaskSource:
 
     async def send_results(self, producer: Producer, done: Sequence[Item[Task]]) -> RejectedOutput | None:
         """Send each task's result record: the result that the function set, or the reason for its failure."""
-        queue = self._queue
-        for item in done:
-            if not item.is_dead and item.record.result is None:
-                continue
-            try:
-                if item.is_dead:
-                    results = [await queue.settler.writer.failure_result_of(item.record, item.outputs[0])]
-                else:
-                    results = await queue.settler.results_of([item.record])
-                for each in results:
-                    await producer.send(str(each.topic), each.value, each.key, each.headers, each.partition)
-            except UnknownTopic as error:  # the next attempt recreates the topic
-                queue.settler.forget_result_topic()
-                raise Busy(f"the queue's result topic was deleted: {error}") from error
-            except RaftlogError as error:
-                if is_unrelated_to_record(error):
-                    raise
-                return RejectedOutput(item, error)
-        return None
+        return await send_task_results(self._queue, producer, [(item, item.record) for item in done])
 
     def note_rejected(self, item: Item[Task], error: RaftlogError) -> None:
         """Do nothing, because the calls are independent of each other."""

@@ -52,3 +52,46 @@ def test_state_and_late_records(cluster: LocalCluster) -> None:
         time = raftlog.EventTime(0)
         stats = log.process("orders", "invoices", "billing", total, until="drain", event_time=time).wait(120)
     assert (stats.records_out, stats.dead_letters, stats.late) == (1, 1, 1)
+
+
+def test_retrying_dead_letters(caplog: pytest.LogCaptureFixture) -> None:
+    users = {"pipeline": PASSWORD, "operator": PASSWORD}
+    with LocalCluster(users=users) as cluster:
+        log = cluster.log
+        for topic in ("orders", "invoices", "orders.dead"):
+            log.create_topic(topic)
+        with log.producer() as producer:
+            producer.send("orders", b"1")
+        for grant in (
+            ("pipeline", "read", "topic", "orders"),
+            ("pipeline", "read", "group", "billing"),
+            ("pipeline", "write", "topic", "invoices"),
+            ("pipeline", "write", "topic", "orders.dead"),
+            ("operator", "describe", "topic", "orders"),
+            ("operator", "read", "topic", "orders.dead"),
+            ("operator", "read", "group", "orders.revive"),
+        ):
+            log.allow(*grant)
+        log.allow("pipeline", "write", "transactional-id", "billing-", prefix=True)
+        log.allow("operator", "write", "transactional-id", "orders.revive-", prefix=True)
+        with (
+            raftlog.connect(servers=cluster.servers, user="pipeline", password=PASSWORD) as pipeline,
+            raftlog.connect(servers=cluster.servers, user="operator", password=PASSWORD) as operator,
+        ):
+
+            def run(fn):
+                return pipeline.process("orders", "invoices", "billing", fn, until="end", retries=0).wait(120)
+
+            assert run(lambda record: 1 // 0).dead_letters == 1
+            assert "raftlog.retry" not in caplog.text, "looking for retries is not audited as a denial"
+            assert "billing" in operator.retry_dead_letters("orders", "all")[0].refusal
+            log.allow("operator", "read", "group", "billing")
+            assert "raftlog.retry.billing.orders" in operator.retry_dead_letters("orders", "all")[0].refusal
+            log.allow("operator", ["create", "read", "write"], "topic", "raftlog.retry.billing.", prefix=True)
+            assert operator.retry_dead_letters("orders", "all")[0].group == "billing"
+            assert run(lambda record: record.value).records_out == 0
+            log.allow("pipeline", "describe", "topic", "raftlog.retry.billing.", prefix=True)
+            assert run(lambda record: record.value).records_out == 0
+            assert "cannot process retried dead letters" in caplog.text
+            log.allow("pipeline", "read", "topic", "raftlog.retry.billing.", prefix=True)
+            assert run(lambda record: record.value).records_out == 1

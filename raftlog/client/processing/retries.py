@@ -1,0 +1,87 @@
+"""Names and finds retry topics, and decides about retried records that fail again.
+
+Retrying a processor's dead letter copies it to the *retry topic* of its group and source topic, into the
+partition with the number of its original partition. The first retry creates that topic. The group reads it as
+a task queue, so which retries are finished is remembered even if the group's offsets are reset or deleted.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
+from raftlog.client.processing.calls import Calls
+from raftlog.client.processing.dead_letters import original_record
+from raftlog.record.types import Record
+from raftlog.util.names import name_with_suffix
+
+RETRY_TOPIC_PREFIX: Final = "raftlog.retry."
+"""A prefix, because names such as ``billing.retry`` are common among the topics of applications."""
+_GROUP_CHARS_MAX: Final = 100
+
+_listings: WeakKeyDictionary[ClusterClient, tuple[int, set[str]]] = WeakKeyDictionary()
+"""The retry topics and internal topics that each client may see, with the metadata's version."""
+
+
+def retry_topic_for(group: str, source: str) -> str:
+    """Return the name of the topic that holds a group's retried dead letters of one source topic."""
+    # The group's part has no dots, so that an ACL for the prefix of one group covers no other group.
+    part = re.sub(r"[^A-Za-z0-9_-]", "_", group)[:_GROUP_CHARS_MAX]
+    if part != group:
+        part += "-" + hashlib.sha256(group.encode(errors="backslashreplace")).hexdigest()[:12]
+    return name_with_suffix(f"{RETRY_TOPIC_PREFIX}{part}.{source}", "")
+
+
+async def is_listed(cluster: ClusterClient, name: str) -> bool:
+    """Return whether a retry topic or an internal topic exists, and the user may see it.
+
+    A request by name would create an internal topic. It would also be audited as a denial for the many users
+    who have no permission for a retry topic. A listing does neither, and is cached until topics change.
+    """
+    version = (await cluster.metadata([], timeout=LOOKUP_TIMEOUT_S)).version
+    if cluster not in _listings or _listings[cluster][0] < version:
+        listing = await cluster.metadata(None, timeout=LOOKUP_TIMEOUT_S)
+        names = {
+            each.name for each in listing.topics if each.internal or each.name.startswith(RETRY_TOPIC_PREFIX)
+        }
+        _listings[cluster] = listing.version, names
+    return name in _listings[cluster][1]
+
+
+async def find_retry_topic(cluster: ClusterClient, group: str, source: str) -> TopicView | None:
+    """Return a group's retry topic, or None if it does not exist or the user may not see it."""
+    name = retry_topic_for(group, source)
+    return cluster.cache.topics.get(name) if await is_listed(cluster, name) else None
+
+
+def retried_record(stored: Record, source: str) -> Record:
+    """Return what the function receives for a record of the retry topic of ``source``."""
+    original = original_record(stored)
+    # Headers cannot make a record seem to come from another topic or partition, or pass for a timer.
+    offset = 0 if original is None else max(original.offset, 0)
+    kept = original or stored
+    return Record(source, stored.partition, offset, kept.timestamp_ms, kept.key, kept.value, kept.headers)
+
+
+def reject_failing_retries(calls: Calls, retries: int, is_retried: Callable[[Record], bool]) -> None:
+    """Turn retried records that keep failing into dead letters, without waiting for a witness.
+
+    They have been judged to be bad before, and they arrive together. A worker would mistake them for an
+    outage, and would wait until a new record arrives.
+    """
+    policy = calls.policy
+    if not policy.suspects or policy.is_counting:
+        return
+    needs_witness = policy.needs_witness
+    for item, suspect in list(policy.suspects.items()):
+        if is_retried(item.record) and not suspect.is_running and (needs_witness or item.attempts > retries):
+            calls.report.make_dead_letter(item, suspect.error, item.attempts)
+            policy.forget([item])
+            calls.discard([])  # ends the trials that were made for this record
+            calls.changed.set()
