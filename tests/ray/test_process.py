@@ -118,7 +118,7 @@ def test_exactly_the_bad_records_become_dead_letters(log: raftlog.Log, tmp_path:
 def test_a_broken_model_ends_the_pipeline(log: raftlog.Log, tmp_path: Path) -> None:
     model, names = make_model(tmp_path, bad=lambda _: True), create_filled(log, "broken", 1000)
     with pytest.raises(ProcessingFailed, match=r"(?s)replaced 10 times.*bad record"):
-        log.process(*names, model, (1, 1), batch_size=64, retries=1).wait(600)
+        log.process(*names, model, (1, 1), batch_size=64, retries=1, failures_max=10).wait(600)
     assert 0 < came_out(log, "broken.dead").total() <= 100
     assert len(list(tmp_path.iterdir())) == 11
 
