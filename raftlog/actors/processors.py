@@ -21,7 +21,7 @@ from ray.exceptions import ActorUnavailableError, RayActorError, RayTaskError, R
 
 from raftlog.actors.options import Actor, processor_options
 from raftlog.client.admin.groups import GroupAdmin
-from raftlog.client.processing.caller import Caller
+from raftlog.client.processing.caller import Caller, NeedsMainThread
 from raftlog.client.processing.meter import Backlog, measure_backlog, showing_progress
 from raftlog.client.processing.outcome import STOP_S, Processing, outcome
 from raftlog.client.processing.supervisor import LoadFailed, Report, Supervisor, WorkerLost
@@ -70,7 +70,13 @@ class ProcessorHost:
     def load(self) -> None:
         """Construct the user's class."""
         self._check_not_restarted()
-        asyncio.run(self._caller.load(run_on_main_thread=lambda construct: construct()))
+        try:
+            asyncio.run(self._caller.load())
+        except NeedsMainThread:
+            pass  # leave this block first, because the error keeps the failed attempt's memory
+        else:
+            return
+        self._caller.load_here()
 
     def begin(self) -> None:
         """Start the processing loop."""

@@ -40,6 +40,10 @@ _NEEDS_NO_EVENT_LOOP: Final = (
 )
 
 
+class NeedsMainThread(ConfigError):
+    """The constructor of the user's class has tried something that only the main thread may do."""
+
+
 def is_callable_class(fn: object) -> bool:
     """Return whether ``fn`` is a class whose instances are callable."""
     return inspect.isclass(fn) and any("__call__" in vars(base) for base in fn.__mro__)
@@ -78,37 +82,38 @@ class Caller:
         """The number of threads that are in a call, including calls that have exceeded their time limit."""
         return self._threads.busy
 
-    async def load(self, run_on_main_thread: Callable[[Callable[[], Any]], Any] | None = None) -> None:
+    async def load(self) -> None:
         """Construct the user's class, unless that is already done, and raise what its constructor raises.
 
         The constructor runs where the calls will run, because it may create thread-local settings or objects
         that belong to an event loop. Only if Python rejects that place does it run a second time elsewhere.
 
-        Args:
-            run_on_main_thread: runs a function on the main thread of the process, if that is possible.
+        Raises:
+            NeedsMainThread: call :meth:`load_here` on the main thread instead.
         """
         if self.function is not self._class:
             return
-        args, kwargs = self._config.fn_constructor_args, self._config.fn_constructor_kwargs
-        construct = partial(self.function, *args, **kwargs)
         try:
             try:
-                self.function = await self.run(construct)
+                await self.run(self.load_here)
             except RuntimeError as error:
                 if not (self._is_async and any(each in str(error) for each in _NEEDS_NO_EVENT_LOOP)):
                     raise
-                self.function = await self._threads.submit(construct)
+                await self._threads.submit(self.load_here)
         except (ValueError, RuntimeError) as error:
             if _NEEDS_MAIN_THREAD not in str(error):
                 raise
-            if run_on_main_thread is None:
-                raise ConfigError(
-                    f"the constructor of {self.function!r} needs the main thread, but a worker in the "
-                    f"calling process runs on another thread: {error}",
-                    hint="pass workers=(1, 1) to run the worker as a Ray actor, or construct the object "
-                    "yourself and pass it as fn",
-                ) from error
-            self.function = run_on_main_thread(construct)
+            raise NeedsMainThread(
+                f"the constructor of {self.function!r} needs the main thread, but a worker in the calling "
+                f"process runs on another thread: {error}",
+                hint="pass workers=(1, 1) to run the worker as a Ray actor, or construct the object yourself "
+                "and pass it as fn",
+            ) from error
+
+    def load_here(self) -> None:
+        """Construct the user's class on the current thread."""
+        config = self._config
+        self.function = self.function(*config.fn_constructor_args, **config.fn_constructor_kwargs)
 
     def run(self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Start a regular function where the user's code runs. Cancelling the future abandons the job."""
