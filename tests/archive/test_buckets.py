@@ -1,4 +1,4 @@
-"""The behaviour that every Bucket must have, tested on a local folder and on a stand-in for S3."""
+"""The behaviour that every Bucket must have, tested on a local folder and on stand-ins for S3 and Azure."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from raftlog.archive.object_store import _settings
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.store_check import check_bucket
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, ConfigError
+from tests.archive.azurite import CONTAINER, azurite
 from tests.archive.s3_servers import BUCKET, environment, minio, moto, seaweedfs
 
 
@@ -45,6 +46,12 @@ def seaweedfs_endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str
         yield endpoint
 
 
+@pytest.fixture(scope="module")
+def azurite_environment() -> Iterator[dict[str, str]]:
+    with azurite() as variables:
+        yield variables
+
+
 def bucket_at(endpoint: str, name: str, monkeypatch: pytest.MonkeyPatch) -> Bucket:
     for variable, value in environment(endpoint).items():
         monkeypatch.setenv(variable, value)
@@ -52,12 +59,17 @@ def bucket_at(endpoint: str, name: str, monkeypatch: pytest.MonkeyPatch) -> Buck
 
 
 SLOW = [pytest.param(name, marks=pytest.mark.slow) for name in ("moto", "seaweedfs")]
+AZURITE = pytest.param("azurite", marks=pytest.mark.slow)
 
 
-@pytest.fixture(params=["folder", "minio", *SLOW])
+@pytest.fixture(params=["folder", "minio", *SLOW, AZURITE])
 def bucket(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bucket:
     if request.param == "folder":
         return open_bucket((tmp_path / "a folder").as_uri())
+    if request.param == "azurite":
+        for variable, value in request.getfixturevalue("azurite_environment").items():
+            monkeypatch.setenv(variable, value)
+        return open_bucket(f"az://{CONTAINER}/{tmp_path.name}")
     endpoint = request.getfixturevalue(f"{request.param}_endpoint")
     return bucket_at(endpoint, tmp_path.name, monkeypatch)
 
@@ -76,7 +88,7 @@ def test_an_object_is_created_once(bucket: Bucket) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("bucket", ["folder", "minio"], indirect=True)
+@pytest.mark.parametrize("bucket", ["folder", "minio", AZURITE], indirect=True)
 def test_one_of_many_concurrent_creations_of_an_object_succeeds(bucket: Bucket) -> None:
     async def main() -> None:
         creates = [bucket.create("cuts/7", b"%d" % number) for number in range(16)]

@@ -92,6 +92,16 @@ def build(name: str, **versions: str) -> tuple[Path, list[str]]:
 
 
 @cache
+def npm_program(package: str, name: str) -> str:
+    """Install a package from npm in a folder of its own, and return the path of one of its programs."""
+    with _cache_folder(package.replace("@", "-")) as folder:
+        program = folder / "node_modules" / ".bin" / name
+        if not program.exists():
+            _run(folder, "npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", ".", package)
+    return str(program)
+
+
+@cache
 def python_with(requirement: str, python_version: str | None = None) -> str:
     """Install a package in an environment of its own, and return the path of that environment's Python.
 
