@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from raftlog.data.streaming import DatasetStream
     from raftlog.data.tables.iceberg import AnyCatalog
     from raftlog.data.typed import OnError
+    from raftlog.data.write_result import WriteResult
     from raftlog.environment import Transport
     from raftlog.errors import RaftlogError, RetryLater
     from raftlog.record.types import BatchRange, Record, RecordMetadata, TopicPartition
@@ -120,6 +121,7 @@ __all__ = [
     "TopicPartition",
     "Transaction",
     "TransactionDescription",
+    "WriteResult",
     "__version__",
     "aio",
     "config",
@@ -189,6 +191,7 @@ _MODULE_BY_NAME = {
     "TopicPartition": "raftlog.record.types",
     "Transaction": "raftlog.client.producer.sync_producer",
     "TransactionDescription": "raftlog.client.admin.transactions",
+    "WriteResult": "raftlog.data.write_result",
 }
 _SUBMODULES = frozenset(
     {"schemas", "aio", "config", "console", "errors", "serde", "serve", "testing", "windows"}
@@ -491,7 +494,7 @@ def write_topic(
     null_timestamp: Literal["now", "none"] = "now",
     schema: Schema | None = None,
     key_schema: KeySchema | None = None,
-) -> None:
+) -> WriteResult:
     """Run a Dataset and write each of its rows to a topic as a record.
 
     With "exactly-once", either all rows are written or, if this function raises, none. The Ray tasks only
@@ -543,7 +546,7 @@ def write_topic(
     with importing("write_topic", "data"):
         from raftlog.data import sink
 
-    sink.write_topic(
+    return sink.write_topic(
         ds,
         topic,
         value=value,
@@ -655,7 +658,7 @@ def write_iceberg(
     commit: Commit | None = None,
     log: Log | None = None,
     **options: Any,
-) -> None:
+) -> WriteResult:
     """Run a Dataset and append all its rows to an Iceberg table in one snapshot::
 
         for orders in raftlog.stream("orders", group="lake", max_seconds=60):
@@ -709,7 +712,7 @@ def write_iceberg(
         from raftlog.data.tables.creation import parse_creation_options
 
     creation, keyed = parse_creation_options(create, partition_by), parse_key_options(key, delete, changes)
-    iceberg_files.write_iceberg(ds, table, catalog, branch, creation, keyed, commit, log, options)
+    return iceberg_files.write_iceberg(ds, table, catalog, branch, creation, keyed, commit, log, options)
 
 
 def write_delta(
@@ -725,7 +728,7 @@ def write_delta(
     commit: Commit | None = None,
     log: Log | None = None,
     **options: Any,
-) -> None:
+) -> WriteResult:
     """Run a Dataset and append all its rows to a Delta table in one commit, like :func:`write_iceberg`.
 
     The offsets are stored as the versions of the table's application transactions. Requires Ray 2.58 or
@@ -747,7 +750,7 @@ def write_delta(
         from raftlog.data.tables.creation import parse_creation_options
 
     creation, keyed = parse_creation_options(create, partition_by), parse_key_options(key, delete, changes)
-    delta_files.write_delta(ds, table, storage_options, creation, keyed, commit, log, options)
+    return delta_files.write_delta(ds, table, storage_options, creation, keyed, commit, log, options)
 
 
 def write_parquet(
@@ -758,12 +761,12 @@ def write_parquet(
     commit: Commit | None = None,
     log: Log | None = None,
     **options: Any,
-) -> None:
+) -> WriteResult:
     """Run a Dataset and add its rows to a folder as Parquet files, in one atomic commit like
     :func:`write_iceberg`.
 
-    Read only the files that :func:`parquet_files` lists. The folder may also contain uncommitted files that a
-    crashed program left behind.
+    :func:`parquet_files` lists the committed files. During a write, and from a crash until the pipeline's
+    next commit, the folder also contains uncommitted files.
 
     Args:
         ds: the Dataset.
@@ -782,7 +785,7 @@ def write_parquet(
     with importing("write_parquet", "data"):
         from raftlog.data.tables import parquet_files as files
 
-    files.write_parquet(ds, folder, create=create, commit=commit, log=log, **options)
+    return files.write_parquet(ds, folder, create=create, commit=commit, log=log, **options)
 
 
 def parquet_files(folder: str) -> list[str]:

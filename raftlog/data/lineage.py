@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from raftlog.data.naming import Naming
@@ -75,6 +75,16 @@ class Origin:
         names = self.naming.in_table(columns, present, self.needed)
         wanted = {one: present[other] for one, other in zip(columns, names, strict=True) if other in present}
         return self.restore(rows, wanted).rename_columns(names)
+
+
+def keep_nans_through_numpy(ds: ray.data.Dataset) -> None:
+    """If the Dataset's rows pass through NumPy, make its reads mark the NaNs in the records, so that
+    :meth:`Origin.restore` does not mistake them for nulls.
+    """
+    if any(map(passes_numpy, operators_of(ds))):
+        for source in sources_of(ds):
+            if source.typed is not None:
+                source.typed = replace(source.typed, marks_nans=True)
 
 
 def origin_of(ds: ray.data.Dataset) -> Origin:

@@ -9,7 +9,7 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
 from raftlog.client.extension import connect
-from raftlog.data.lineage import Origin, origin_of
+from raftlog.data.lineage import Origin, keep_nans_through_numpy, origin_of
 from raftlog.data.naming import check_record_columns
 from raftlog.data.ray_internals import operators_of
 from raftlog.data.source import TopicDatasource, sources_of
@@ -64,6 +64,7 @@ def prepare_for_table(
                 _warn_of_new_siblings(source, typed)
         has_places = may_reject and is_direct and typed.on_error == "dead-letters"
         source.typed = replace(typed, marked=typed.marked + more, has_places=has_places)
+    keep_nans_through_numpy(ds)
     return replace(origin_of(ds), needed=tuple(f"_{name}" for name in needed), added=tuple(added))
 
 

@@ -54,3 +54,28 @@ def passes_numpy(operator: Any) -> bool:
         with using_private_api("find the batch format of map_batches"):
             return operator.batch_format in ("default", "numpy")
     return hasattr(operator, "fn") and getattr(operator, "batch_format", None) in ("default", "numpy")
+
+
+def limited_reads(ds: ray.data.Dataset) -> Iterator[tuple[Any, int]]:
+    """Yield the datasources that a ``limit`` may stop early, each with the number of rows that it certainly
+    gets to read.
+
+    A limit after a sort, a shuffle or an aggregation does not count, because those consider every row.
+    """
+    for operator in operators_of(ds):
+        if type(operator).__name__ != "Limit":
+            continue
+        with using_private_api("find the reads that limit() shortens"):
+            for read in _streaming_inputs(operator):
+                if hasattr(read, "datasource"):
+                    # A transformation between the two may turn one row into many.
+                    is_next = read is operator.input_dependencies[0]
+                    yield read.datasource, getattr(operator, "limit", 0) if is_next else 0
+
+
+def _streaming_inputs(operator: Any) -> Iterator[Any]:
+    yield operator
+    is_all_to_all = any(each.__name__ == "AbstractAllToAll" for each in type(operator).__mro__)
+    only_moves_rows = type(operator).__name__ == "Repartition" and not getattr(operator, "keys", None)
+    for each in operator.input_dependencies if only_moves_rows or not is_all_to_all else ():
+        yield from _streaming_inputs(each)

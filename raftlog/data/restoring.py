@@ -2,18 +2,21 @@
 
 NumPy's numbers cannot be null, so null becomes NaN and integers become doubles. NumPy's timestamps have no
 time zone.
+
+A record may also contain a real NaN. To tell the two apart, the read *marks* real NaNs by setting a bit of
+their mantissa that an ordinary NaN leaves clear. Copies, casts and arithmetic preserve that bit.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final, TypeAlias
 
 import pyarrow.compute as pc
 
 from raftlog.errors import InvalidRecord
-from raftlog.record.arrow import pa
+from raftlog.record.arrow import np, pa
 from raftlog.schemas.fields import is_list
 from raftlog.schemas.json_rows import EXACT_MAX
 
@@ -26,11 +29,28 @@ list.
 USE_PYARROW_HINT: Final = "use map_batches(…, batch_format='pyarrow') to keep column types unchanged"
 """The hint in errors about columns that NumPy cannot represent."""
 PRECISION_LOSS_MESSAGE: Final = f"integers of 2**53 or more lose digits in a double; {USE_PYARROW_HINT}"
+_MARKED_NAN: Final = 0x7FFC_0000_0000_0000
+"""The bits of a marked NaN as a double. The mark is high enough in the mantissa to fit a 32-bit float too."""
+_MARK: Final = 1 << 50
+
+
+def with_marked_nans(array: pa.Array) -> pa.Array:
+    """Return the array with its NaNs marked, at any depth, so that :func:`restored` keeps them."""
+    if not _has_floats(array.type):
+        return array
+    return _map_leaves(array, pa.null(), lambda leaf, _: _mark_nans(leaf)).cast(array.type)
+
+
+def _mark_nans(array: pa.Array) -> pa.Array:
+    if array.type not in (pa.float32(), pa.float64()):
+        return array
+    marked = pa.array(np.array([_MARKED_NAN], np.uint64)).view(pa.float64()).cast(array.type)
+    return pc.if_else(pc.is_nan(array), marked[0], array)
 
 
 def restored(rows: pa.Table, read: pa.Schema) -> pa.Table:
-    """Undo the effects of a conversion to NumPy: replace NaN with null, and cast columns back to their
-    original types, which ``read`` holds.
+    """Undo the effects of a conversion to NumPy: replace unmarked NaNs with null, and cast columns back to
+    their original types, which ``read`` holds.
 
     NaN becomes null in new columns too, because values computed from a null are also NaN.
     """
@@ -38,7 +58,7 @@ def restored(rows: pa.Table, read: pa.Schema) -> pa.Table:
         before = read.field(field.name).type if field.name in read.names else pa.null()
         given = rows.column(number)
         if _has_floats(field.type) or pa.types.is_temporal(field.type):
-            rows = rows.set_column(number, field.name, _column(given.combine_chunks(), before))
+            rows = rows.set_column(number, field.name, _map_leaves(given.combine_chunks(), before, _restore))
     return rows
 
 
@@ -90,24 +110,37 @@ def _has_floats(kind: pa.DataType) -> bool:
     return pa.types.is_floating(kind) or any(_has_floats(each) for each in parts)
 
 
-def _column(array: pa.Array, before: pa.DataType) -> pa.Array:
+def _map_leaves(
+    array: pa.Array, before: pa.DataType, convert: Callable[[pa.Array, pa.DataType], pa.Array]
+) -> pa.Array:
+    """Convert each part of the array that is neither a struct nor a list. ``convert`` also gets the type that
+    this part has in ``before``.
+    """
     kind, kinds = array.type, pa.types
     mask = array.is_null() if array.null_count else None
     if kinds.is_struct(kind) and kind.num_fields:
         known = {each.name: each.type for each in before} if kinds.is_struct(before) else {}
         names = [each.name for each in kind]
-        parts = [_column(array.field(name), known.get(name, pa.null())) for name in names]
+        parts = [_map_leaves(array.field(name), known.get(name, pa.null()), convert) for name in names]
         return pa.StructArray.from_arrays(parts, names, mask=mask)
     if kinds.is_list(kind) or kinds.is_large_list(kind):
         # Copy the array, because pyarrow does not accept a mask together with the offsets of a slice.
         whole = pa.concat_arrays([array])
         item = before.value_type if kinds.is_list(before) or kinds.is_large_list(before) else pa.null()
-        return type(whole).from_arrays(whole.offsets, _column(whole.values, item), mask=mask)
+        return type(whole).from_arrays(whole.offsets, _map_leaves(whole.values, item, convert), mask=mask)
+    return convert(array, before)
+
+
+def _restore(array: pa.Array, before: pa.DataType) -> pa.Array:
+    kind, kinds = array.type, pa.types
     if kinds.is_timestamp(kind) and kind.tz is None and kinds.is_timestamp(before):
         return array.cast(pa.timestamp(kind.unit, before.tz))
     if not (kinds.is_float32(kind) or kinds.is_float64(kind)):
         return array
-    array = pc.if_else(pc.is_nan(array), pa.scalar(None, kind), array)
+    if pc.any(is_nan := pc.is_nan(array)).as_py():
+        marks = pc.bit_wise_and(array.cast(pa.float64()).view(pa.int64()), _MARK)
+        nan_or_null = pc.if_else(pc.not_equal(marks, 0), pa.scalar(float("nan"), kind), pa.scalar(None, kind))
+        array = pc.if_else(is_nan, nan_or_null, array)
     if kinds.is_integer(before) and array.null_count and (pc.max(pc.abs(array)).as_py() or 0) < EXACT_MAX:
         with suppress(pa.ArrowInvalid):  # The cast fails if the user's function has produced fractions.
             return array.cast(before)

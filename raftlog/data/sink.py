@@ -52,10 +52,12 @@ from raftlog.client.extension import (
 )
 from raftlog.data.encoding import ANY_PARTITION, Layout, encode, encode_table
 from raftlog.data.groups import committed_offsets, own_transactional_id, transactional_id
-from raftlog.data.lineage import origin_of
-from raftlog.data.ray_internals import using_private_api
-from raftlog.data.source import offsets_of
+from raftlog.data.lineage import keep_nans_through_numpy, origin_of
+from raftlog.data.ray_internals import limited_reads, using_private_api
+from raftlog.data.read_note import note_of
+from raftlog.data.source import TopicDatasource, offsets_of
 from raftlog.data.spans import Offsets
+from raftlog.data.write_result import WriteResult
 from raftlog.errors import (
     CommitInDoubt,
     ConfigError,
@@ -109,7 +111,7 @@ def write_topic(
     transaction_timeout_ms: int | None = None,
     log: Log | None = None,
     key_schema: KeySchema | None = None,
-) -> None:
+) -> WriteResult:
     """Write a Dataset to a topic. See :func:`raftlog.write_topic`."""
     log = log or connect.connect()
     if null_timestamp not in ("now", "none"):
@@ -125,6 +127,7 @@ def write_topic(
             raise ConfigError("key_schema= requires key=, the name of the key column")
         of_keys = schema_of(key_schema, topic, of_keys=True)
         keys = "json" if of_keys is None else Keys(of_keys)
+    keep_nans_through_numpy(ds)
     layout = Layout(
         topic,
         *_limits_of(log, topic),
@@ -157,6 +160,7 @@ def write_topic(
             f"semantics must be 'exactly-once' or 'at-least-once', got {semantics!r}: at-most-once is not "
             "possible, because Ray may run a task more than once"
         )
+    return WriteResult(uncommitted_group=note_of(ds).group if commit is None else None)
 
 
 def _limits_of(log: Log, topic: str) -> tuple[int, int]:
@@ -307,6 +311,7 @@ def check_commit(commit: Commit, ds: ray.data.Dataset) -> tuple[str, Offsets]:
         )
     group, offsets = commit
     ends = {to_topic_partition(place): offset for place, offset in offsets.items()}
+    _check_no_limit(ds, ends)
     try:
         read = offsets_of(ds)
     # The Dataset does not read a topic, or is materialized, so it cannot supply the start offsets.
@@ -314,6 +319,23 @@ def check_commit(commit: Commit, ds: ray.data.Dataset) -> tuple[str, Offsets]:
         read = Offsets()
     given = Offsets(ends, getattr(offsets, "starts", {}), getattr(offsets, "topic_ids", {}))
     return group, Offsets(ends, read.starts | given.starts, read.topic_ids | given.topic_ids)
+
+
+def _check_no_limit(ds: ray.data.Dataset, ends: Mapping[Any, int]) -> None:
+    """Raise ConfigError if ``limit`` may stop the read before the offsets that are to be committed."""
+    for source, rows_max in limited_reads(ds):
+        if not isinstance(source, TopicDatasource):
+            continue
+        starts = source.offsets.starts
+        records = sum(end - starts[name] for name, end in source.offsets.items())
+        if records > rows_max and any(ends.get(name, 0) > start for name, start in starts.items()):
+            raise ConfigError(
+                "cannot commit the offsets of a Dataset with limit(), because the records after the limit "
+                "would be skipped without ever being read",
+                hint="to process fewer records at a time, use raftlog.stream(max_rows=…) or "
+                "read_topic(end=…); to discard the other records on purpose, write "
+                "ds.limit(…).materialize()",
+            )
 
 
 # -- at least once -------------------------------------------------------------------------------------------

@@ -17,7 +17,13 @@ import pyarrow.compute as pc
 
 from raftlog.data.naming import ERROR, RAW_KEY, TOMBSTONE, VALUE, Naming, column_for
 from raftlog.data.read_note import Columns
-from raftlog.data.restoring import PRECISION_LOSS_MESSAGE, USE_PYARROW_HINT, large_floats, type_at
+from raftlog.data.restoring import (
+    PRECISION_LOSS_MESSAGE,
+    USE_PYARROW_HINT,
+    large_floats,
+    type_at,
+    with_marked_nans,
+)
 from raftlog.errors import ConfigError, DeserializationError, InvalidRecord
 from raftlog.record.arrow import np, pa
 from raftlog.record.columns import SCHEMA
@@ -69,6 +75,7 @@ class TypedValues:
         keys: The schema of the keys, or None to leave them as bytes.
         seen: The summaries of JSON objects from which the schemas were inferred, if the user gave none.
         has_places: Whether to add :data:`PLACE_COLUMN` to the output.
+        marks_nans: Whether to mark the NaNs in the values (see :mod:`~raftlog.data.restoring`).
     """
 
     schema: ValueSchema
@@ -79,6 +86,7 @@ class TypedValues:
     keys: Keys | None = None
     seen: Seen = dataclasses.field(default_factory=dict)
     has_places: bool = False
+    marks_nans: bool = False
 
     @cached_property
     def naming(self) -> Naming:
@@ -211,7 +219,8 @@ class TypedValues:
             column: keys if name == "key" and keys is not None else own[name]
             for column, name in self.naming.record.items()
         }
-        made |= zip(self.naming.fields, columns.flatten(), strict=True)
+        fields = map(with_marked_nans, columns.flatten()) if self.marks_nans else columns.flatten()
+        made |= zip(self.naming.fields, fields, strict=True)
         if self.on_error == "column":
             made[ERROR], raw = _error_columns(values, invalid_rows)
             made.setdefault(VALUE, raw)

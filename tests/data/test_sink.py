@@ -350,3 +350,31 @@ def test_task_errors_are_raised_as_raftlog_errors() -> None:
         raise error
     assert type(raised.value) is InvalidRecord
     assert str(raised.value) == "no value"
+
+
+def test_limit_cannot_commit_records_that_it_never_reads(log: raftlog.Log) -> None:
+    fill(log, "limited", range(10))
+    log.create_topic("limited-out")
+    ds = raftlog.read_topic("limited", group="limiters", log=log)
+    for limited in (ds.limit(3), ds.flat_map(lambda row: [row, row]).limit(10), ds.repartition(2).limit(3)):
+        with pytest.raises(ConfigError, match="after the limit would be skipped"):
+            copy(limited, "limited-out", log, "limiters")
+    assert (numbers(log, "limited-out"), positions(log, "limiters", [("limited", 0)])) == ([], {})
+    commit = ("limiters", raftlog.offsets_of(ds))
+    for allowed in (ds.limit(10), ds.limit(3).materialize()):
+        assert sink.check_commit(commit, allowed) == commit
+    copy(ds.sort("offset", descending=True).limit(2), "limited-out", log, "limiters")
+    assert numbers(log, "limited-out") == [8, 9]
+
+
+def test_nan_survives_numpy_and_a_missing_commit_is_reported(log: raftlog.Log) -> None:
+    values = [b'{"x":"NaN"}', b'{"x":1.5}', b'{"x":null}']
+    for topic in ("nans", "nans-out"):
+        log.create_topic(topic)
+    with log.producer() as producer:
+        producer.send_batch("nans", values)
+    ds = raftlog.read_topic("nans", group="nans", schema="json", record_columns=[], log=log)
+    result = raftlog.write_topic(ds.map_batches(lambda rows: rows), "nans-out", schema="json", log=log)
+    assert result == raftlog.WriteResult(uncommitted_group="nans")
+    with log.consumer("nans-out") as consumer:
+        assert [each.value for each in consumer.records(until="end")] == values

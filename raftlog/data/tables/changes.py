@@ -6,7 +6,6 @@ A block with Debezium's placeholders is passed on whole, because only the driver
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -25,8 +24,6 @@ from raftlog.data.typed import RecordPlace
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.columns import SCHEMA as RECORD
 from raftlog.schemas.siblings import TEXT_SUFFIX
-
-logger = logging.getLogger("raftlog.data")
 
 TOMBSTONE: Final = "_tombstone"
 RECORD_KEY: Final = "_key"
@@ -152,6 +149,22 @@ class Keyed:
                 block = _with_valid_key(block, name, name in target.names)
         return block if self.is_debezium else replace(block, rows=self.stored(block.rows, added))
 
+    def count_unmatched_keys(self, rows: pa.Table) -> int:
+        """Return the number of rows whose record key differs from their key column, so that a tombstone would
+        not delete them.
+
+        The rows are checked in advance, because a later tombstone may be alone in its block, with no other
+        row to compare its key with.
+        """
+        if self.is_debezium or self.delete != TOMBSTONE or len(self.key) > 1 or RECORD_KEY in self.key:
+            return 0
+        # Keys that cannot be compared are not counted. The write then fails when a tombstone arrives.
+        with suppress(KeyError, pa.ArrowInvalid, pa.ArrowNotImplementedError):
+            column, keys = rows.column(self.key[0]), rows.column(RECORD_KEY)
+            if not kinds.is_struct(keys.type):
+                return int(pc.sum(pc.not_equal(column, _cast_like(keys, column))).as_py() or 0)
+        return 0
+
     def stored(self, rows: pa.Table, added: Sequence[str]) -> pa.Table:
         """Drop the helper columns that the table does not store: the delete flag, and the columns in
         ``added``. Key columns are always kept.
@@ -241,8 +254,6 @@ class Keyed:
             parts = dict(zip((each.name for each in keys.type), keys.flatten(), strict=True))
         else:
             parts = {self.key[0]: keys} if len(self.key) == 1 and deletes.any() else {}
-            if self.delete == TOMBSTONE and len(self.key) == 1 and not parts:
-                _warn_if_keys_differ(rows, self.key[0])
         for name in parts.keys() & set(self.key):
             if name not in rows.column_names:
                 if not kinds.is_struct(keys.type) and not deletes.all():
@@ -288,26 +299,6 @@ def _as_text(keys: pa.ChunkedArray) -> pa.ChunkedArray:
 
 def _cast_like(keys: pa.ChunkedArray, column: pa.ChunkedArray) -> pa.ChunkedArray:
     return (keys if kinds.is_binary(column.type) else _as_text(keys)).cast(column.type)
-
-
-def _warn_if_keys_differ(rows: pa.Table, name: str) -> None:
-    """Warn if the record keys differ from the key column, because tombstones would then delete the wrong
-    rows.
-
-    Blocks without tombstones are checked in advance. A later tombstone may be alone in its block, with no
-    other row to compare its key with.
-    """
-    # Skip the warning if the keys cannot be compared. The write then fails when a tombstone arrives.
-    with suppress(KeyError, pa.ArrowInvalid, pa.ArrowNotImplementedError):
-        column = rows.column(name)
-        if pc.any(pc.not_equal(column, _cast_like(rows.column(RECORD_KEY), column))).as_py():
-            logger.warning(
-                "the record keys differ from column %r, so tombstones would not delete the right rows. "
-                "Read keys with key_schema=, write with key=%r, or pass delete=None if there are no "
-                "tombstones",
-                name,
-                RECORD_KEY,
-            )
 
 
 def _fill_from_record_keys(

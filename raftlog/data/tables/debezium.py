@@ -37,7 +37,7 @@ def changed_rows(events: Block, key: Sequence[str], has_table: bool) -> Block:
         ConfigError: The rows are not Debezium events.
         InvalidRecord: An event cannot be applied to a table.
     """
-    columns = _event_columns(events.rows)
+    columns = event_columns(events.rows)
     own = dict(zip(events.rows.column_names, events.rows.columns, strict=True))
     sets_aside = has_table and events.places is not None
     has_fields = any(not name.startswith("_") and name not in RECORD.names for name in columns)
@@ -54,9 +54,9 @@ def changed_rows(events: Block, key: Sequence[str], has_table: bool) -> Block:
             hint="after a truncation ('t'), empty the table and filter these events out",
         )
     deletes = _is_one_of(operations, "d")
-    after, before = (_fields_of(columns.get(name)) for name in ("after", "before"))
-    of_record = _fields_of(own.get("_key"))
-    of_record = _fields_of(of_record.get("payload")) or of_record
+    after, before = (fields_of(columns.get(name)) for name in ("after", "before"))
+    of_record = fields_of(own.get("_key"))
+    of_record = fields_of(of_record.get("payload")) or of_record
     for name in key if deletes.any() else ():
         if sources := [each[name] for each in (before, of_record) if name in each]:
             after[name] = _with_deleted_keys(after.get(name), sources, deletes, name)
@@ -113,20 +113,21 @@ def _cast_or_null(keys: pa.ChunkedArray, kind: pa.DataType) -> pa.ChunkedArray:
     return pa.chunked_array([chunk for each in halves for chunk in _cast_or_null(each, kind).chunks], kind)
 
 
-def _fields_of(column: pa.ChunkedArray | None) -> Columns:
+def fields_of(column: pa.ChunkedArray | None) -> Columns:
+    """Return the fields of a struct column by name."""
     if column is None or not pa.types.is_struct(column.type):  # The column is null in the whole batch.
         return {}
     return dict(zip((each.name for each in column.type), column.flatten(), strict=True))
 
 
-def _event_columns(events: pa.Table) -> Columns:
+def event_columns(events: pa.Table) -> Columns:
     """Return the fields of the events, without the ``payload`` that the JSON converter puts around an event
     when it embeds the schema. Both forms occur in one batch if the connector's configuration has changed.
     """
     bare = dict(zip(events.column_names, events.columns, strict=True))
     if "payload" not in bare:
         return bare
-    wrapped = _fields_of(bare["payload"])
+    wrapped = fields_of(bare["payload"])
     if "op" not in bare:
         return wrapped
     if "op" not in wrapped:

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from raftlog.data.sink import Commit
     from raftlog.data.tables.changes import Changes, Keyed
     from raftlog.data.tables.creation import Creation
+    from raftlog.data.write_result import WriteResult
 
 
 class DeltaFiles(DeltaDatasink):
@@ -146,7 +147,7 @@ def write_delta(
     commit: Commit | None,
     log: Log | None,
     options: dict[str, Any],
-) -> None:
+) -> WriteResult:
     """Write a Dataset to a Delta table. See :func:`raftlog.write_delta`."""
     table = DeltaLog(uri, storage_options, creation=creation)
-    write_table(ds, TasksTarget(table, _files_of, creation, keyed, options), commit, log)
+    return write_table(ds, TasksTarget(table, _files_of, creation, keyed, options), commit, log)

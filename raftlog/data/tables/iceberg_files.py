@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from raftlog.data.sink import Commit
     from raftlog.data.tables.changes import Changes, Keyed
     from raftlog.data.tables.creation import Creation
+    from raftlog.data.write_result import WriteResult
 
 _PERMANENT_ERRORS: Final = (*PERMANENT_ERRORS, PermissionError)
 
@@ -83,7 +84,7 @@ def write_iceberg(
     commit: Commit | None,
     log: Log | None,
     options: dict[str, Any],
-) -> None:
+) -> WriteResult:
     """Write a Dataset to an Iceberg table. See :func:`raftlog.write_iceberg`."""
     table = IcebergTable(name, catalog, branch=branch, creation=creation)
-    write_table(ds, TasksTarget(table, _files_of, creation, keyed, options), commit, log)
+    return write_table(ds, TasksTarget(table, _files_of, creation, keyed, options), commit, log)

@@ -2,18 +2,21 @@
 
 ::
 
-    orders/lake/3f….parquet                             rows of pipeline "lake"
+    orders/lake/9c…-3f….parquet                         rows of pipeline "lake"
     orders/_raftlog/lake/00000000000000000017.json      the files of its batch 17, and its offsets after that
 
 The store creates a manifest only if none with that name exists, so only one of several concurrent writers
-commits batch 17. A file that no manifest lists was left behind by a writer that died or lost the race.
-Readers that ignore the manifests also see the rows of such files, which plain Parquet cannot prevent.
+commits batch 17. A file that no manifest lists was left behind by a writer that died or lost the race, or by
+a task that ran twice. Readers that ignore the manifests also see the rows of such files, so the writer that
+commits a batch removes the files of all other attempts at that batch. It finds them by the *prefix* of their
+names, which depends only on the offsets at which the batch starts.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -30,8 +33,10 @@ from raftlog.archive.open_bucket import open_bucket
 from raftlog.client.extension import io_thread
 from raftlog.data.tables.attempts import ATTEMPTS, COMMIT_TIMEOUT_S, LOAD_TIMEOUT_S, Attempts, GaveUp
 from raftlog.data.tables.positions import Positions, Step
-from raftlog.errors import ArchiveUnavailable, Busy, CommitInDoubt, ConnectionLost
+from raftlog.errors import ArchiveUnavailable, Busy, CommitInDoubt, ConnectionLost, RaftlogError
 from raftlog.record.frame import Buffer
+
+logger = logging.getLogger("raftlog.data")
 
 T = TypeVar("T")
 
@@ -66,6 +71,8 @@ class Written:
     files: Sequence[str]
     columns: pa.Schema | None = None
     """The combined schema of these files and the earlier ones."""
+    prefix: str = ""
+    """The result of :func:`file_prefix` with which the files were written, if any."""
 
 
 class ParquetFolder:
@@ -168,10 +175,28 @@ class ParquetFolder:
             raise Busy(
                 f"cannot write to {self}: nothing could be committed before the retries timed out ({gave_up})"
             ) from gave_up
+        if written.prefix:
+            self._remove_other_attempts(folder, written)
 
-    def write(self, pipeline: str | None, data: Buffer) -> str:
+    def _remove_other_attempts(self, folder: str, written: Written) -> None:
+        """Remove the uncommitted files of a batch that has just been committed. A failure is only logged."""
+        try:
+            left = {name for name in self._list(folder) if name.startswith(f"{folder}/{written.prefix}")}
+            if left := left - set(written.files):
+                # An earlier commit can have the same prefix if the folder has dropped the offsets of a topic.
+                left -= set(self._files_of(folder, self._read_newest_manifest(folder)[0]))
+                io_thread().call(self._bucket.remove(sorted(left)))
+        except (RaftlogError, OSError) as error:
+            logger.warning(
+                "cannot remove the uncommitted files in %s, so read only those that raftlog.parquet_files "
+                "lists: %s",
+                self,
+                error,
+            )
+
+    def write(self, pipeline: str | None, data: Buffer, prefix: str = "") -> str:
         """Write a data file without committing it, and return its name."""
-        name = f"{_folder_name(pipeline)}/{uuid4().hex}.parquet"
+        name = f"{_folder_name(pipeline)}/{prefix}{uuid4().hex}.parquet"
         io_thread().call(self._bucket.put(name, data))
         return name
 
@@ -232,6 +257,18 @@ class ParquetFolder:
             return list(await asyncio.gather(*(read(number) for number in range(first, last + 1))))
 
         return io_thread().call(read_all())
+
+
+def file_prefix(step: Step | None) -> str:
+    """Return the prefix for the names of a write's data files.
+
+    Two writes get the same prefix only if they start at the same offsets. Once one of them has committed and
+    advanced the offsets, the other cannot commit any more, so its files can safely be removed.
+    """
+    if step is None or step.starts.keys() != step.ends.keys() or step.starts == step.ends:
+        return f"{uuid4().hex[:16]}-"
+    starts = Positions(step.starts, step.topics).encode()
+    return f"{hashlib.sha256(starts.encode()).hexdigest()[:16]}-"
 
 
 def _folder_of(step: Step | None) -> str:

@@ -15,10 +15,12 @@ from raftlog.data.origin import Origin, dead_letter_table_rejects, prepare_for_t
 from raftlog.data.read_note import note_of
 from raftlog.data.sink import all_or_nothing
 from raftlog.data.tables.adapting import adapt, warn_of_extra_columns
+from raftlog.data.tables.findings import Findings
 from raftlog.data.tables.fitting import extended, fit, with_columns
-from raftlog.data.tables.parquet import ParquetFolder, Written
+from raftlog.data.tables.parquet import ParquetFolder, Written, file_prefix
 from raftlog.data.tables.running import schema_for, tables_of
 from raftlog.data.tables.writing import write_table
+from raftlog.data.write_result import WriteResult
 from raftlog.errors import ConfigError
 from raftlog.schemas.table_rules import TableRules
 
@@ -32,7 +34,7 @@ if TYPE_CHECKING:
 RULES: Final = TableRules(omits_empty_siblings=True)
 
 
-class FilesOfTasks(Datasink[dict[str, pa.Schema]]):
+class FilesOfTasks(Datasink[tuple[dict[str, pa.Schema], Findings]]):
     """The Ray datasink that writes each block as one Parquet file.
 
     Blocks are cast to the folder's schema, because files can be read together only if each column has the
@@ -43,25 +45,31 @@ class FilesOfTasks(Datasink[dict[str, pa.Schema]]):
         pipeline: The name of the consumer group that the rows were read for.
         columns: The schema of the existing files.
         origin: Describes how the rows were read.
+        prefix: The prefix of the files' names.
     """
 
-    def __init__(self, url: str, pipeline: str | None, columns: pa.Schema, origin: Origin) -> None:
+    def __init__(
+        self, url: str, pipeline: str | None, columns: pa.Schema, origin: Origin, prefix: str
+    ) -> None:
+        self._prefix = prefix
         self._origin = origin
         self._url = url
         self._pipeline = pipeline
         self._columns = columns
         self.files: dict[str, pa.Schema] = {}
+        self.findings = Findings()
 
-    def write(self, blocks: Iterable[Any], ctx: Any) -> dict[str, pa.Schema]:
-        """Write the blocks of one task, and return the schema of each new file by file name.
+    def write(self, blocks: Iterable[Any], ctx: Any) -> tuple[dict[str, pa.Schema], Findings]:
+        """Write the blocks of one task. Return the schema of each new file by file name, and the findings.
 
         Raises:
             InvalidRecord: See :func:`fit`.
         """
         folder = ParquetFolder(self._url)
-        files = {}
+        files, findings = {}, Findings()
         for block in tables_of(blocks):
             rows = adapt(self._origin.for_table(block, self._columns), self._columns, RULES, self._origin)
+            findings.note_siblings(block, rows, self._origin)
             if columns := extended(self._columns, rows.schema):
                 rows = with_columns(fit(rows, columns), columns, columns.names).select(columns.names)
                 rows = rows.cast(columns)
@@ -69,16 +77,16 @@ class FilesOfTasks(Datasink[dict[str, pa.Schema]]):
             pyarrow.parquet.write_table(rows, buffer)
             # pyarrow's buffers hold signed bytes, which obstore rejects.
             data = memoryview(buffer.getvalue()).cast("B")
-            files[folder.write(self._pipeline, data)] = columns
-        return files
+            files[folder.write(self._pipeline, data, self._prefix)] = columns
+        return files, findings
 
     def on_write_complete(self, write_result: Any) -> None:
         """Collect the files of all tasks. Ray passes exactly one result per task, even if the task was
         retried.
         """
-        self.files = {
-            name: each for task in write_result.write_returns if task for name, each in task.items()
-        }
+        for files, findings in filter(None, write_result.write_returns):
+            self.files |= files
+            self.findings.add(findings)
 
 
 class ParquetTarget:
@@ -98,6 +106,7 @@ class ParquetTarget:
         self._folder = folder
         self._pipeline = pipeline
         self._options = options
+        self.result = WriteResult()
 
     def __str__(self) -> str:
         return str(self._folder)
@@ -105,14 +114,15 @@ class ParquetTarget:
     def positions(self, step: Step) -> Positions:
         return self._folder.positions(step)
 
-    def write(self, ds: ray.data.Dataset) -> Written:
+    def write(self, ds: ray.data.Dataset, step: Step | None) -> Written:
         """Run the Dataset and write its files. Run it again if its blocks disagree on the type of a new
         column.
         """
         columns = before = extended(pa.schema([]), self._folder.columns(self._pipeline) or self._first)
         origin = prepare_for_table(ds, columns or None, RULES)
+        prefix = file_prefix(step)
         while True:
-            sink = FilesOfTasks(self._folder.url, self._pipeline, columns, origin)
+            sink = FilesOfTasks(self._folder.url, self._pipeline, columns, origin, prefix)
             with all_or_nothing(ds.context):
                 ds.write_datasink(sink, **self._options)
             if not (schemas := set(sink.files.values())):
@@ -122,7 +132,8 @@ class ParquetTarget:
                 break
         warn_of_extra_columns(str(self), columns, before, note_of(ds).columns)
         dead_letter_table_rejects(ds, {})
-        return Written(list(sink.files), columns or None)
+        self.result = sink.findings.result()
+        return Written(list(sink.files), columns or None, prefix)
 
     def append(self, written: Written, step: Step | None) -> None:
         self._folder.append(written, step)
@@ -136,7 +147,7 @@ def write_parquet(
     commit: Commit | None = None,
     log: Log | None = None,
     **options: Any,
-) -> None:
+) -> WriteResult:
     """Write a Dataset to a folder of Parquet files. See :func:`raftlog.write_parquet`."""
     if unknown := options.keys() & {"key", "delete", "changes", "partition_by", "branch"}:
         raise ConfigError(
@@ -148,6 +159,6 @@ def write_parquet(
             "folder without this argument"
         )
     pipeline = None if commit is None else commit[0]
-    write_table(
+    return write_table(
         ds, ParquetTarget(ParquetFolder(folder), pipeline, create or pa.schema([]), options), commit, log
     )

@@ -22,9 +22,12 @@ from raftlog.data.tables.adapting import adapt, adds_field_to_map, warn_of_extra
 from raftlog.data.tables.blocks import Block
 from raftlog.data.tables.changes import RECORD_KEY, Changes, Keyed
 from raftlog.data.tables.creation import Creation
+from raftlog.data.tables.findings import Findings
 from raftlog.data.tables.fitting import fit, lacking, required_column_error, with_columns
+from raftlog.data.tables.nulled_values import count_possibly_erased, warn_of_possibly_erased
 from raftlog.data.tables.writing import Unmade
 from raftlog.data.typed import RecordPlace, plain_column
+from raftlog.data.write_result import WriteResult
 from raftlog.errors import ConfigError, InvalidRecord
 
 if TYPE_CHECKING:
@@ -105,6 +108,7 @@ class _Result:
     has_rows: bool = False
     rejected: dict[RecordPlace, str] = field(default_factory=dict)
     """The reason for each record that the table cannot take, and that becomes a dead letter."""
+    findings: Findings = field(default_factory=Findings)
 
 
 class _Sink(Datasink[_Result]):
@@ -149,12 +153,13 @@ class _Sink(Datasink[_Result]):
             rows, self._columns, self._rules, self._origin, () if self._keyed is None else self._keyed.key
         )
 
-    def _prepare(self, given: pa.Table) -> Block:
+    def _prepare(self, given: pa.Table, findings: Findings) -> Block:
         """Turn a block of the Dataset into rows for the table, and reject those that it cannot take."""
         block = Block.of(given)
         rows, added = self._rename_for_table(block.rows)
         block = replace(block, rows=rows)
         if self._keyed is not None:
+            findings.unmatched_keys += self._keyed.count_unmatched_keys(rows)
             block = self._keyed.split(block, added, self._columns)
         if not len(block.deletes):
             return block
@@ -186,7 +191,8 @@ class _Sink(Datasink[_Result]):
             InvalidRecord: See :func:`fit`.
         """
         result, files, columns = _Result(), self._files, self._columns
-        for block in map(self._prepare, tables_of(blocks)):
+        for given in tables_of(blocks):
+            block = self._prepare(given, result.findings)
             result.rejected |= block.rejected
             rows, kept = block.rows, block.upserts
             if not len(block.deletes):
@@ -198,6 +204,9 @@ class _Sink(Datasink[_Result]):
             result.lacking += [each for each in found if each not in result.lacking]
             if result.lacking or files is None:
                 continue
+            result.findings.note_siblings(given, kept, self._origin)
+            if self._keyed is not None and self._keyed.is_debezium:
+                result.findings.possibly_erased += count_possibly_erased(given, columns)
             if self._keyed is not None:
                 result.changes.append(self._keyed.changes(block, columns))
             else:
@@ -215,6 +224,7 @@ class _Sink(Datasink[_Result]):
             self.result.lacking += each.lacking
             self.result.has_rows |= each.has_rows
             self.result.rejected |= each.rejected
+            self.result.findings.add(each.findings)
 
 
 class TasksTarget(Generic[W]):
@@ -243,6 +253,7 @@ class TasksTarget(Generic[W]):
         self._creation = creation or Creation()
         self._keyed = keyed
         self._options = options
+        self.result = WriteResult()
 
     def __str__(self) -> str:
         return str(self._table)
@@ -250,7 +261,7 @@ class TasksTarget(Generic[W]):
     def positions(self, step: Step) -> Positions:
         return self._table.positions(step)
 
-    def write(self, ds: ray.data.Dataset) -> W | Unmade:
+    def write(self, ds: ray.data.Dataset, step: Step | None) -> W | Unmade:
         """Run the Dataset and write its files. If the rows have new columns, add them to the table and run
         again.
 
@@ -288,6 +299,16 @@ class TasksTarget(Generic[W]):
         else:
             written = files.written(result.files)
         dead_letter_table_rejects(ds, rejected)
+        self.result = result.findings.result()
+        warn_of_possibly_erased(str(self), self.result.possibly_erased)
+        if self._keyed is not None and self.result.unmatched_keys:
+            logger.warning(
+                "the record keys differ from column %r, so tombstones would not delete the right rows. "
+                "Read keys with key_schema=, write with key=%r, or pass delete=None if there are no "
+                "tombstones",
+                self._keyed.key[0],
+                RECORD_KEY,
+            )
         return written
 
     def _prepare(self, ds: ray.data.Dataset, files: Files[W] | None) -> Origin:

@@ -1,8 +1,9 @@
 """Restores the large values that Debezium's update events leave out.
 
 PostgreSQL stores large values out of line (TOAST), and does not log them when an update leaves them
-unchanged. Debezium then sends a placeholder, which must never reach the table. The real value is the one in
-the previous version of the row, which is either earlier in the batch or in the table.
+unchanged. For most types, Debezium then sends a placeholder, which must never reach the table. The real value
+is the one in the previous version of the row, which is either earlier in the batch or in the table.
+``nulled_values.py`` deals with the other types.
 """
 
 from __future__ import annotations

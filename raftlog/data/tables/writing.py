@@ -21,6 +21,7 @@ import contextlib
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from raftlog.client.extension import LOOKUP_TIMEOUT_S, client_of, connect
@@ -39,6 +40,7 @@ from raftlog.data.source import TopicDatasource, sources_of
 from raftlog.data.spans import Offsets, offsets_of_spans
 from raftlog.data.tables.positions import Place, Positions, Step
 from raftlog.data.unfit import dead_letter_rewound_records
+from raftlog.data.write_result import WriteResult
 from raftlog.errors import OffsetOutOfRange, RaftlogError, StaleOffsets
 from raftlog.record.types import TopicPartition
 from raftlog.telemetry.visible import shell_command
@@ -69,13 +71,18 @@ class Target(Protocol[W]):
     metadata.
     """
 
+    result: WriteResult
+    """What :meth:`write` has found in the rows."""
+
     def positions(self, step: Step) -> Positions:
         """Return the offsets up to which the table already contains a consumer group's input. ``step``
         describes the pending write, and names the group.
         """
 
-    def write(self, ds: ray.data.Dataset) -> W:
-        """Run a Dataset, and write its rows to files that readers cannot see yet."""
+    def write(self, ds: ray.data.Dataset, step: Step | None) -> W:
+        """Run a Dataset, and write its rows to files that are not committed yet. ``step`` is the one that
+        :meth:`append` will get.
+        """
 
     def append(self, written: W, step: Step | None) -> None:
         """Commit the written files together with the offsets at which their rows end.
@@ -87,7 +94,9 @@ class Target(Protocol[W]):
         """
 
 
-def write_table(ds: ray.data.Dataset, target: Target[Any], commit: Commit | None, log: Log | None) -> None:
+def write_table(
+    ds: ray.data.Dataset, target: Target[Any], commit: Commit | None, log: Log | None
+) -> WriteResult:
     """Write a Dataset to a table, and advance the offsets of the group in ``commit``.
 
     Raises:
@@ -98,9 +107,24 @@ def write_table(ds: ray.data.Dataset, target: Target[Any], commit: Commit | None
     sources = sources_of(ds)
     with _restoring_sources(sources):
         if commit is None:
-            target.append(target.write(ds), None)
-        else:
-            _Write(log or connect.connect(), target, *check_commit(commit, ds), sources, note_of(ds)).run(ds)
+            target.append(target.write(ds, None), None)
+            if (group := note_of(ds).group) is not None:
+                _warn_of_missing_commit(str(target), group)
+            return replace(target.result, uncommitted_group=group)
+        write = _Write(log or connect.connect(), target, *check_commit(commit, ds), sources, note_of(ds))
+        write.run(ds)
+        return replace(target.result, skipped=write.skipped, already_written=write.already_written)
+
+
+@lru_cache(maxsize=1024)
+def _warn_of_missing_commit(table: str, group: str) -> None:
+    logger.warning(
+        "the rows were read for group %r, but are written to %s without commit=, so a crash can repeat them. "
+        "To write each record once, pass commit=(%r, raftlog.offsets_of(dataset))",
+        group,
+        table,
+        group,
+    )
 
 
 @contextlib.contextmanager
@@ -125,6 +149,9 @@ class _Write:
             offsets.
         sources: The topic sources that the Dataset reads.
         note: The description of the Dataset's read.
+
+    Attributes:
+        skipped, already_written: As in :class:`~raftlog.data.write_result.WriteResult`.
     """
 
     def __init__(
@@ -164,11 +191,18 @@ class _Write:
         """For each partition, the offset of the next record that the table needs. Partitions for which it is
         unknown are omitted.
         """
+        self.skipped: dict[TopicPartition, range] = {}
         self._offsets_before_skip = self._skip_removed_records()
+        self.already_written = {
+            name: range(offsets.starts[name], at)
+            for name, at in self._table_offsets.items()
+            if offsets.starts.get(name, at) < at
+        }
 
     def run(self, ds: ray.data.Dataset) -> None:
         """Perform the write. See :func:`write_table`."""
         given, begins = self._dataset_offsets, self._required_starts
+        self._warn_of_ignored_reset()
         if self._batches and self._has_nothing_for_table():
             self._report_to_streams(begins)
             return
@@ -194,10 +228,10 @@ class _Write:
                 "cannot be moved: run the pipeline once without materialize(), so that each table "
                 "resumes from its own offsets",
             ) from None
-        self._warn_of_late_start()
+        self._report_late_start()
         step = replace(step, starts={**step.starts, **self._offsets_before_skip})
         if step.starts != step.ends:
-            written = self._target.write(ds)
+            written = self._target.write(ds, step)
             if self._batches and given.starts.keys() - self._group_progress.keys():
                 # Commit the start offsets first. Otherwise, after a crash, the next run might resolve
                 # "latest" to a later offset.
@@ -282,6 +316,7 @@ class _Write:
                 "%s, which are gone. Resuming from the offsets to which group %r was reset", gone, self._group
             )
             self._required_starts[name], passed[self._place(name)] = first, at
+            self.skipped[name] = range(at, first)
         return passed
 
     def _has_nothing_for_table(self) -> bool:
@@ -329,14 +364,27 @@ class _Write:
                 )
         return offsets
 
-    def _warn_of_late_start(self) -> None:
-        """Warn if a new table starts after records that the group has already written to other tables."""
-        starts = self._dataset_offsets.starts
-        if not self._required_starts and any(
-            extent.origin < each.offset == starts.get(name)
-            for name, each in self._group_progress.items()
-            for extent in each.tables.values()
-        ):
+    def _warn_of_ignored_reset(self) -> None:
+        """Warn if the group was reset to records that the table already has."""
+        # Only a commit from outside the pipeline leaves the group's offset without a list of tables.
+        progress = [self._group_progress.get(name) for name in self.already_written]
+        if self._starts_at_group_offsets and any(each is not None and not each.tables for each in progress):
+            logger.warning(
+                "group %r was reset to records that %s already has, so they are not written again. To load "
+                "them again, roll the table back or drop it",
+                self._group,
+                self._target,
+            )
+
+    def _report_late_start(self) -> None:
+        """Report the records that a new table lacks, because the group has written them to other tables."""
+        if self._required_starts:
+            return
+        for name, each in self._group_progress.items():
+            origin = min((extent.origin for extent in each.tables.values()), default=each.offset)
+            if origin < each.offset == self._dataset_offsets.starts.get(name):
+                self.skipped[name] = range(origin, each.offset)
+        if self.skipped:
             logger.warning(
                 "%s starts at the offsets of group %r, without the records that went to other tables "
                 "earlier. To include them, recreate the table and give it its own group",

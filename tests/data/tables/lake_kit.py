@@ -25,10 +25,10 @@ class Lake:
     def catalog(self) -> Catalog:
         return load_catalog("lake", uri=f"sqlite:///{self._folder}/catalog.db", warehouse=str(self._folder))
 
-    def write(self, ds: Any, **options: Any) -> None:
+    def write(self, ds: Any, **options: Any) -> raftlog.WriteResult:
         if self.kind == "iceberg":
             options["catalog"] = self.catalog
-        getattr(raftlog, f"write_{self.kind}")(ds, self.name, **options)
+        return getattr(raftlog, f"write_{self.kind}")(ds, self.name, **options)
 
     def table(self) -> pa.Table:
         if self.kind == "iceberg":

@@ -90,7 +90,7 @@ class Feed:
             commit = (self.name, raftlog.offsets_of(batch))
             self.lake.write(through(batch) if through else batch, commit=commit, log=self.log, **options)
 
-    def step(self, *values: Any, reading: Any = None, through: Any = None, **options: Any) -> None:
+    def step(self, *values: Any, reading: Any = None, through: Any = None, **options: Any) -> Any:
         """Send values as JSON, and write them as the next batch of a stream that keeps running."""
         self.send(*(each if isinstance(each, str | None) else json.dumps(each) for each in values))
         if self._stream is None:
@@ -99,4 +99,4 @@ class Feed:
         batch = next(self._stream)
         options = ({} if self.lake.kind == "parquet" else {"create": True}) | options
         commit = (self.name, raftlog.offsets_of(batch))
-        self.lake.write(through(batch) if through else batch, commit=commit, log=self.log, **options)
+        return self.lake.write(through(batch) if through else batch, commit=commit, log=self.log, **options)

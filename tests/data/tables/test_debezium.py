@@ -10,6 +10,8 @@ from uuid import UUID
 import pyarrow as pa
 import pytest
 
+from raftlog import WriteResult
+from raftlog.data.tables import nulled_values
 from raftlog.data.tables.unchanged_values import PLACEHOLDER, has_placeholders
 from raftlog.errors import InvalidRecord
 from tests.data.tables.local_kit import Feed, LocalDataset, kinds
@@ -173,3 +175,32 @@ def test_delete_with_an_odd_record_key_is_a_dead_letter(feed: Feed, letters: lis
         feed.send('{"op": "d"}', key=key)
     feed.step(**CHANGES)
     assert (feed.lake.rows("id"), letters) == ([(2,)], [b'{"op": "d"}'])
+
+
+@kinds("iceberg", "delta")
+def test_null_that_may_be_an_unchanged_value_is_reported(
+    feed: Feed, caplog: pytest.LogCaptureFixture
+) -> None:
+    nulled_values._warn_once.cache_clear()
+    values = {"vector": [0.5], "flags": [True], "shape": {"wkb": "AA=="}, "price": {"scale": 1}, "name": "a"}
+    nulls = dict.fromkeys(values)
+    assert feed.step(event("c", id=1, **values), event("c", id=2, **nulls), **CHANGES) == WriteResult()
+    full = event("u", id=2, **nulls) | {"before": {"id": 2, **nulls}}
+    assert feed.step(event("u", id=1, **values), full, **CHANGES) == WriteResult()
+    assert "REPLICA IDENTITY" not in caplog.text
+    result = feed.step(event("u", id=1, **nulls), event("u", id=2, **nulls | {"flags": []}), **CHANGES)
+    assert result.possibly_erased == {"vector": 2, "flags": 1, "shape": 2}
+    assert caplog.text.count("REPLICA IDENTITY FULL") == 3
+
+
+@kinds("delta")
+def test_embedded_schema_shows_which_arrays_have_real_nulls(feed: Feed) -> None:
+    items = {
+        "counts": {"type": "int64"},
+        "times": {"type": "int64", "name": "io.debezium.time.MicroTimestamp"},
+    }
+    columns = [{"field": name, "type": "array", "items": each} for name, each in items.items()]
+    schema = {"type": "struct", "fields": [{"field": "after", "type": "struct", "fields": columns}]}
+    events = [event("c", id=1, counts=[1], times=[1]), event("u", id=1, counts=None, times=None)]
+    result = feed.step(*({"schema": schema, "payload": each} for each in events), **CHANGES)
+    assert result.possibly_erased == {"times": 1}

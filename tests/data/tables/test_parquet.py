@@ -19,6 +19,7 @@ from raftlog.data.tables import parquet
 from raftlog.data.tables.parquet import ParquetFolder, Written, parquet_files
 from raftlog.data.tables.positions import Place
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, Busy, CommitInDoubt, ConfigError, StaleOffsets
+from tests.data.tables.local_kit import Feed, kinds
 from tests.data.tables.table_kit import TOPIC_ID, patient, step
 
 Create = Callable[[], Awaitable[None]]
@@ -165,3 +166,42 @@ def test_each_row_is_written_once(path: str, hooks: list[Any], seed: int) -> Non
             write(path, start, min(start + random.randint(1, 15), 60))
         hooks.clear()
     assert numbers(path) == [*range(60)]
+
+
+def write_file(folder: ParquetFolder, start: int, end: int) -> Written:
+    prefix = parquet.file_prefix(step(start, end))
+    return Written([folder.write("lake", b"rows", prefix)], prefix=prefix)
+
+
+def test_commit_removes_the_files_of_other_attempts_at_its_batch(path: str) -> None:
+    folder = ParquetFolder(path, patient())
+    rival, following, own = write_file(folder, 0, 5), write_file(folder, 10, 20), write_file(folder, 0, 10)
+    folder.append(own, step(0, 10))
+    with pytest.raises(StaleOffsets):
+        folder.append(rival, step(0, 5))
+    folder.append(following, step(10, 20))
+    assert sorted(map(str, Path(path).rglob("*.parquet"))) == sorted(parquet_files(path))
+    assert len(parquet_files(path)) == 2
+
+
+def test_commit_succeeds_without_the_permission_to_delete(path: str, monkeypatch, caplog) -> None:
+    async def remove(self: FolderBucket, names: list[str]) -> None:
+        raise ArchiveRefused("access denied")
+
+    monkeypatch.setattr(FolderBucket, "remove", remove)
+    folder = ParquetFolder(path, patient())
+    write_file(folder, 0, 10)
+    folder.append(write_file(folder, 0, 10), step(0, 10))
+    assert (position(path), "cannot remove the uncommitted files" in caplog.text) == (10, True)
+
+
+@kinds("parquet")
+def test_plain_read_has_no_duplicates_after_a_crash(feed: Feed, monkeypatch: pytest.MonkeyPatch) -> None:
+    feed.send('{"id": 1}')
+    with monkeypatch.context() as patch:
+        patch.setattr(ParquetFolder, "append", lambda *_: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            feed.run()
+    feed.send('{"id": 2}')
+    feed.run()
+    assert pyarrow.parquet.read_table(feed.lake.name)["id"].to_pylist() == [1, 2]

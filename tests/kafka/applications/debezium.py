@@ -53,6 +53,7 @@ def start_worker(cluster: LocalCluster, database: Database, tmp_path: Path):
         "exactly.once.support": "required",
         "plugin.name": "pgoutput",
         "topic.prefix": "shop",
+        "table.include.list": "public.items",  # PostGIS has a large table of its own.
         "database.hostname": "127.0.0.1",
         "database.port": str(database.port),
         "database.user": USER,
@@ -168,3 +169,57 @@ def test_iceberg_and_delta_tables_equal_the_source(
     with log.consumer(TOPIC) as consumer:
         events = b"".join(each.value or b"" for each in consumer.records(until="end"))
     assert b"__debezium_unavailable_value" in events, "the test must cover the placeholder"
+
+
+LARGE_VALUES = {
+    "plpgsql": {
+        "weights": "array_fill(0.5::float8, array[600])",
+        "flags": "array_fill(true, array[3000])",
+        "prices": "array_fill(0.5::numeric(6, 2), array[600])",
+        "times": "array_fill(timestamp '2020-01-01', array[600])",
+    },
+    "vector": {
+        "embedding": "array_fill(0.5, array[1536])::vector",
+        "sparse": "array_fill(0.5, array[600])::vector::sparsevec",
+    },
+    "postgis": {"shape": "ST_Buffer(ST_Point(0, 0), 1, 100)"},
+}
+"""The values for which Debezium has no placeholder, by the extension that they need. Every server has the
+first extension.
+"""
+
+
+@pytest.mark.ray
+@pytest.mark.filterwarnings("ignore")  # Ray warns about its own unclosed files.
+def test_erased_values_are_reported_and_replica_identity_full_keeps_them(
+    cluster: LocalCluster, database: Database, start_worker, tmp_path: Path
+) -> None:
+    log, lake, large = cluster.log, Lake("delta", tmp_path), {}
+    for extension in LARGE_VALUES.keys() & database.run("SELECT name FROM pg_available_extensions").split():
+        database.run(f"CREATE EXTENSION IF NOT EXISTS {extension}")
+        large |= LARGE_VALUES[extension]
+    print("testing the columns", *large)
+    columns = ", ".join(f"{value} AS {name}" for name, value in large.items())
+    rows = f"SELECT id, 0 AS views, array['a'] AS tags, {columns} FROM generate_series(1, 2) AS id"
+    database.run(f"CREATE TABLE items AS {rows} WITH NO DATA; ALTER TABLE items ADD PRIMARY KEY (id)")
+    for name in large:
+        database.run(f"ALTER TABLE items ALTER {name} SET STORAGE EXTERNAL")
+    database.run(f"INSERT INTO items {rows}")
+
+    def load(event_count: int) -> raftlog.WriteResult:
+        until("the changes have arrived", lambda: len(ids()) == event_count)
+        batch = raftlog.read_topic(TOPIC, group="lake", schema="json", record_columns=[], log=log)
+        commit = ("lake", raftlog.offsets_of(batch))
+        return lake.write(batch, create=True, key="id", changes="debezium", commit=commit, log=log)
+
+    with start_worker(), follow(log, TOPIC, changed_id) as ids, ray_of_all():
+        assert load(2) == raftlog.WriteResult()
+        values = lake.rows("id", *large)[0][1:]
+        assert None not in values
+        database.run("UPDATE items SET views = 1, tags = NULL WHERE id = 1")
+        assert load(3).possibly_erased == dict.fromkeys(large, 1)
+        assert lake.rows("id", *large)[0] == (1, *[None] * len(large)), "Debezium has changed: see TABLES.md"
+        # The remedy keeps the values of row 2, and an update of row 1 brings its values back.
+        database.run("ALTER TABLE items REPLICA IDENTITY FULL; UPDATE items SET views = 2")
+        assert load(5) == raftlog.WriteResult()
+        assert lake.rows("id", "views", *large) == [(1, 2, *values), (2, 2, *values)]

@@ -1,0 +1,79 @@
+"""Collects, in the tasks of a write to a table, what the write's result reports about its rows."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from raftlog.data.write_result import WriteResult
+from raftlog.schemas.fields import is_list
+from raftlog.schemas.siblings import base_of, field_paths
+
+if TYPE_CHECKING:
+    from raftlog.data.lineage import Origin
+
+
+@dataclass(slots=True)
+class Findings:
+    """The findings of one task, or of several. :class:`WriteResult` describes the fields."""
+
+    sibling_values: Counter[str] = field(default_factory=Counter)
+    dropped_siblings: set[str] = field(default_factory=set)
+    possibly_erased: Counter[str] = field(default_factory=Counter)
+    unmatched_keys: int = 0
+
+    def note_siblings(self, given: pa.Table, stored: pa.Table, origin: Origin) -> None:
+        """Examine one block, both as the Dataset has returned it and as the table stores it."""
+        if not origin.is_inferred or origin.schema is None:
+            return
+        names = stored.column_names
+        for name, column in zip(names, stored.columns, strict=True):
+            self.sibling_values.update(dict(_count_siblings(column, (name,), names)))
+        if not origin.is_direct:
+            kept = set(field_paths(pa.struct(given.schema)))
+            self.dropped_siblings.update(
+                ".".join(path)
+                for path in field_paths(pa.struct(origin.schema))
+                if path not in kept and (*path[:-1], base_of(path[-1])) in kept
+            )
+
+    def add(self, other: Findings) -> None:
+        """Add the findings of another task."""
+        self.sibling_values += other.sibling_values
+        self.dropped_siblings |= other.dropped_siblings
+        self.possibly_erased += other.possibly_erased
+        self.unmatched_keys += other.unmatched_keys
+
+    def result(self) -> WriteResult:
+        """Return the part of the write's result that concerns its rows."""
+        return WriteResult(
+            sibling_values=dict(self.sibling_values),
+            dropped_siblings=frozenset(self.dropped_siblings),
+            possibly_erased=dict(self.possibly_erased),
+            unmatched_keys=self.unmatched_keys,
+        )
+
+
+def _count_siblings(
+    column: pa.ChunkedArray, path: tuple[str, ...], neighbours: list[str]
+) -> Iterator[tuple[str, int]]:
+    """Yield the path and the number of values of each sibling in a column, or of the column if it is one."""
+    kind, base = column.type, base_of(path[-1])
+    if base is not None and base in neighbours:
+        if count := len(column) - column.null_count:
+            yield ".".join(path), count
+    elif not any(base_of(each[-1]) is not None for each in field_paths(kind)):
+        return
+    elif pa.types.is_struct(kind):
+        for name, part in zip(kind.names, column.flatten(), strict=True):
+            yield from _count_siblings(part, (*path, name), kind.names)
+    elif pa.types.is_map(kind):
+        entries = column.cast(pa.list_(pa.struct([kind.key_field, kind.item_field])))
+        yield from _count_siblings(pc.list_flatten(entries).flatten()[1], path, [])
+    elif is_list(kind):
+        yield from _count_siblings(pc.list_flatten(column), path, [])

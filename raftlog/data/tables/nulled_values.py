@@ -1,0 +1,108 @@
+"""Finds the nulls in Debezium's update events that may stand for an unchanged large value.
+
+For most types, Debezium sends a placeholder for such a value (see ``unchanged_values.py``). For vectors,
+geometries and many kinds of arrays, it fails to build the placeholder and sends null. That null cannot be
+told from a real one, so it is stored and reported. With ``REPLICA IDENTITY FULL``, events have all values,
+and also have the old row in ``before``.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any, Final
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from raftlog.data.tables.debezium import event_columns, fields_of
+from raftlog.schemas.fields import is_list
+from raftlog.schemas.siblings import base_of
+
+logger = logging.getLogger("raftlog.data")
+
+_ITEMS_WITH_PLACEHOLDER: Final = frozenset(
+    {
+        "string",
+        "int32",
+        "int64",
+        "bytes",
+        "io.debezium.time.Date",
+        "io.debezium.data.Json",
+        "io.debezium.data.Uuid",
+    }
+)
+"""The item types, as Kafka Connect names them, of the arrays for which Debezium 3.7 sends a placeholder."""
+_STRUCT_FIELDS: Final = frozenset({"wkb", "dimensions"})
+"""Debezium's structs for geometries and for sparse vectors each have one of these fields."""
+
+
+def count_possibly_erased(events: pa.Table, table: pa.Schema) -> Counter[str]:
+    """Return, for each column of the table, the number of updates whose null may be an unchanged value."""
+    suspects = [
+        each.name for each in table if _may_lack_placeholder(each.type) and base_of(each.name) is None
+    ]
+    columns = event_columns(events) if suspects else {}
+    if "op" not in columns:
+        return Counter()
+    is_partial = pc.equal(columns["op"].cast(pa.string()), "u").fill_null(False)
+    if "before" in columns:
+        is_partial = pc.and_(is_partial, columns["before"].is_null())
+    if not pc.any(is_partial).as_py():
+        return Counter()
+    after = fields_of(columns.get("after"))
+    safe = _arrays_with_placeholder(events, pc.index(is_partial, True).as_py())
+    found = Counter[str]()
+    for name in (each for each in suspects if each not in safe):
+        is_null = is_partial
+        for values in (values for each, values in after.items() if name in (each, base_of(each))):
+            is_null = pc.and_(is_null, values.is_null())
+        found[name] = pc.sum(is_null).as_py()
+    return +found
+
+
+def _may_lack_placeholder(kind: pa.DataType) -> bool:
+    return is_list(kind) or (pa.types.is_struct(kind) and not _STRUCT_FIELDS.isdisjoint(kind.names))
+
+
+def _arrays_with_placeholder(events: pa.Table, row: int) -> set[str]:
+    """Return the array columns whose nulls are real, according to the schema that is embedded in an event.
+
+    Without that schema, a ``timestamp[]`` looks like a ``bigint[]``, so no array is known to be safe.
+    """
+    envelope = events.column("schema")[row].as_py() if "schema" in events.column_names else None
+    return {
+        column["field"]
+        for part in _members(envelope)
+        if part["field"] == "after"
+        for column in _members(part)
+        if isinstance(items := column.get("items"), dict)
+        and (items.get("name") or items.get("type")) in _ITEMS_WITH_PLACEHOLDER
+    }
+
+
+def _members(struct: Any) -> list[dict[str, Any]]:
+    """Return the fields of a struct in Kafka Connect's schema, or none if ``struct`` is anything else."""
+    fields = struct.get("fields") if isinstance(struct, dict) else None
+    if not isinstance(fields, list):
+        return []
+    return [each for each in fields if isinstance(each, dict) and "field" in each]
+
+
+def warn_of_possibly_erased(table: str, columns: Iterable[str]) -> None:
+    """Warn once of each of these columns."""
+    for column in columns:
+        _warn_once(table, column)
+
+
+@lru_cache(maxsize=1024)
+def _warn_once(table: str, column: str) -> None:
+    logger.warning(
+        "a Debezium update has set column %r of %s to null, which may have erased its value. For this type, "
+        "Debezium also sends null if a large value is unchanged. Run ALTER TABLE … REPLICA IDENTITY FULL in "
+        "PostgreSQL, and send the affected rows again, for example with an incremental snapshot",
+        column,
+        table,
+    )

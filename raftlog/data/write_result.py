@@ -1,0 +1,46 @@
+"""The result of writing a Dataset to a topic or a table."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from raftlog.record.types import TopicPartition
+
+
+@dataclass(frozen=True, kw_only=True)
+class WriteResult:
+    """Reports the ways in which a successful write may differ from what you expect.
+
+    In the usual case, all fields are empty or 0. A write to a topic sets only ``uncommitted_group``. Nested
+    columns are named by their paths, such as "address.zip__text".
+    """
+
+    uncommitted_group: str | None = None
+    """The consumer group for which the Dataset was read, if the write had no ``commit=``. After a crash, the
+    same rows may be written again.
+    """
+    sibling_values: Mapping[str, int] = field(default_factory=dict)
+    """The number of values that went to each sibling column, such as ``price__double``, because they do not
+    fit the column of their field. A query that uses only ``price`` misses them.
+    """
+    dropped_siblings: frozenset[str] = frozenset()
+    """The sibling columns that a transformation received but did not return, although it kept their field.
+    Any values in them were not stored.
+    """
+    possibly_erased: Mapping[str, int] = field(default_factory=dict)
+    """For each column, the number of Debezium updates whose null may stand for an unchanged large value. The
+    null was stored. ``REPLICA IDENTITY FULL`` prevents this.
+    """
+    unmatched_keys: int = 0
+    """The number of upserted rows whose record key differs from their key column. A later tombstone would not
+    delete these rows.
+    """
+    skipped: Mapping[TopicPartition, range] = field(default_factory=dict)
+    """The offsets of earlier records that the table will never get. Either the table is new and the group has
+    written those records to other tables, or retention has deleted them and the group was reset.
+    """
+    already_written: Mapping[TopicPartition, range] = field(default_factory=dict)
+    """The offsets that were not written again, because the table already has their records. This happens
+    after a crash, and after a reset of the group.
+    """

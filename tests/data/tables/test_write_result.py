@@ -1,0 +1,133 @@
+"""The result of a write reports what a user might not expect, and is empty otherwise."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+import raftlog
+from raftlog import WriteResult
+from raftlog.data import source
+from raftlog.data.tables import writing
+from raftlog.errors import ConfigError
+from tests.data.tables.lake_kit import Lake
+from tests.data.tables.local_kit import Feed, LocalDataset, kinds
+
+
+@pytest.fixture
+def read(feed: Feed, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(source, "dataset_of", LocalDataset.reading)
+    monkeypatch.setattr(source, "check_ray", lambda: None)
+    return lambda: raftlog.read_topic(
+        feed.name, group=feed.name, schema="json", record_columns=[], log=feed.log
+    )
+
+
+def write(feed: Feed, ds: Any, lake: Lake | None = None) -> WriteResult:
+    return (lake or feed.lake).write(
+        ds, create=True, commit=(feed.name, raftlog.offsets_of(ds)), log=feed.log
+    )
+
+
+@kinds("iceberg", "delta", "parquet")
+def test_values_in_siblings_are_counted_in_every_write(feed: Feed) -> None:
+    assert feed.step({"price": 10, "to": {"zip": 1}, "items": [{"n": 1}]}) == WriteResult()
+    odd = {"price": 10.5, "to": {"zip": "LS1"}, "items": [{"n": "a"}, {"n": 1}, {"n": "b"}]}
+    assert feed.step(odd, {"price": 1.5}, {"price": 2}).sibling_values == {
+        "price__double": 2,
+        "to.zip__text": 1,
+        "items.n__text": 2,
+    }
+    assert feed.step({"price": 3.5}) == WriteResult(sibling_values={"price__double": 1})
+    assert feed.step({"price": 3}) == WriteResult()
+
+
+@kinds("iceberg")
+def test_siblings_inside_a_map_are_counted(feed: Feed) -> None:
+    table = pa.schema({"m": pa.map_(pa.string(), pa.struct({"n": pa.int64(), "n__text": pa.string()}))})
+    assert feed.step({"m": {"a": {"n": "x"}, "b": {"n": 1}}}, create=table).sibling_values == {"m.n__text": 1}
+
+
+@kinds("delta", "parquet")
+def test_sibling_that_a_transformation_drops_is_reported(feed: Feed) -> None:
+    def only_zip(batch: LocalDataset) -> LocalDataset:
+        return batch.map_batches(lambda rows: rows.select(["zip"]), "pyarrow")
+
+    assert feed.step({"zip": 1, "other": 1}, through=only_zip) == WriteResult()
+    assert feed.step({"zip": "LS1", "other": "a"}, through=only_zip).dropped_siblings == {"zip__text"}
+
+
+@kinds("delta")
+def test_write_without_commit_is_reported(feed: Feed, read: Any, caplog: pytest.LogCaptureFixture) -> None:
+    writing._warn_of_missing_commit.cache_clear()
+    feed.send('{"id": 1}')
+    assert feed.lake.write(read().materialize(), create=True) == WriteResult(uncommitted_group=feed.name)
+    assert "without commit=" in caplog.text
+    assert feed.lake.write(LocalDataset.of(pa.table({"id": [2]}))) == WriteResult()
+
+
+@kinds("delta")
+def test_records_that_a_new_table_lacks_are_reported(feed: Feed, read: Any, tmp_path: Any) -> None:
+    feed.send('{"id": 1}', '{"id": 2}')
+    assert write(feed, read()) == WriteResult()
+    feed.send('{"id": 3}')
+    later = Lake("delta", tmp_path, "later")
+    assert write(feed, read(), later) == WriteResult(skipped={(feed.name, 0): range(2)})
+    assert later.rows("id") == [(3,)]
+
+
+@kinds("delta")
+def test_reset_that_loads_nothing_again_is_reported(
+    feed: Feed, read: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    feed.send('{"id": 1}', '{"id": 2}')
+    write(feed, read())
+    feed.log.reset_offsets(feed.name, feed.name, "earliest")
+    assert write(feed, read()) == WriteResult(already_written={(feed.name, 0): range(2)})
+    assert "roll the table back" in caplog.text
+    assert write(feed, read()) == WriteResult()
+
+
+@kinds("delta")
+def test_transformation_must_keep_the_tombstones(feed: Feed) -> None:
+    with pytest.raises(ConfigError, match="no boolean column '_tombstone'"):
+        feed.step(
+            {"id": 1},
+            key="id",
+            through=lambda ds: ds.map_batches(lambda rows: rows.select(["id"]), "pyarrow"),
+        )
+
+
+@kinds("iceberg", "delta", "parquet")
+@pytest.mark.parametrize("kind", [pa.float32(), pa.float64()])
+def test_nan_and_null_stay_apart_in_numpy_batches(feed: Feed, kind: pa.DataType) -> None:
+    schema = pa.schema({"id": pa.int64(), "x": kind, "in": pa.struct({"x": kind}), "all": pa.list_(kind)})
+    values = [
+        {"id": n, "x": x, "in": {"x": x}, "all": [x] * (n + 1)} for n, x in enumerate(["NaN", None, 1.5])
+    ]
+
+    def doubled(batch: LocalDataset) -> LocalDataset:
+        return batch.map_batches(lambda rows: rows | {"twice": rows["x"] * 2})
+
+    feed.step(*values, reading={"schema": schema}, through=doubled)
+    nan = float("nan")
+    assert repr(feed.lake.rows("id", "x", "twice", "in", "all")) == repr(
+        [
+            (0, nan, nan, {"x": nan}, [nan]),
+            (1, None, None, {"x": None}, [None] * 2),
+            (2, 1.5, 3.0, {"x": 1.5}, [1.5] * 3),
+        ]
+    )
+
+
+@kinds("delta")
+def test_rows_that_a_tombstone_could_not_delete_are_counted(feed: Feed, read: Any) -> None:
+    feed.send('{"id": "ada"}', key=b"ada")
+    feed.send('{"id": "bob"}', key=b'"bob"')
+    ds = read()
+    commit = (feed.name, raftlog.offsets_of(ds))
+    assert feed.lake.write(ds, create=True, key="id", commit=commit, log=feed.log) == WriteResult(
+        unmatched_keys=1
+    )
