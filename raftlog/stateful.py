@@ -36,9 +36,15 @@ class KeyState:
     A change counts only if the call returns. A key with neither a value nor a timer is deleted.
     """
 
-    __slots__ = ("_watermark_ms", "timer_ms", "value")
+    __slots__ = ("_fired_ms", "_watermark_ms", "timer_ms", "value")
 
-    def __init__(self, value: Any = None, timer_ms: int | None = None, watermark_ms: int = NEVER) -> None:
+    def __init__(
+        self,
+        value: Any = None,
+        timer_ms: int | None = None,
+        watermark_ms: int = NEVER,
+        fired_ms: int | None = None,
+    ) -> None:
         self.value = value
         """The key's value, or None if it has none."""
         self.timer_ms = timer_ms
@@ -46,10 +52,20 @@ class KeyState:
         watermark has passed it.
         """
         self._watermark_ms = watermark_ms
+        self._fired_ms = fired_ms
+
+    @property
+    def fired_ms(self) -> int | None:
+        """In ``on_timer``, the time to which the timer was set. Otherwise the value is None."""
+        return self._fired_ms
 
     @property
     def watermark_ms(self) -> int:
-        """The time before which no more records are expected. Without event time, this is the clock."""
+        """The time before which no more records are expected. Without event time, this is the clock.
+
+        Until there is a watermark, the value is far below zero, and a timer that is set relative to it counts
+        from the record's time instead.
+        """
         return self._watermark_ms
 
 
@@ -59,7 +75,8 @@ class State:
     Args:
         on_timer: Called with the key and its state when the key's timer fires. It returns outputs, like
             ``fn``. If it is None, a timer deletes its key.
-        serde: Converts values to and from bytes.
+        serde: Converts values to and from bytes. By default, values are stored as JSON, which is extended so
+            that sets, bytes, dates and keys that are not strings come back as they were stored.
 
     Raises:
         ConfigError: An argument has the wrong type.
@@ -85,17 +102,22 @@ class EventTime:
     """Makes timers and windows follow the timestamps of the records instead of the clock.
 
     Args:
-        lateness: How far a record may lag behind the newest one of its partition, such as "10s". Older
-            records go to the topic ``<group>.late``. With "upstream", the watermarks come from the previous
-            stage, which must set ``forward``.
+        lateness: How far a record may lag behind the newest one of its partition, such as "10s", before the
+            watermark passes it. Late records go to the topic ``<group>.late``. With "upstream", the
+            watermarks come from the previous stage, which must set ``forward``.
         timestamp: Returns a record's time in milliseconds since the epoch. By default, the time is
             ``record.timestamp_ms``.
-        idle: After a partition has had no records for this long, its watermark advances with the clock.
+        idle: After a partition has had no records for this long, it no longer holds back other inputs or the
+            next stage, and its watermark advances with the clock.
         forward: Write the watermarks to the sink, for a next stage with ``lateness="upstream"``.
+        hold: Keep the forwarded watermarks this far behind, because the function writes outputs with
+            timestamps that are up to this much older than the record or timer that causes them.
 
     Raises:
         ConfigError: An argument is invalid.
     """
+
+    hold_ms = 0  # for instances that an older release has pickled
 
     def __init__(
         self,
@@ -103,6 +125,7 @@ class EventTime:
         timestamp: Callable[[Record], int] | None = None,
         idle: Span | None = None,
         forward: bool = False,
+        hold: Span = 0,
     ) -> None:
         if not (timestamp is None or callable(timestamp)):
             raise ConfigError(f"timestamp must be a function of a record, or None, got {timestamp!r}")
@@ -113,3 +136,6 @@ class EventTime:
         self.timestamp = timestamp
         self.idle_ms = None if idle is None else span_ms(idle, "idle")
         self.forward = forward
+        self.hold_ms = span_ms(hold, "hold", 0)
+        if self.hold_ms and not forward:
+            raise ConfigError("hold delays the forwarded watermarks, so it requires forward=True")

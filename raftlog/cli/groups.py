@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -19,8 +19,9 @@ from raftlog.errors import ConfigError, UnknownGroup
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import GroupDescription
     from raftlog.client.admin.groups import ResetTo
+    from raftlog.record.types import TopicPartition
 
-app = typer.Typer(help="List, describe, delete and reset consumer groups.", no_args_is_help=True)
+app = typer.Typer(help="List, describe, delete, reset and rewind consumer groups.", no_args_is_help=True)
 
 GroupArgument = Annotated[
     str, typer.Argument(metavar="GROUP", help="Name of the group.", autocompletion=complete_group)
@@ -202,6 +203,42 @@ def reset(
                     "instead"
                 )
             found = log.reset_offsets(group, topic, target, create=True)
+    _print_offsets(found, as_json)
+
+
+@app.command()
+def rewind(
+    ctx: typer.Context,
+    group: GroupArgument,
+    to: Annotated[
+        str,
+        typer.Option(
+            "--to",
+            metavar="earliest|current|latest|TIME",
+            help="Where to continue in each source topic: at the earliest record, at the group's current "
+            f"offsets, at the end, or at the first record at or after a time. A time is {TIMES_HELP}.",
+        ),
+    ],
+    cluster: ClusterOption = "default",
+    yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+) -> None:
+    """Move a pipeline with state to another position, and delete its state. Stop its workers first."""
+    from raftlog.cli.rewinding import Rewind
+
+    if to.isdecimal():
+        raise ConfigError(f"--to must be earliest, current, latest or a time, got the number {to}")
+    target: ResetTo | Literal["current"] = "current" if to == "current" else _target(to, "", None)
+    if isinstance(target, int):
+        typer.echo(f"rewinding to the first records at or after {say_time(target)}", err=True)
+    with connected(ctx, cluster) as log:
+        pipeline = Rewind(log, group)
+        if not yes:
+            typer.confirm(f"Delete all state of group {group}, and move its offsets?", abort=True, err=True)
+        found = pipeline.run(target)
+    _print_offsets(found, as_json=False)
+
+
+def _print_offsets(found: dict[TopicPartition, int], as_json: bool) -> None:
     if as_json:
         print_json(
             [{"topic": each.topic, "partition": each.partition, "offset": found[each]} for each in found]

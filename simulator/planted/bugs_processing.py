@@ -78,7 +78,7 @@ PROCESSING: Final = (
     ),
     _in_state(
         "loading state looks up the end before it fetches the offsets",
-        "state_topic",
+        "state.topic",
         "committed = await member.committed(views)\n        end = await self._end_of(index)",
         "end = await self._end_of(index)\n        committed = await member.committed(views)",
         only_stalls_at="sent",
@@ -88,23 +88,23 @@ PROCESSING: Final = (
     ),
     _in_state(
         "a transaction with only timers stages no offsets",
-        "state_source",
-        "producer._manager.stage(self._consumer.member, offsets)",
+        "state.source",
+        "producer._manager.stage(self._commit.member, self._commit.offsets)",
         'if any(each.kind != "timer" for each in done):\n'
-        "            producer._manager.stage(self._consumer.member, offsets)",
+        "            producer._manager.stage(self._commit.member, self._commit.offsets)",
         only_stalls_at="transformed",
         stalls=0.15,
         batch_records=1,
     ),
     _in_state(
         "loading state stops at the last stable offset",
-        "state_topic",
+        "state.topic",
         "OffsetFinder(self._cluster, READ_UNCOMMITTED)",
         "OffsetFinder(self._cluster)",
     ),
     _in_state(
         "state survives losing and regaining a partition",
-        "state_source",
+        "state.ownership",
         "part = self._parts[index] = task.result()",
         'part = self._parts[index] = vars(self).setdefault(f"kept {index}", task.result())',
         only_stalls_at="transformed",
@@ -113,44 +113,43 @@ PROCESSING: Final = (
     ),
     _in_state(
         "a rollback of state forgets fired timers",
-        "partition_state",
-        "self.put(key, entry, timer_of(entry))",
-        "self.put(key, entry, None)",
+        "state.store",
+        "self.load(address, entry)",
+        "self.entries.update({address: entry}) if entry else self.load(address, entry)",
         batch_records=20,
     ),
     _in_state(
         "a rollback of state forgets the watermark",
-        "partition_state",
-        "        self.watermark = self._saved.watermark\n",
+        "state.partition",
+        "        self.watermark = self.saved.watermark\n",
         "",
         batch_records=20,
     ),
     _in_state(
         "a failed call keeps its change of state",
-        "state_call",
-        "made = self._calls.caller.function(self._converter.input_of(record), state)",
-        "try:\n"
-        "                made = self._calls.caller.function(record, state)\n"
-        "            except ValueError:\n"
-        '                entry = b"%d %s" % (state.timer_ms, config.serde.serialize(state.value))\n'
-        "                part.put(key, entry, state.timer_ms)\n"
-        "                raise",
+        "state.function",
+        "        # A generator changes the state only while its outputs are collected.\n",
+        "        try:\n"
+        "            self._function(record, copy := KeyState(value and self._decode(data), old_timer))\n"
+        "        except ValueError:\n"
+        "            self._store(scope, copy.value, copy.timer_ms)\n"
+        "            scope.part.store.put(*scope.changes.popitem())\n",
     ),
     _in_state(
         "a rejected output keeps its change of state",
-        "state_call",
-        "return self._calls.check.checked(effect) if effect else effect",
+        "state.call",
+        "return self._check(effect) if effect else effect",
         "effect[:] = [each for each in effect if each.topic is None]\n        return effect",
     ),
     _in_state(
         "a deleted key of the state gets no tombstone",
-        "state_source",
-        "for key in part.undo:",
-        "for key in filter(part.entries.get, part.undo):",
+        "state.commit",
+        "if entries.get(each) != old]",
+        "if entries.get(each, old) != old]",
     ),
     _in_state(
         "state whose offsets have expired restarts its source",
-        "state_topic",
+        "state.topic",
         "if committed is None or committed == stored.offset:",
         "if committed is None:\n"
         "            return msgspec.structs.replace(stored, offset=0)\n"
@@ -158,37 +157,35 @@ PROCESSING: Final = (
     ),
     _in_state(
         "the watermark of the state advances once per batch",
-        "state_step",
-        "if self._lateness_ms is not None and at -",
-        "if len(source.waiting) == 1 and self._lateness_ms is not None and at -",
+        "state.partition",
+        "if lateness_ms is not None and (mark",
+        "if len(source.waiting) == 1 and lateness_ms is not None and (mark",
         batch_records=20,
     ),
     _in_state(
         "the watermark of the state is not stored",
-        "partition_state",
-        "return Progress(FORMAT_VERSION, self._saved.partitions, watermark, inputs)",
-        "inputs = {name: msgspec.structs.replace(each, watermark=NEVER) for name, each in inputs.items()}\n"
-        "        watermark = watermark if watermark == FOREVER else NEVER\n"
-        "        return Progress(FORMAT_VERSION, self._saved.partitions, watermark, inputs)",
+        "state.inputs",
+        "self.watermark = saved.watermark",
+        "self.watermark = saved.watermark if saved.watermark == FOREVER else NEVER",
         batch_records=20,
     ),
     _in_state(
         "a forwarded watermark overtakes an unfired timer of the state",
-        "partition_state",
-        "return self.watermark if due is None else due[0]",
-        "return self.watermark",
+        "state.partition",
+        "min(self.watermark, first)",
+        "self.watermark",
         partitions=1,
         batch_records=1,
     ),
     _in_state(
         "a stage with state takes the maximum of its inputs' watermarks",
-        "partition_state",
-        "lowest = min([each.watermark",
-        "lowest = max([each.watermark",
+        "state.inputs",
+        "return min(*limits, max(",
+        "return max(*limits, max(",
     ),
     _in_state(
         "an input of the state that is blocked by an open transaction counts as idle",
-        "state_source",
+        "state.ownership",
         "OffsetFinder(self._cluster, READ_UNCOMMITTED)",
         "OffsetFinder(self._cluster)",
         idle="1s",

@@ -433,6 +433,7 @@ class RequestDispatcher:
             metadata_leader=-1 if leader is None else leader,
             metadata_term=service.replica.node.term,
             state=state,
+            feature_level=image.feature_level,
         )
 
     def _create_topic(self, request: rpc.CreateTopicRequest, payload: memoryview, reply: Reply) -> None:

@@ -27,7 +27,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, CommitRequest, coordinator
@@ -122,6 +122,18 @@ class MemberIdentity:
         been fenced.
         """
         await self.membership.call(make, self.order, timeout=timeout, member_id=self.member_id)
+
+
+class OwnedPositions(NamedTuple):
+    """A consumer's positions, and its identity at the moment when they were read.
+
+    The two must be read together. With a later identity, a commit would be accepted even if a partition had
+    gone to another member and come back in between.
+    """
+
+    member: MemberIdentity
+    positions: dict[TopicPartition, tuple[int, int]]
+    """For each partition, the position and the term of the preceding record."""
 
 
 class Membership:
@@ -656,7 +668,7 @@ class Membership:
             await self._cluster.call_leader(place, request, timeout=LEAVE_TIMEOUT_S)
 
 
-def positions_of(consumer: Any) -> tuple[MemberIdentity, dict[TopicPartition, tuple[int, int]]]:
+def positions_of(consumer: Any) -> OwnedPositions:
     """Return the consumer's group identity and positions, for a transaction to commit.
 
     Raises:
@@ -665,7 +677,8 @@ def positions_of(consumer: Any) -> tuple[MemberIdentity, dict[TopicPartition, tu
     """
     if not hasattr(consumer, "positions_for_commit"):
         raise ConfigError(f"send_offsets expects the consumer whose positions it commits, got {consumer!r}")
-    return consumer.member, consumer.positions_for_commit()
+    # The identity comes first, so that it also covers a partition that is lost while the positions are read.
+    return OwnedPositions(consumer.member, consumer.positions_for_commit())
 
 
 def _never(error: BaseException) -> bool:

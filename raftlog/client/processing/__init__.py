@@ -6,6 +6,5 @@ for each call, and ``runner``, which queues use too, runs it. The loop is run by
 blocking Log, and by ``aio_processing`` for ``raftlog.aio``. A ``supervisor`` manages several workers, which
 ``raftlog.actors.processors`` runs as Ray actors.
 
-For keyed state and event time, continue with ``state_source``. It loads a ``partition_state`` from the
-``state_topic``, and ``state_step`` applies records and timers to it.
+For keyed state and event time, continue with the package ``state``.
 """

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from raftlog.client.processing.caller import is_async, is_callable_class
+from raftlog.client.processing.state.operator import Operator
 from raftlog.client.processing.work import Work
 from raftlog.config import FAILURES_MAX, ProcessConfig
 from raftlog.errors import ConfigError
@@ -60,11 +61,11 @@ def describe_work(
     given = ProcessConfig.names_of(settings)
     if (is_autoscaled or is_callable_class(fn)) and "failures_max" not in given:
         settings = {**settings, "failures_max": FAILURES_MAX}
-    if isinstance(fn, Window):
+    if isinstance(fn, Window | Operator):
         if settings.get("event_time") is None or settings.get("state") is not None:
             raise ConfigError(
-                'a window requires event_time, such as raftlog.EventTime(lateness="10s"), and brings its own '
-                "state, so state= cannot be passed"
+                'a window or a join requires event_time, such as raftlog.EventTime(lateness="10s"), and '
+                "brings its own state, so state= cannot be passed"
             )
         settings = {**settings, "state": fn.state}
     config = ProcessConfig(**settings)
@@ -85,6 +86,8 @@ def describe_work(
     _check_client_settings(config)
     _check_order(work)
     _check_stateful(fn, work, actors)
+    if isinstance(fn, Operator):
+        fn.check(work)
     work.consumer_config()
     work.producer_config()
     return work

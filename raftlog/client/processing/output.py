@@ -11,8 +11,8 @@ import msgspec
 
 from raftlog.client.processing.item import stored_record
 from raftlog.client.processing.output_check import FailedResult, InvalidReturnValue, OutputCheck
-from raftlog.client.processing.partition_state import WATERMARK_HEADER
 from raftlog.client.processing.runner import Raised, call_guarded
+from raftlog.client.processing.state.layout import WATERMARK_HEADER
 from raftlog.client.processing.work import Output, Work
 from raftlog.client.producer.headers import check_headers
 from raftlog.errors import DeserializationError, InvalidRecord, SerializationError

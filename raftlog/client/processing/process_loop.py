@@ -38,6 +38,7 @@ from raftlog.client.processing.meter import Meter, measure_backlog
 from raftlog.client.processing.output_check import FailedResult, OutputCheck
 from raftlog.client.processing.sending import MarkerPrompt, send_outputs
 from raftlog.client.processing.source import POLL_S, MakeSource, RejectedOutput
+from raftlog.client.processing.state.source import StateSource
 from raftlog.client.processing.work import Output, ProcessStats, Work
 from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.errors import (
@@ -95,6 +96,8 @@ class ProcessLoop:
         self._calls = Calls(work, caller, self._check, self.stats, cluster.runtime.random)
         self._report = self._calls.report
         self._source = make_source(cluster, work, self._calls)
+        if isinstance(self._source, StateSource):
+            self._source.stats = self.stats
         self._writing_s = 0.0
         """The time spent writing full transactions, not counting the calls that ran in the meantime."""
         self._stopping = asyncio.Event()

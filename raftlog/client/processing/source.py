@@ -1,7 +1,7 @@
 """The interface through which ``log.process`` gets its records and marks them as processed.
 
 The implementations read a consumer group's partitions (``partition_source``), do so with keyed state
-(``state_source``), or take tasks from a queue (``raftlog.client.queue.task_source``).
+(``state.source``), or take tasks from a queue (``raftlog.client.queue.task_source``).
 """
 
 from __future__ import annotations

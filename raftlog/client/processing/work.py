@@ -112,7 +112,7 @@ class ProcessStats:
     rewinds: int = 0
     """The number of times a batch was read again from the committed offsets."""
     late: int = 0
-    """The number of records that were older than the watermark, and went to the topic ``<group>.late``."""
+    """The number of records that came too late, and went to the topic ``<group>.late``."""
     workers: int = field(default=0, compare=False)
     """The number of workers that are running now, not counting those that are unplaced or loading."""
     records_per_s: float = field(default=0.0, compare=False)
@@ -121,11 +121,16 @@ class ProcessStats:
     """The number of records that the group has left to process, measured every five seconds. The value is
     None before the first measurement, and while measuring fails.
     """
+    watermarks: dict[int, int | None] = field(default_factory=dict, compare=False)
+    """With ``event_time``, the watermark of each partition that the workers have processed, in milliseconds
+    since the epoch. It is None until the partition has one, and 2**62 after a drain.
+    """
 
     def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
         """Restore a pickled instance. Fields added after the release that pickled it get their defaults."""
+        defaults = ProcessStats()
         for each in fields(self):
-            setattr(self, each.name, state[1].get(each.name, each.default))
+            setattr(self, each.name, state[1].get(each.name, getattr(defaults, each.name)))
 
 
 COUNTERS: Final = tuple(each.name for each in fields(ProcessStats) if each.compare)

@@ -17,7 +17,7 @@ from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.item import Item
 from raftlog.client.processing.retries import reject_failing_retries, retried_record
 from raftlog.client.processing.source import RejectedOutput
-from raftlog.client.processing.state_source import StateSource
+from raftlog.client.processing.state.source import StateSource
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
@@ -44,7 +44,7 @@ class StateRetries:
         """
 
     async def read(self, place: TopicPartition, position: int) -> list[Record]:
-        """Implement :data:`~raftlog.client.processing.state_source.ReadRetried`."""
+        """Implement :data:`~raftlog.client.processing.state.source.ReadRetried`."""
         self._supplied.pop(place, None)
         topic = self.topics.by_source.get(place.topic)
         if topic is None or place.partition >= len(topic.ends):

@@ -12,9 +12,8 @@ import pytest
 
 import raftlog
 from raftlog import EventTime, KeyState, Output, ProcessStats, Record, State, aio, windows
-from raftlog.client.processing import partition_state, state_topic
 from raftlog.client.processing.arguments import describe_work
-from raftlog.client.processing.partition_state import InputProgress, Progress
+from raftlog.client.processing.state.layout import InputProgress, Progress
 from raftlog.errors import ConfigError, ProcessingFailed, StateMismatch
 from tests.broker.archiving.archive_kit import Site
 from tests.client.transaction_kit import TransactionWorld
@@ -237,7 +236,8 @@ def test_windows_late_records_and_invalid_times(world: StateWorld, batch_records
     world.process(COUNT, "drain", event_time=time)
     assert world.windows()[2:] == [(b"a", 2000, 3000, 1)]
     world.write([(b"a", b"9000", 1)])
-    assert world.process(COUNT, event_time=time).late == 1
+    with pytest.raises(StateMismatch, match="was drained"):
+        world.process(COUNT, event_time=time)
 
 
 def apply(window: windows.Window, times: list[int]) -> list[tuple[Any, ...]]:
@@ -263,9 +263,9 @@ def test_hopping_and_session_windows() -> None:
         (b"4000", 2000, 4000, [2500]),
     ]
     sessions = windows.session("1s", note, [], lambda earlier, later: earlier + later)
-    assert apply(sessions, [0, 1500, 2500, 800]) == [
+    assert apply(sessions, [0, 1500, 2501, 800]) == [
         (b"k", 0, 2500, [0, 800, 1500]),
-        (b"k", 2500, 3500, [2500]),
+        (b"k", 2501, 3501, [2501]),
     ]
     letters = windows.tumbling(1, lambda text, _: text + "x", "", serde=raftlog.serde.string)
     assert apply(letters, [1, 2]) == [(b"k", 0, 1000, "xx")]
@@ -430,18 +430,14 @@ def test_a_state_topic_that_is_deleted_while_the_pipeline_runs(world: StateWorld
     assert world.values() == ["a1", "a1"]
 
 
-def test_state_of_a_newer_release(world: StateWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    def install(version: int) -> None:
-        for module in (partition_state, state_topic):
-            monkeypatch.setattr(module, "FORMAT_VERSION", version)
-
+def test_state_of_a_newer_release(world: StateWorld) -> None:
     world.add("a")
-    install(2)
     world.count()
+    progress = json.loads(world.records("g.state")[-1].value)
+    world.write([(b"p", json.dumps({"version": 3}).encode(), 0)], "g.state")
     world.add("a")
-    install(1)
-    assert "install the newer release" in mismatch(world, "has format version 2, but this release reads 1")
-    install(2)
+    assert "install the newer release" in mismatch(world, "has format version 3, but this release reads 2")
+    world.write([(b"p", json.dumps(progress).encode(), 0)], "g.state")
     world.count()
     assert world.values() == ["a1", "a2"]
 

@@ -5,7 +5,11 @@ A stalled former owner may still have a transaction open, so the order in :meth:
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
@@ -18,21 +22,31 @@ from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.group_membership import Membership
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, RESETS, OffsetFinder
 from raftlog.client.processing.dead_letters import EXTRA_BYTES, exists, replication_factor_like
-from raftlog.client.processing.partition_state import (
-    FORMAT_VERSION,
+from raftlog.client.processing.state.advice import Advice
+from raftlog.client.processing.state.function import FUNCTION, NO_STATE
+from raftlog.client.processing.state.layout import (
     KEY_PREFIX,
+    LATE_SUFFIX,
+    NEW_FORMAT,
+    NEW_FORMAT_LEVEL,
+    OLD_FORMAT,
     PROGRESS_KEY,
+    STATE_SUFFIX,
     InputProgress,
-    PartitionState,
     Progress,
+    value_of,
 )
+from raftlog.client.processing.state.operator import Operator
+from raftlog.client.processing.state.partition import PartitionState
+from raftlog.client.processing.state.store import Store
+from raftlog.client.processing.state.values import NeedsNewFormat
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.config import ConsumerConfig
-from raftlog.errors import ConfigError, OffsetOutOfRange, StateMismatch
-from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED
+from raftlog.errors import OffsetOutOfRange, StateMismatch
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.record.batch import BATCH_BYTES_LIMIT
-from raftlog.record.types import TopicPartition
+from raftlog.record.types import Record, TopicPartition
 from raftlog.stateful import NEVER
 from raftlog.telemetry.visible import shell_command
 from raftlog.util.names import name_with_suffix
@@ -43,6 +57,9 @@ SEGMENT_BYTES: Final = 16 << 20
 """Only closed segments are compacted, so small segments keep the time to load the state short."""
 _LOAD_RECORDS: Final = 10_000
 _LOAD_POLL_S: Final = 0.05
+_TAIL_OFFSETS: Final = 16
+"""How far before the end the search for the last progress record begins."""
+_SAMPLED_ENTRIES: Final = 100
 
 
 class _Versioned(msgspec.Struct):
@@ -52,15 +69,22 @@ class _Versioned(msgspec.Struct):
 class StateTopic:
     """The topic ``<group>.state``, which has one partition for each partition of the sources."""
 
-    def __init__(self, cluster: ClusterClient, work: Work) -> None:
-        self.name: Final = name_with_suffix(work.group, ".state")
-        self.late_name: Final = name_with_suffix(work.group, ".late")
+    def __init__(self, cluster: ClusterClient, work: Work, operator: Operator) -> None:
+        self.name: Final = name_with_suffix(work.group, STATE_SUFFIX)
+        self.advice: Final = Advice(work, self.name)
         self.sources: list[TopicView] = []
+        self.version = OLD_FORMAT
+        """The format that the cluster's feature level allows."""
         self._cluster = cluster
         self._work = work
+        self._operator = operator
+        self._identity = operator.identity_for(work.source)
         self._view: TopicView
-        self._delete_group = shell_command("raftlog groups delete", work.group)
-        self._delete_state = shell_command("raftlog topics delete", self.name)
+        self._has_warned_of_no_state = False
+
+    @property
+    def _counts(self) -> dict[str, int]:
+        return {each.name: len(each.partitions) for each in self.sources}
 
     @property
     def partitions(self) -> int:
@@ -78,15 +102,18 @@ class StateTopic:
         Raises:
             ConfigError: the sources of a join have different numbers of partitions.
             StateMismatch: the existing state topic does not fit.
+            NeedsUpgrade: the operator needs the new format, and the cluster's feature level is too low.
         """
         cluster, work = self._cluster, self._work
-        await cluster.metadata(list(work.source), timeout=LOOKUP_TIMEOUT_S)
+        await self.refresh()
+        if self._operator.needs_new_format and self.version < NEW_FORMAT:
+            raise NeedsNewFormat(self._identity).error
         self.sources = [await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S) for name in work.source]
         self._check_sources()
         await self._create(self.name, {"cleanup_policy": "compact", "segment_bytes": SEGMENT_BYTES})
         if work.config.event_time is not None:
             bytes_max = min(max(map(_bytes_max, self.sources)) + EXTRA_BYTES, BATCH_BYTES_LIMIT)
-            await self._create(self.late_name, {"max_message_bytes": bytes_max})
+            await self._create(name_with_suffix(work.group, LATE_SUFFIX), {"max_message_bytes": bytes_max})
         self._view = await cluster.topic(self.name, timeout=LOOKUP_TIMEOUT_S)
         if self._view.config.get("cleanup_policy") != "compact":
             raise StateMismatch(
@@ -96,6 +123,12 @@ class StateTopic:
                 + shell_command("raftlog topics alter", self.name, config="cleanup_policy=compact"),
             )
         await self.check()
+
+    async def refresh(self) -> None:
+        """Update the cached metadata of the topics, and the format that may be written."""
+        response = await self._cluster.metadata([*self._work.source, self.name], timeout=LOOKUP_TIMEOUT_S)
+        if response.feature_level >= NEW_FORMAT_LEVEL:
+            self.version = NEW_FORMAT
 
     async def _create(self, name: str, config: dict[str, Any]) -> None:
         if not await exists(self._cluster, name):
@@ -113,7 +146,7 @@ class StateTopic:
         for view in (self._view, *self.sources):
             if view.partitions[0].deleted:
                 problem = f"topic {view.name!r} was deleted while the pipeline was running"
-                raise self._start_over(problem, is_state_deleted=view is self._view)
+                raise self.advice.start_over(problem, is_state_deleted=view is self._view)
         count = len(self._view.partitions)
         if count < self.partitions and self._work.config.state is None:  # no key depends on its partition
             self._check_sources()
@@ -122,19 +155,15 @@ class StateTopic:
             )
             await self._cluster.metadata([self.name], timeout=LOOKUP_TIMEOUT_S)
         elif count < self.partitions:
-            raise self._repartitioned(count)
+            raise self.advice.repartitioned(self._counts, count)
         elif count > self.partitions and self._work.config.state is not None:
-            raise self._start_over(
+            raise self.advice.start_over(
                 f"{self.name!r} has {count} partitions, but the source has {self.partitions}"
             )
 
     def _check_sources(self) -> None:
-        counts = {each.name: len(each.partitions) for each in self.sources}
-        if len(set(counts.values())) > 1:
-            raise ConfigError(
-                f"the sources of a join must have the same number of partitions, got {counts}",
-                hint=f"{self._copy_advice(min(counts, key=counts.__getitem__))}, and join that topic instead",
-            )
+        if len(set(self._counts.values())) > 1:
+            raise self.advice.unequal_sources(self._counts)
 
     # -- loading ---------------------------------------------------------------------------------------------
 
@@ -149,56 +178,118 @@ class StateTopic:
         # This waits for every transaction that can still commit, so the end must be looked up afterwards.
         committed = await member.committed(views)
         end = await self._end_of(index)
-        entries, data = await self._read(index, end)
+        store, data = await self._read(index, end)
         stored = self._decode_progress(data)
+        self._check_owner(stored, store)
         inputs = {}
         for view in views:
             offset = committed[view].offset if view in committed else None
             inputs[view.topic] = await self._resume(view, offset, stored.inputs.get(view.topic))
-        state = PartitionState(
-            index, entries, Progress(FORMAT_VERSION, self.partitions, stored.watermark, inputs)
+        if data is None:
+            self._warn_of_no_state(
+                [(view, each.offset) for view, each in committed.items() if each.offset > 0]
+            )
+        saved = msgspec.structs.replace(stored, partitions=self.partitions, inputs=inputs)
+        state = PartitionState(index, self._work, self._operator, store, saved)
+        state.version = max(stored.version, self.version)
+        is_recorded = (stored.inputs, stored.identity) == (inputs, self._identity)
+        state.is_changed = (
+            not is_recorded or len(committed) < len(views) or stored.is_drained != state.is_drained
         )
-        state.is_changed = inputs != stored.inputs or len(committed) < len(views)
         return state
+
+    def _check_owner(self, stored: Progress, store: Store) -> None:
+        """Raise StateMismatch if the state belongs to other sources, or to another window or join."""
+        identity = self._identity
+        if not stored.inputs.keys() <= set(self._work.source):
+            raise self.advice.foreign(f"the sources {list(stored.inputs)}", f"{list(self._work.source)}")
+        if stored.identity is None:  # release 1.1 has written the state
+            sample = map(value_of, islice(store.entries.values(), _SAMPLED_ENTRIES))
+            if not all(self._operator.adopts(value or b"") for value in sample):
+                raise self.advice.foreign("another function", identity)
+        elif stored.identity not in (identity, NO_STATE) and (stored.identity, identity) != (
+            FUNCTION,
+            NO_STATE,
+        ):
+            raise self.advice.foreign(
+                *(f"a {each}" if "(" not in each else each for each in (stored.identity, identity))
+            )
+
+    def _warn_of_no_state(self, offsets: list[tuple[PartitionView, int]]) -> None:
+        if offsets and self._work.config.state is not None and not self._has_warned_of_no_state:
+            self._has_warned_of_no_state = True
+            view, offset = offsets[0]
+            log.warning(
+                "group %s: %s holds no state, but the group is at offset %d of %s[%d], so the results will "
+                "not include earlier records. Unless you have rewound the pipeline on purpose, its state was "
+                "deleted: to rebuild it, stop all workers and run %s",
+                *(self._work.group, self.name, offset, view.topic, view.index),
+                shell_command("raftlog groups rewind", self._work.group, to="earliest"),
+            )
 
     async def _end_of(self, index: int) -> int:
         """Return the high watermark. The last stable offset would stop at a stalled transaction."""
         finder = OffsetFinder(self._cluster, READ_UNCOMMITTED)
         return await finder.find(self._view.partitions[index], OFFSET_LATEST)
 
-    async def _read(self, index: int, end: int) -> tuple[dict[bytes, bytes], bytes | None]:
-        """Return the entries and the progress record that were committed below ``end``."""
-        entries: dict[bytes, bytes] = {}
-        progress, place = None, TopicPartition(self.name, index)
+    async def _batches(self, index: int, start: int | None, end: int) -> AsyncGenerator[list[Record], None]:
+        """Yield the committed records of a partition from ``start``, or from its beginning, up to ``end``."""
+        place = TopicPartition(self.name, index)
         async with Consumer[bytes](self._cluster, (), ConsumerConfig(assign=(place,))) as consumer:
             consumer._core.poll_stop_offsets = {place: end}
+            if start is not None:
+                await consumer.seek(place, start)
             while await consumer.position(place) < end:
-                for record in await consumer.poll(_LOAD_POLL_S, _LOAD_RECORDS):
-                    key = record.key or b""
+                yield await consumer.poll(_LOAD_POLL_S, _LOAD_RECORDS)
+
+    async def _read(self, index: int, end: int) -> tuple[Store, bytes | None]:
+        """Return the entries and the progress record that were committed below ``end``."""
+        store, progress = Store(is_ordered=self._operator.is_ordered), None
+        load, repaired = store.load, self._operator.repaired
+        async with aclosing(self._batches(index, None, end)) as batches:
+            async for records in batches:
+                for record in records:
+                    key, entry = record.key or b"", record.value
                     if key == PROGRESS_KEY:
-                        progress = record.value
+                        progress = entry
                     elif key[:1] != KEY_PREFIX:
-                        raise self._start_over(f"{self.name!r} holds a record with the foreign key {key!r}")
-                    elif record.value:
-                        entries[key[1:]] = record.value
+                        raise self.advice.start_over(
+                            f"{self.name!r} holds a record with the foreign key {key!r}"
+                        )
                     else:
-                        entries.pop(key[1:], None)
-        return entries, progress
+                        load(key, repaired(entry) if entry and entry[:1] == b" " else entry or None)
+                await asyncio.sleep(0)  # buffered records need no wait, and heartbeats must still be sent
+        return store, progress
+
+    async def last_progress(self, index: int) -> Progress | None:
+        """Return the newest readable progress of a partition, without loading its state."""
+        view, finder = self._view.partitions[index], OffsetFinder(self._cluster)
+        first, end = await finder.find(view, OFFSET_EARLIEST), await finder.find(view, OFFSET_LATEST)
+        data, count = None, _TAIL_OFFSETS
+        while data is None and end > first:  # aborted transactions may follow the record
+            start = max(first, end - count)
+            async with aclosing(self._batches(index, start, end)) as batches:
+                async for records in batches:
+                    data = next((each.value for each in reversed(records) if each.key == PROGRESS_KEY), data)
+            end, count = start, count * _TAIL_OFFSETS
+        return None if data is None else self._decode_progress(data)
 
     def _decode_progress(self, data: bytes | None) -> Progress:
         if data is None:
-            return Progress(FORMAT_VERSION, self.partitions, NEVER, {})
+            return Progress(self.version, self.partitions, NEVER, {})
         try:
-            if (version := msgspec.json.decode(data, type=_Versioned).version) > FORMAT_VERSION:
+            if (version := msgspec.json.decode(data, type=_Versioned).version) > NEW_FORMAT:
                 raise StateMismatch(
-                    f"{self.name!r} has format version {version}, but this release reads {FORMAT_VERSION}",
+                    f"{self.name!r} has format version {version}, but this release reads {NEW_FORMAT}",
                     hint="install the newer release of raftlog where the workers run",
                 )
             progress = msgspec.json.decode(data, type=Progress)
         except msgspec.DecodeError as error:
-            raise self._start_over(f"{self.name!r} holds an invalid progress record: {error}") from error
+            raise self.advice.start_over(
+                f"{self.name!r} holds an invalid progress record: {error}"
+            ) from error
         if progress.partitions != self.partitions and self._work.config.state is not None:
-            raise self._repartitioned(progress.partitions)
+            raise self.advice.repartitioned(self._counts, progress.partitions)
         return progress
 
     async def _resume(
@@ -211,21 +302,14 @@ class StateTopic:
                 view.topic_id.hex(), await self._start_of(view) if committed is None else committed
             )
         if stored.topic_id != view.topic_id.hex():
-            raise self._start_over(
+            raise self.advice.start_over(
                 f"topic {view.topic!r} was deleted and recreated since the state was written"
             )
         if committed is None or committed == stored.offset:
             return stored
         where = f"{view.topic}[{view.index}]"
         if committed < stored.offset:
-            raise StateMismatch(
-                f"group {group} is at offset {committed} of {where}, but its state already includes the "
-                f"records below offset {stored.offset}",
-                hint=f"stop all workers; then, to continue from the state, run "
-                f"{self._delete_group}; "
-                f"or, to replay from the group's offsets with empty state, run "
-                f"{self._delete_state}",
-            )
+            raise self.advice.offsets_behind(TopicPartition(view.topic, view.index), committed, stored.offset)
         log.warning(
             "group %s: the offset of %s was moved from %d to %d, so the state misses the records in between",
             *(group, where, stored.offset, committed),
@@ -238,37 +322,6 @@ class StateTopic:
         if reset is None:
             raise OffsetOutOfRange(f"the group has no offset for {view}, and auto_offset_reset is 'none'")
         return await OffsetFinder(self._cluster).find(view, reset)
-
-    # -- errors ----------------------------------------------------------------------------------------------
-
-    def went_back(self, place: TopicPartition) -> StateMismatch:
-        """Build the error for a source partition that no longer has the records which the state includes."""
-        return self._start_over(f"{place.topic}[{place.partition}] has lost records that the state includes")
-
-    def _start_over(self, problem: str, *, is_state_deleted: bool = False) -> StateMismatch:
-        first = "" if is_state_deleted else f"run {self._delete_state}, "
-        return StateMismatch(
-            f"the state of group {self._work.group} cannot be used: {problem}",
-            hint=f"to rebuild it from the start of the source, stop all workers, {first}and, if the group "
-            f"exists, run {self._delete_group}",
-        )
-
-    def _repartitioned(self, count: int) -> StateMismatch:
-        source = max(self.sources, key=lambda each: len(each.partitions)).name
-        return StateMismatch(
-            f"topic {source!r} has {self.partitions} partitions, but the state of group {self._work.group} "
-            f"was built for {count}, so the records of one key are now spread over two partitions",
-            hint=f"{self._copy_advice(source)}, and process that topic with a new group",
-        )
-
-    def _copy_advice(self, source: str) -> str:
-        copy = name_with_suffix(source, "-by-key")
-        create = shell_command("raftlog topics create", copy, partitions=self.partitions)
-        return (
-            f"run {create}, copy the records by key "
-            f'with `log.process("{source}", "{copy}", "{copy}", '
-            "lambda r: raftlog.Output(r.value, r.key, headers=r.headers, timestamp_ms=r.timestamp_ms))`"
-        )
 
 
 def _bytes_max(topic: TopicView) -> int:

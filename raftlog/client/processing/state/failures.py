@@ -7,51 +7,40 @@ discarded, because they have not seen the effects of the records before them.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping
 from typing import Any, Final
 
 from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.item import TIMER_OFFSET, Item
 from raftlog.client.processing.output_check import Inconclusive
-from raftlog.client.processing.partition_state import PartitionState, is_watermark
-from raftlog.client.processing.state_call import Effect, StateCall, timer_record
+from raftlog.client.processing.state.call import StateCall
+from raftlog.client.processing.state.layout import is_watermark
+from raftlog.client.processing.state.operator import Effect
+from raftlog.client.processing.state.partition import PartitionState
+from raftlog.client.processing.state.values import NeedsNewFormat
+from raftlog.client.processing.state.verdicts import Verdicts, call_id
 from raftlog.client.processing.trials import Trials
-from raftlog.client.processing.work import Work
 from raftlog.config import FAILURES_MAX
 from raftlog.record.types import Record
 
-_ANY_ENTRY: Final = object()
-
-
-def call_id(record: Record) -> tuple[object, ...]:
-    """Return what identifies the call for a record or a timer."""
-    if record.offset == TIMER_OFFSET:
-        return record.partition, record.key, record.timestamp_ms
-    return record.partition, record.topic, record.offset
-
 
 class StateFailures:
-    """The failed call of one worker with state, and the outcomes that a later step will need.
+    """The failed call of one worker with state.
 
     Args:
-        work: the arguments of ``log.process``.
         calls: retries the call, and makes the trials.
-        call: calls the user's function.
+        call: calls the operator.
         parts: the partitions that the worker owns, by index.
     """
 
-    def __init__(
-        self, work: Work, calls: Calls, call: StateCall, parts: Mapping[int, PartitionState]
-    ) -> None:
-        self._work = work
+    def __init__(self, calls: Calls, call: StateCall, parts: Mapping[int, PartitionState]) -> None:
+        self.verdicts: Final = Verdicts()
+        self._config = call.work.config
         self._calls = calls
         self._call = call
         self._parts = parts
         self._trials = Trials(calls)
         self._failed: Item[Record] | None = None
-        self._outcomes: dict[Any, tuple[object, Item[Record]]] = {}
-        """The outcomes of calls, each with the entry of its key for which it holds."""
-        self.has_outcomes = False
         calls.replacement = self._try, call.checked
 
     def begin(self, item: Item[Record]) -> None:
@@ -65,39 +54,21 @@ class StateFailures:
             return False
         if not (failed.is_done or failed.is_discarded) or self._calls.running:
             return True
-        self._failed, verdicts = None, self._trials.verdicts()
-        for item in (*verdicts.values(), *([] if failed.is_discarded else [failed])):
+        self._failed, bad_trials = None, self._trials.verdicts()
+        for item in (*bad_trials.values(), *([] if failed.is_discarded else [failed])):
             if (part := self._parts.get(item.record.partition)) is not None:
-                self._outcomes[call_id(item.record)] = part.entries.get(item.record.key or b""), item
-        verdicts.clear()
-        self.has_outcomes = bool(self._outcomes)
+                self.verdicts.add_provisional(part, item)
+        bad_trials.clear()
         return False
-
-    def outcome_of(self, part: PartitionState, record: Record) -> Item[Record] | None:
-        """Return the finished item of an earlier call for this record, unless its key has changed since."""
-        entry, item = self._outcomes.get(call_id(record), (None, None))
-        return item if entry is _ANY_ENTRY or entry == part.entries.get(record.key or b"") else None
-
-    def note_rejected(self, item: Item[Record]) -> None:
-        """Remember, for the repetition of its step, that an item's outputs were rejected."""
-        self._outcomes[call_id(item.record)] = _ANY_ENTRY, item
-        self.has_outcomes = True
-
-    def note_committed(self, items: Sequence[Item[Record]]) -> None:
-        """Forget the outcomes of these calls."""
-        for item in items if self._outcomes else ():
-            self._outcomes.pop(call_id(item.record), None)
-        self.has_outcomes = bool(self._outcomes)
 
     def give_up(self, partition: int | None = None) -> None:
         """Forget what concerns a partition that was revoked. Without one, prepare for a rollback."""
         if self._failed is not None:
             self._calls.discard([self._failed])  # its trials may concern any partition
-        self._outcomes = {
-            identity: each
-            for identity, each in self._outcomes.items()
-            if (each[1].is_dead if partition is None else identity[0] != partition)
-        }
+        if partition is None:
+            self.verdicts.note_rollback()
+        else:
+            self.verdicts.note_revoked(partition)
 
     # -- trials ----------------------------------------------------------------------------------------------
 
@@ -119,12 +90,13 @@ class StateFailures:
 
     def _later_timers(self, failed: Record) -> Iterator[tuple[Hashable, Item[Any]]]:
         for part in self._nearest_first(failed):
-            for at, key in part.due_timers():
-                if call_id(record := timer_record(part, at, key)) != call_id(failed):
-                    yield call_id(record), Item(record, kind="timer")
+            for at, address in part.store.timers(part.watermark):
+                record = self._call.timer_record(part, at, address)
+                if (identity := call_id(record)) != call_id(failed) and identity not in self._trials.current:
+                    yield identity, Item(self._call.with_value(part, record), kind="timer")
 
     def _later_records(self, failed: Record) -> Iterator[tuple[Hashable, Item[Any]]]:
-        needs_key = self._work.config.state is not None
+        needs_key = self._config.state is not None
         for part in self._nearest_first(failed):
             for record in (each for source in part.inputs for each in source.waiting):
                 if (
@@ -136,12 +108,17 @@ class StateFailures:
 
     def _try(self, record: Record) -> Effect:
         """Make a call without applying its effect. This runs on the function's thread."""
-        part, call = self._parts.get(record.partition), self._call
+        part, call, at = self._parts.get(record.partition), self._call, record.timestamp_ms
         if part is None:
             raise Inconclusive
-        if record.offset == TIMER_OFFSET or self._work.config.event_time is None:
-            return call.call(part, record, record.timestamp_ms)
-        at, source = call.time_of(record), part.inputs[self._work.source.index(record.topic)]
-        if call.time_error(at) is not None or call.is_late(part, source, at):
+        if record.offset != TIMER_OFFSET and self._config.event_time is not None:
+            at = call.time_of(record)
+            if call.time_error(at) is not None:
+                raise Inconclusive
+        try:
+            effect = call.call(part, record, at)
+        except NeedsNewFormat:  # the step stops the worker when it makes this call
+            raise Inconclusive from None
+        if not effect.ran_user_code:
             raise Inconclusive
-        return call.call(part, record, at)
+        return effect

@@ -2,7 +2,7 @@
 
 :meth:`Step.run` runs on the thread of the user's function, and has the partitions to itself meanwhile. The
 watermark advances record by record, so the results do not depend on where one step ends and the next begins.
-A step pauses at a call that fails, and ``state_failures`` finds out what becomes of that call.
+A step pauses at a call that fails, and ``failures`` finds out what becomes of that call.
 """
 
 from __future__ import annotations
@@ -14,21 +14,26 @@ from typing import Any, Final
 import msgspec
 
 from raftlog.client.processing.call_watch import CallWatch
-from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.item import Item
-from raftlog.client.processing.partition_state import (
+from raftlog.client.processing.runner import Convert, Raised, unconverted
+from raftlog.client.processing.state.call import StateCall
+from raftlog.client.processing.state.inputs import Input
+from raftlog.client.processing.state.layout import (
+    KEY_PREFIX,
+    LATE_SUFFIX,
+    NEW_FORMAT,
     Forwarded,
-    Input,
-    PartitionState,
     is_watermark,
 )
-from raftlog.client.processing.runner import Convert, Raised, unconverted
-from raftlog.client.processing.state_call import Effect, StateCall, timer_record
-from raftlog.client.processing.state_failures import StateFailures
-from raftlog.client.processing.work import Output, Work
+from raftlog.client.processing.state.operator import Effect
+from raftlog.client.processing.state.partition import PartitionState, TimerRecord
+from raftlog.client.processing.state.values import NeedsNewFormat
+from raftlog.client.processing.state.verdicts import Verdicts
+from raftlog.client.processing.work import Output
 from raftlog.errors import InvalidRecord
 from raftlog.record.types import Record
-from raftlog.stateful import NEVER
+from raftlog.stateful import FOREVER, NEVER
+from raftlog.util.names import name_with_suffix
 
 
 class _Paused(Exception):
@@ -39,24 +44,20 @@ class Step:
     """One step over some partitions.
 
     Args:
-        work: the arguments of ``log.process``.
-        calls: builds dead letters.
-        call: calls the user's function.
-        failures: knows the outcomes of calls that have failed before.
-        late_topic: the topic for late records.
+        call: calls the operator.
+        verdicts: the outcomes of calls that have failed before.
         partitions: the partitions that have work.
+        reject: makes a dead letter of a record that cannot be passed to the operator.
     """
 
     def __init__(
         self,
-        work: Work,
-        calls: Calls,
         call: StateCall,
-        failures: StateFailures,
-        late_topic: str,
+        verdicts: Verdicts,
         partitions: Iterable[PartitionState],
+        reject: Callable[[Item[Record], Exception], None],
     ) -> None:
-        config = work.config
+        config = call.work.config
         self.items: Final[dict[PartitionState, list[Item[Record]]]] = {each: [] for each in partitions}
         self.is_cut_short = False
         """Set by the event loop, to make a slow step commit what it has."""
@@ -66,18 +67,19 @@ class Step:
         """The failure at which the latest run has paused."""
         self.successes = 0
         """The number of calls that have succeeded in the latest run."""
-        self._report = calls.report
         self._state_call = call
-        self._failures = failures
-        self._late_topic = late_topic
+        self._operator = call.operator
+        self._verdicts = verdicts
+        self._reject = reject
+        self._late_topic = name_with_suffix(call.work.group, LATE_SUFFIX)
         self._has_state = config.state is not None
-        self._runs_timers = config.state is not None and config.state.on_timer is not None
         self._event_time = time = config.event_time
         self._lateness_ms = None if time is None else time.lateness_ms
         self._extracts_time = time is not None and time.timestamp is not None
         self._left = deque(self.items)
         self._room = config.batch_records
         self._permits = 0
+        self._converts = False
         self._watch: CallWatch
 
     @property
@@ -86,7 +88,11 @@ class Step:
         return not self._left or self._room <= 0 or self.is_cut_short
 
     def run(self, watch: CallWatch, permits: int) -> None:
-        """Make up to this many calls, until the step is complete or a call fails. Another run continues."""
+        """Make up to this many calls, until the step is complete or a call fails. Another run continues.
+
+        Raises:
+            NeedsUpgrade: a call has stored a value that the old format cannot hold.
+        """
         self._watch, self._permits, self.failure, self.successes = watch, permits, None, 0
         try:
             while self._left and self._run_partition(self._left[0]):
@@ -96,12 +102,13 @@ class Step:
 
     def _run_partition(self, part: PartitionState) -> bool:
         """Process a partition's timers and records, and return whether none are left."""
-        items, inputs = self.items[part], part.inputs
+        items, inputs, first_timer = self.items[part], part.inputs, part.store.first_timer
+        self._converts = self._operator.converts_main_entries and part.version >= NEW_FORMAT
         while self._room > 0 and self.successes < self._permits and not self.is_cut_short:
             item: Item[Record] | None
-            if (timer := part.due_timer()) is not None:
+            if (timer := first_timer(part.watermark)) is not None:
                 item = self._fire(part, *timer)
-            elif len(inputs) == 1 and inputs[0].waiting:
+            elif len(inputs) == 1 and inputs[0].waiting and part.overrun is None:
                 item = self._consume(part, inputs[0])
             elif part.has_next_record():
                 item = self._consume(part, min((each for each in inputs if each.waiting), key=self._age))
@@ -115,13 +122,16 @@ class Step:
     # -- records ---------------------------------------------------------------------------------------------
 
     def _consume(self, part: PartitionState, source: Input) -> Item[Record] | None:
-        """Process an input's first record. Return None if it stays there, because timers are due first."""
+        """Process an input's first record. Return None if it stays there, as when timers are due first."""
         record = source.waiting[0]
         item = Item(record)
         if record.headers and is_watermark(record):
             self._accept_watermarks(part, source, item)
         elif record.key is None and self._has_state:
-            self._report.make_dead_letter(item, InvalidRecord("a record needs a key to have state"), 1)
+            self._reject(item, InvalidRecord("a record needs a key to have state"))
+        elif part.watermark == FOREVER and not source.retried:
+            part.overrun = record
+            return None
         elif self._event_time is None:
             self._call(part, item, record.timestamp_ms)
         elif not isinstance(at := self._time_of(source), int):
@@ -130,16 +140,17 @@ class Step:
                 self.current, self.failure = item, at
                 raise _Paused
         elif (error := self._state_call.time_error(at)) is not None:
-            self._report.make_dead_letter(item, error, 1)
-        elif self._state_call.is_late(part, source, at):
-            self._set_aside(part, item)
-        else:
-            if self._lateness_ms is not None and at - self._lateness_ms > source.watermark:
-                source.watermark, source.is_ignored = at - self._lateness_ms, False
-                part.follow_inputs()
-                if part.due_timer() is not None:
-                    return None
+            self._reject(item, error)
+        elif self._operator.advances_first:
+            part.note_time(source, at, self._lateness_ms)
+            if part.store.first_timer(part.watermark) is not None:
+                return None
             self._call(part, item, at)
+        else:
+            if self._converts:
+                self._convert(part, record.key or b"")
+            self._call(part, item, at)
+            part.note_time(source, at, self._lateness_ms)
         source.waiting.popleft()
         source.first_time = None
         if source.retried:
@@ -167,56 +178,82 @@ class Step:
             try:
                 source.accept_forwarded(msgspec.json.decode(item.record.headers[0][1] or b"", type=Forwarded))
             except msgspec.DecodeError as error:
-                self._report.make_dead_letter(item, error, 1)
+                self._reject(item, error)
             part.follow_inputs()
 
     def _set_aside(self, part: PartitionState, item: Item[Record]) -> None:
-        """Send a late record, unchanged, to the topic for late records."""
-        if not self._adopt_verdict(part, item):
-            record, item.kind = item.record, "late"
-            item.outputs = [
-                Output(record.value, record.key, self._late_topic, record.headers, None, record.timestamp_ms)
-            ]
+        """Send a late record to the topic for late records, with headers that say where it came from."""
+        record, item.kind = item.record, "late"
+        origin = {
+            "topic": record.topic,
+            "partition": record.partition,
+            "offset": record.offset,
+            "watermark": max(part.watermark, part.input_of(record.topic).watermark),
+        }
+        headers = (*record.headers, *((f"late.{name}", str(each).encode()) for name, each in origin.items()))
+        item.outputs = [
+            Output(record.value, record.key, self._late_topic, headers, None, record.timestamp_ms)
+        ]
 
     # -- timers ----------------------------------------------------------------------------------------------
 
-    def _fire(self, part: PartitionState, at: int, key: bytes) -> Item[Record]:
-        item = Item(timer_record(part, at, key), kind="timer")
+    def _fire(self, part: PartitionState, at: int, address: bytes) -> Item[Record] | None:
+        """Process a timer. Return None if its key had to be converted first, which replaces the timer."""
+        timer = self._state_call.timer_record(part, at, address)
+        if self._converts and self._convert(part, timer.key or b""):
+            return None
+        item: Item[Record] = Item(timer, kind="timer")
         self._call(part, item, at)
-        if item.is_dead or not self._has_state:
-            _, space, value = part.entries[key].partition(b" ")
-            part.put(key, space + value or None, None)  # only the timer is cleared
+        if item.is_dead:
+            self._apply(part, timer.key or b"", self._state_call.after_failed_timer(part, timer))
         return item
 
     # -- calls -----------------------------------------------------------------------------------------------
 
     def _adopt_verdict(self, part: PartitionState, item: Item[Record]) -> bool:
         """Make the item a dead letter if its call was judged to be bad, and return whether it was."""
-        known = self._failures.outcome_of(part, item.record)
+        known = self._verdicts.take(part, item.record)
         if known is not None and known.is_dead:
             item.adopt_verdict(known)
         return item.is_dead
 
     def _call(self, part: PartitionState, item: Item[Record], at: int) -> None:
-        """Call the function, unless the outcome of this call is known, and apply its effect."""
-        call, effect = self._state_call, None
-        if self._failures.has_outcomes and (known := self._failures.outcome_of(part, item.record)):
+        """Call the operator, unless the outcome of this call is known, and apply its effect."""
+        call = self._state_call
+        if not self._verdicts.is_empty and (known := self._verdicts.take(part, item.record)) is not None:
             if known.is_dead:
                 item.adopt_verdict(known)
                 return
             effect = known.outputs
-        if effect is None:
+            assert isinstance(effect, Effect), "every call with state returns an Effect"
+        else:
             effect = self._run(lambda record: call.call(part, record, at), item, call.checked)
             if type(effect) is Raised:
+                if isinstance(effect.error, NeedsNewFormat):
+                    raise effect.error.error from None
                 self.failure = effect
                 raise _Paused
-            # A timer that merely deletes its key runs no user code, and says nothing about the function.
-            self.successes += item.kind == "record" or self._runs_timers
-        assert isinstance(effect, Effect), "every call with state returns an Effect"
+            self.successes += effect.ran_user_code
+        if effect.changes is None:
+            self._set_aside(part, item)
+            return
         if effect:
             item.outputs = effect
-        if self._has_state and effect.entry != part.entries.get(key := item.record.key or b""):
-            part.put(key, effect.entry, effect.new_timer)
+        self._apply(part, item.record.key or b"", effect.changes)
+
+    def _apply(self, part: PartitionState, key: bytes, changes: dict[bytes, bytes | None]) -> None:
+        store = part.store
+        if not self._verdicts.is_empty and any(store.entries.get(each) != changes[each] for each in changes):
+            self._verdicts.note_changed(part, key)
+        for address, entry in changes.items():
+            store.put(address, entry)
+
+    def _convert(self, part: PartitionState, key: bytes) -> bool:
+        """Bring a key to the new format, and return whether that was necessary."""
+        if KEY_PREFIX + key not in part.store.entries:
+            return False
+        self._apply(part, key, self._state_call.converted(part, key))
+        return True
 
     def _run(self, function: Callable[[Record], Any], item: Item[Record], convert: Convert) -> Any:
         self.current = item
@@ -225,3 +262,9 @@ class Step:
         if (result := self._watch.call(function, item.record, convert)) is None:
             raise _Paused
         return result
+
+    def failed_item(self, part: PartitionState) -> Item[Record]:
+        """Return the item at which the step has paused, ready to become a dead letter."""
+        if type(record := self.current.record) is TimerRecord:
+            self.current.record = self._state_call.with_value(part, record)
+        return self.current

@@ -1,0 +1,8 @@
+"""Keyed state and event time for ``log.process``. "Keyed state" in ARCHITECTURE.md explains the design.
+
+Without I/O: ``layout`` and ``values`` define what is stored, ``store`` holds a partition's entries and
+timers, and ``partition`` adds its inputs and its watermark. A ``step`` applies records and timers to
+partitions by calling an ``operator``, which is the user's ``function``, a window or a join.
+
+With I/O: ``topic`` loads and checks the state, and ``source`` follows the group and commits the steps.
+"""

@@ -1,0 +1,100 @@
+"""Builds the errors for state that does not fit, each of which names the commands to run."""
+
+from __future__ import annotations
+
+from raftlog.client.processing.work import Work
+from raftlog.errors import ConfigError, StateMismatch
+from raftlog.record.types import Record, TopicPartition
+from raftlog.telemetry.visible import shell_command
+from raftlog.util.names import name_with_suffix
+
+
+class Advice:
+    """The errors of one pipeline, whose state is in the topic ``state_topic``."""
+
+    def __init__(self, work: Work, state_topic: str) -> None:
+        self._work = work
+        self._group = work.group
+        self._delete_group = shell_command("raftlog groups delete", work.group)
+        self._delete_state = shell_command("raftlog topics delete", state_topic)
+
+    def _rewind(self, to: str) -> str:
+        return shell_command("raftlog groups rewind", self._group, to=to)
+
+    def start_over(self, problem: str, *, is_state_deleted: bool = False) -> StateMismatch:
+        """Build the error for state that must be rebuilt."""
+        first = "" if is_state_deleted else f"run {self._delete_state}, "
+        return StateMismatch(
+            f"the state of group {self._group} cannot be used: {problem}",
+            hint=f"to rebuild it from the start of the source, stop all workers, {first}and, if the group "
+            f"exists, run {self._delete_group}",
+        )
+
+    def went_back(self, place: TopicPartition) -> StateMismatch:
+        """Build the error for a source partition that no longer has the records which the state includes."""
+        return self.start_over(f"{place.topic}[{place.partition}] has lost records that the state includes")
+
+    def foreign(self, stored: str, given: str) -> StateMismatch:
+        """Build the error for state that another pipeline has written."""
+        return StateMismatch(
+            f"the state of group {self._group} belongs to {stored}, but this pipeline has {given}",
+            hint="use another group, or, to discard the state and process the source again, stop all workers "
+            f"and run {self._rewind('earliest')}",
+        )
+
+    def drained(self, record: Record) -> StateMismatch:
+        """Build the error for a record that follows a drain."""
+        return StateMismatch(
+            f"group {self._group} was drained, which has closed all of its windows and fired all of its "
+            f"timers, but {record.topic}[{record.partition}] has a new record at offset {record.offset}",
+            hint=f"stop all workers; then, to continue with the new records and empty state, run "
+            f"{self._rewind('current')}; or, to process all records again, run {self._rewind('earliest')}",
+        )
+
+    def offsets_behind(self, place: TopicPartition, committed: int, stored: int) -> StateMismatch:
+        """Build the error for offsets that were moved back."""
+        return StateMismatch(
+            f"group {self._group} is at offset {committed} of {place.topic}[{place.partition}], but its "
+            f"state already includes the records below offset {stored}",
+            hint=f"stop all workers; then, to continue from the state, run {self._delete_group}; or, to "
+            f"replay from the group's offsets with empty state, run {self._delete_state}",
+        )
+
+    def repartitioned(self, counts: dict[str, int], stored: int) -> StateMismatch:
+        """Build the error for sources that have gained partitions."""
+        source = max(counts, key=counts.__getitem__)
+        return StateMismatch(
+            f"topic {source!r} has {counts[source]} partitions, but the state of group {self._group} was "
+            f"built for {stored}, so the records of one key are now spread over two partitions",
+            hint=f"{self._copy(list(counts), counts[source])} with a new group",
+        )
+
+    def unequal_sources(self, counts: dict[str, int]) -> ConfigError:
+        """Build the error for a join whose sources have different numbers of partitions."""
+        most = max(counts.values())
+        # With event time, all inputs need forwarded watermarks if one of them does.
+        copied = [name for name in counts if counts[name] < most or self._work.config.event_time is not None]
+        return ConfigError(
+            f"the sources of a join must have the same number of partitions, got {counts}",
+            hint=f"{self._copy(copied, most)} instead",
+        )
+
+    def _copy(self, sources: list[str], partitions: int) -> str:
+        """Explain how to copy topics by key. A copy mixes partitions, so it must forward their watermarks."""
+        time, setting, notes = self._work.config.event_time, "", ""
+        if time is not None:
+            lateness = "upstream" if time.lateness_ms is None else f"{time.lateness_ms}ms"
+            idle = "" if time.idle_ms is None else f', idle="{time.idle_ms}ms"'
+            setting = f', event_time=raftlog.EventTime("{lateness}"{idle}, forward=True)'
+            notes = "" if time.timestamp is None else " (add your timestamp= function to that EventTime)"
+        steps = []
+        for source in sources:
+            copy = name_with_suffix(source, "-by-key")
+            steps.append(
+                f"run {shell_command('raftlog topics create', copy, partitions=partitions)}, copy the "
+                f'records by key with `log.process("{source}", "{copy}", "{copy}", lambda r: '
+                f"raftlog.Output(r.value, r.key, headers=r.headers, timestamp_ms=r.timestamp_ms){setting})`"
+            )
+        return f"{', '.join(steps)}{notes}, and process the {'copy' if len(sources) == 1 else 'copies'}" + (
+            "" if time is None else ' under EventTime("upstream")'
+        )

@@ -1,0 +1,146 @@
+"""Calls the operator for one record or timer, without changing any state."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from operator import index
+from typing import Any, Final
+
+import msgspec
+
+from raftlog.client.processing.output import Converter
+from raftlog.client.processing.state.function import KeyedFunction, PlainFunction
+from raftlog.client.processing.state.layout import MAIN, address_of, split_address, value_of
+from raftlog.client.processing.state.operator import LATE, Effect, Operator, Scope
+from raftlog.client.processing.state.partition import PartitionState, TimerRecord
+from raftlog.client.processing.work import Output, Work
+from raftlog.errors import InvalidRecord
+from raftlog.record.types import Record
+from raftlog.stateful import FOREVER
+
+AHEAD_MS: Final = 60_000
+"""A time further ahead of the worker's clock is invalid, because it would make all other records late."""
+RECORD_OVERHEAD_BYTES: Final = 128
+"""An upper bound on what a record batch adds to the key and value of a single record."""
+
+
+class StateCall:
+    """Makes the calls of one worker with state or event time. Its methods run on the function's thread.
+
+    Args:
+        work: the arguments of ``log.process``.
+        function: the argument ``fn``, already constructed if it is a class.
+        converter: applies the serializers.
+        check: returns outputs if the log will accept them, and raises otherwise.
+    """
+
+    def __init__(
+        self,
+        work: Work,
+        function: Callable[..., Any],
+        converter: Converter,
+        check: Callable[[list[Output]], list[Output]] = lambda outputs: outputs,
+    ) -> None:
+        config = work.config
+        self.work: Final = work
+        self._converter = converter
+        self._deserialized = converter.input_of
+        self._outputs_of = self._effect_of
+        self._check = check
+        self._event_time = config.event_time
+        self._time_max = FOREVER - 1
+        self._bytes_max = 0
+        self._has_slots = isinstance(function, Operator)
+        self.operator: Operator
+        if isinstance(function, Operator):
+            self.operator = function
+        elif config.state is None:
+            self.operator = PlainFunction(function)
+        else:
+            has_time = config.event_time is not None
+            self.operator = KeyedFunction(function, config.state, has_event_time=has_time)
+
+    def update_limits(self, now_ms: int, record_bytes_max: int) -> None:
+        """Take note of the worker's clock, and of the current size limit of the state topic."""
+        self._bytes_max = record_bytes_max - RECORD_OVERHEAD_BYTES
+        if self._event_time is not None and self._event_time.lateness_ms is not None:
+            self._time_max = now_ms + AHEAD_MS
+
+    # -- records ---------------------------------------------------------------------------------------------
+
+    def time_of(self, record: Record) -> int:
+        """Return a record's event time. This may run user code."""
+        extract = None if self._event_time is None else self._event_time.timestamp
+        return record.timestamp_ms if extract is None else index(extract(self._deserialized(record)))
+
+    def time_error(self, at: int) -> InvalidRecord | None:
+        """Return the reason why no record can have this time, or None if the time is valid."""
+        if 0 <= at <= self._time_max:
+            return None
+        problem = "is negative" if at < 0 else "is more than a minute ahead of the worker's clock"
+        return InvalidRecord(f"the record's time {at} {problem}")
+
+    def call(self, part: PartitionState, record: Record, at: int) -> Effect:
+        """Return the effect of a record with this event time, or of a timer."""
+        scope = Scope(part, record.key or b"", self._bytes_max, self._deserialized, self._outputs_of)
+        if type(record) is TimerRecord:
+            effect = self._effect_of(self.operator.on_timer(scope, record.slot, at), record)
+            if (address := address_of(scope.key, record.slot)) not in scope.changes:
+                value = scope.get(record.slot)
+                scope.changes[address] = None if value is None else b" " + value
+        else:
+            if at != record.timestamp_ms:
+                record = msgspec.structs.replace(record, timestamp_ms=at)
+            if (made := self.operator.on_record(scope, record)) is LATE:
+                effect = Effect()
+                effect.changes, effect.ran_user_code = None, False
+                return effect
+            effect = self._effect_of(made, record)
+        effect.changes, effect.ran_user_code = scope.changes, scope.ran_user_code
+        return effect
+
+    def _effect_of(self, made: Any, record: Record) -> Effect:
+        if made is None:
+            return Effect()
+        if type(made) is Effect:
+            return made
+        outputs = self._converter.outputs_of(made, record)
+        if self._event_time is None:
+            return Effect(outputs)
+        at = record.timestamp_ms
+        return Effect(
+            Output(each.value, each.key, each.topic, each.headers, each.partition, at)
+            if each.timestamp_ms is None
+            else each
+            for each in outputs
+        )
+
+    def checked(self, effect: Effect, _record: Record) -> list[Output]:
+        """Return the effect if the log will accept its outputs."""
+        return self._check(effect) if effect else effect
+
+    # -- timers and housekeeping -----------------------------------------------------------------------------
+
+    def timer_record(self, part: PartitionState, at: int, address: bytes) -> TimerRecord:
+        """Return the record that stands for an entry's timer. It has no value."""
+        key, slot = split_address(address) if self._has_slots else (address[1:], MAIN)
+        return part.timer_record(at, key, slot)
+
+    def with_value(self, part: PartitionState, timer: TimerRecord) -> TimerRecord:
+        """Return a timer's record with the value that its dead letter would need."""
+        value = value_of(part.store.entries.get(address_of(timer.key or b"", timer.slot)))
+        value = None if value is None else self.operator.dead_letter_value(timer.slot, value)
+        return msgspec.structs.replace(timer, value=value)
+
+    def after_failed_timer(self, part: PartitionState, timer: TimerRecord) -> dict[bytes, bytes | None]:
+        """Return the changes that dispose of a timer which has become a dead letter."""
+        scope = Scope(part, timer.key or b"", sys.maxsize, self._deserialized, self._outputs_of)
+        self.operator.on_failed_timer(scope, timer.slot)
+        return scope.changes
+
+    def converted(self, part: PartitionState, key: bytes) -> dict[bytes, bytes | None]:
+        """Return the changes that bring a key from the old format to the new one."""
+        scope = Scope(part, key, sys.maxsize, self._deserialized, self._outputs_of)
+        self.operator.convert(scope)
+        return scope.changes

@@ -1,0 +1,115 @@
+"""The records of the state topic, and the watermark records of a sink. See "Keyed state" in FORMAT.md.
+
+An *entry* is an optional timer and an optional value. A user's key has a *main entry*, and from format 2 on
+any number of further entries, which are told apart by their *slots*. The *address* of an entry is the key of
+its record in the state topic. Entries are kept in memory exactly as they are stored.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from raftlog.record.types import Record
+from raftlog.stateful import NEVER
+
+OLD_FORMAT: Final = 1
+"""The format of release 1.1, which workers keep writing until ``raftlog upgrade``."""
+NEW_FORMAT: Final = 2
+NEW_FORMAT_LEVEL: Final = 9
+"""The feature level from which workers write the new format."""
+
+STATE_SUFFIX: Final = ".state"
+LATE_SUFFIX: Final = ".late"
+PROGRESS_KEY: Final = b"p"
+KEY_PREFIX: Final = b"k"
+SLOT_PREFIX: Final = KEY_PREFIX + b"\xff\x00slot\xfe"
+"""This begins with KEY_PREFIX so that release 1.1 reads on to the progress record, and reports its version.
+For any other prefix, that release would advise deleting the state.
+"""
+MAIN: Final = b""
+"""The slot of a key's main entry."""
+WATERMARK_HEADER: Final = "raftlog.watermark"
+
+
+class Forwarded(msgspec.Struct, omit_defaults=True):
+    """The watermarks of some partitions of an upstream stage, as in the header of a watermark record."""
+
+    partitions: int
+    watermarks: dict[int, int | None]
+    """The watermark of each partition, or None if it is idle and has never had a record."""
+    idle: dict[int, int] = {}
+    """For each idle partition, the earliest time of an output that it may write without a new record."""
+    ended: list[int] = []
+    """The partitions that a run with ``until="end"`` has finished."""
+    source: str | None = None
+    """The sources of the upstream stage, for messages. Release 1.1 does not write this field."""
+
+
+class InputProgress(msgspec.Struct):
+    """How far the state has got in one source partition."""
+
+    topic_id: str
+    offset: int
+    watermark: int = NEVER
+    upstream: Forwarded | None = None
+    newest: int = NEVER
+    """The highest event time so far."""
+    quiet_since_ms: int | None = None
+    """When the input last had a record, by the workers' clocks. This is only stored with ``idle``."""
+    idle_ms: int = 0
+    """How far the clock has advanced the watermark since then."""
+
+
+class Progress(msgspec.Struct):
+    """The record that every transaction writes last to each partition that it affects.
+
+    Release 1.1 ignores the fields that have defaults here, and drops them when it writes the record.
+    """
+
+    version: int
+    partitions: int
+    watermark: int
+    inputs: dict[str, InputProgress]
+    identity: str | None = None
+    """The identity of the operator that the state belongs to."""
+    is_drained: bool = False
+    """Whether a drain has fired all timers, and has forwarded the final watermark."""
+
+
+def address_of(key: bytes, slot: bytes) -> bytes:
+    """Return the address of an entry. A slot has at most 255 bytes."""
+    return b"%s%s%s%c" % (SLOT_PREFIX, key, slot, len(slot)) if slot else KEY_PREFIX + key
+
+
+def split_address(address: bytes) -> tuple[bytes, bytes]:
+    """Return the key and the slot of an address."""
+    if not address.startswith(SLOT_PREFIX):
+        return address[1:], MAIN
+    slot_at = -1 - address[-1]
+    return address[len(SLOT_PREFIX) : slot_at], address[slot_at:-1]
+
+
+def time_slot(at: int) -> bytes:
+    """Encode a time or an offset, which must not be negative, so that slots sort by it."""
+    return at.to_bytes(8)
+
+
+def timer_of(entry: bytes | None) -> int | None:
+    """Return the timer of an entry, if it has one."""
+    digits = b"" if entry is None else entry[:24].partition(b" ")[0]
+    return int(digits) if digits else None
+
+
+def value_of(entry: bytes | None) -> bytes | None:
+    """Return the encoded value of an entry, if it has one."""
+    if entry is None:
+        return None
+    _, space, value = entry.partition(b" ")
+    return value if space else None
+
+
+def is_watermark(record: Record) -> bool:
+    """Return whether a record holds the watermarks of an upstream stage."""
+    return bool(record.headers) and record.headers[0][0] == WATERMARK_HEADER

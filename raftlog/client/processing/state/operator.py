@@ -1,0 +1,181 @@
+"""The interface between the engine and what it runs: the user's function, a window or a join."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from raftlog.client.processing.state.layout import address_of, timer_of, value_of
+from raftlog.client.processing.work import Output, Work
+from raftlog.errors import RecordTooLarge
+from raftlog.record.types import Record
+from raftlog.stateful import KeyState, State
+
+if TYPE_CHECKING:
+    from raftlog.client.processing.state.partition import PartitionState
+
+LATE: Final = object()
+"""What :meth:`Operator.on_record` returns for a record that comes too late."""
+
+
+class Effect(list[Output]):
+    """The outputs of a call, together with the entries that it changes."""
+
+    __slots__ = ("changes", "ran_user_code")
+    ran_user_code: bool
+    changes: dict[bytes, bytes | None] | None
+    """The new entry of each address, or None if the record was late."""
+
+
+class Scope:
+    """The state of one key during one call.
+
+    Reads return the state as it was before the call. Writes are collected in ``changes``, which the engine
+    applies only if the call succeeds and is not a trial.
+    """
+
+    __slots__ = (
+        "_bytes_max",
+        "changes",
+        "deserialized",
+        "key",
+        "outputs_of",
+        "part",
+        "ran_user_code",
+        "watermark",
+    )
+
+    def __init__(
+        self,
+        part: PartitionState,
+        key: bytes,
+        bytes_max: int,
+        deserialized: Callable[[Record], Record],
+        outputs_of: Callable[[Any, Record], Effect],
+    ) -> None:
+        self.part: Final = part
+        self.key: Final = key
+        self.watermark: Final = part.watermark
+        """All timers before this time have fired. Flink's watermark is one millisecond lower."""
+        self.deserialized: Final = deserialized
+        """Applies ``value_deserializer`` to a record."""
+        self.outputs_of: Final = outputs_of
+        """Converts what user code has returned for a record. An operator may return the result as it is."""
+        self.ran_user_code = True
+        """Whether a success of this call shows the failure policy that the user's code works."""
+        self.changes: Final[dict[bytes, bytes | None]] = {}
+        self._bytes_max = bytes_max
+
+    def get(self, slot: bytes) -> bytes | None:
+        """Return the value of an entry, or None if it has none."""
+        return value_of(self.part.store.entries.get(address_of(self.key, slot)))
+
+    def timer(self, slot: bytes) -> int | None:
+        """Return the timer of an entry, or None if it has none."""
+        return timer_of(self.part.store.entries.get(address_of(self.key, slot)))
+
+    def slots(
+        self, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[bytes]:
+        """Yield the key's slots from ``start`` up to but excluding ``stop``. This needs ``is_ordered``."""
+        slots = self.part.store.slots_of(self.key)
+        positions = range(bisect_left(slots, start), len(slots) if stop is None else bisect_left(slots, stop))
+        return map(slots.__getitem__, reversed(positions) if reverse else positions)
+
+    def put(self, slot: bytes, value: bytes | None, timer: int | None = None) -> None:
+        """Replace an entry's value and its timer. An entry with neither is deleted.
+
+        Raises:
+            RecordTooLarge: the entry does not fit in a record of the state topic.
+        """
+        address = address_of(self.key, slot)
+        if timer is None:
+            entry = b"" if value is None else b" " + value
+        else:
+            entry = b"%d" % timer if value is None else b"%d %s" % (timer, value)
+        if len(entry) + len(address) > self._bytes_max:
+            raise RecordTooLarge(
+                f"the key and its state have {len(entry) + len(address)} bytes, but the limit is "
+                f"{self._bytes_max}",
+                hint="keep less for each key, or raise max_message_bytes of the state topic",
+            )
+        self.changes[address] = entry or None
+
+    def delete(self, slot: bytes) -> None:
+        """Delete an entry and its timer."""
+        self.changes[address_of(self.key, slot)] = None
+
+
+class Operator(ABC):
+    """Turns the records and timers of a key into outputs and changes of its entries.
+
+    An operator keeps nothing between calls except through the :class:`Scope`, because any call may be
+    repeated or discarded. Its methods return what the function of ``log.process`` may return.
+    """
+
+    needs_new_format = False
+    """Whether the operator cannot run before ``raftlog upgrade``. Only the new format has slots."""
+    is_ordered = False
+    """Whether the operator uses :meth:`Scope.slots`."""
+    output_delay_ms = 0
+    """How much older than the watermark, or than its timer, an output may be. The forwarded watermark is held
+    back by this much, so that the output is not late in the next stage.
+    """
+    advances_first = False
+    """Whether a record advances the watermark, and fires timers, before its own call and not after it."""
+    timers_have_outputs = True
+    """Whether the forwarded watermark must wait for timers."""
+    converts_main_entries = False
+    """Whether :meth:`convert` must be called for a key with a main entry, once the format is the new one."""
+
+    @property
+    @abstractmethod
+    def identity(self) -> str:
+        """Describes everything that gives the entries their meaning. State with another identity raises
+        ``StateMismatch``, so the text must stay the same in later releases.
+        """
+
+    def identity_for(self, sources: Sequence[str]) -> str:
+        """Return the identity to store. An operator for which the order of the sources matters adds them."""
+        return self.identity
+
+    @property
+    def state(self) -> State:
+        """The value for the setting ``state``, which marks the pipeline as keyed."""
+        return State()
+
+    def __call__(self, record: Record, state: KeyState) -> Any:
+        """Raise TypeError, because an operator is passed as ``fn`` but is not called like a function."""
+        raise TypeError(f"{self.identity} can only be passed to log.process, and cannot be called directly")
+
+    def check(self, work: Work) -> None:  # noqa: B027  most operators accept all settings
+        """Raise ConfigError if the operator cannot run with these arguments of ``log.process``."""
+
+    @abstractmethod
+    def on_record(self, scope: Scope, record: Record) -> Any:
+        """Process a record, or return :data:`LATE`. Its timestamp is its event time, and its value is raw."""
+
+    @abstractmethod
+    def on_timer(self, scope: Scope, slot: bytes, at: int) -> Any:
+        """Process a timer. If the call does not write the entry, the engine clears the timer."""
+
+    def on_failed_timer(self, scope: Scope, slot: bytes) -> None:
+        """Remove what a timer has failed to process for good. This must not run user code."""
+        scope.delete(slot)
+
+    def dead_letter_value(self, slot: bytes, value: bytes) -> bytes:
+        """Return the part of an entry's value that the dead letter of its timer should hold."""
+        return value
+
+    def adopts(self, value: bytes) -> bool:
+        """Return whether a value that release 1.1 has stored, without an identity, can be this operator's."""
+        return False
+
+    def convert(self, scope: Scope) -> None:  # noqa: B027  see converts_main_entries
+        """Move the key's main entry into slots. This must not run user code."""
+
+    def repaired(self, entry: bytes) -> bytes:
+        """Return what to load in place of a stored entry that has no timer."""
+        return entry

@@ -1,0 +1,124 @@
+"""Tells the user about late records, and about watermarks that have stopped advancing."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from raftlog.client.processing.item import Item, place_of
+from raftlog.client.processing.state.partition import PartitionState
+from raftlog.client.processing.work import Work
+from raftlog.record.types import Record
+from raftlog.stateful import FOREVER
+
+log = logging.getLogger("raftlog.client")
+
+STALLED_S: Final = 60.0
+"""A watermark that something waits for counts as stalled when it has not advanced for this long."""
+LATE_WARNING_S: Final = 60.0
+"""The shortest time between two warnings about late records."""
+_NAMED_MAX: Final = 5
+
+
+def some_of(names: Sequence[str]) -> str:
+    """Join the first few names for a message."""
+    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
+    return ", ".join(names[:_NAMED_MAX]) + more
+
+
+class TimeReport:
+    """Reports on the event time of one worker. Its methods run on the event loop, between steps."""
+
+    def __init__(self, work: Work) -> None:
+        self.waiting_for: Final[dict[int, str]] = {}
+        """For each partition whose watermark is stalled, the partition that holds it back."""
+        self._work = work
+        self._advanced: dict[int, tuple[int, float]] = {}
+        """The watermark of each partition, and since when it has had that value."""
+        self._named: set[str] = set()
+        self._stall_warned_at = -math.inf
+        self._late_count = 0
+        """The number of late records that no warning has mentioned yet."""
+        self._last_late: Item[Record] | None = None
+        self._late_warned_at = -math.inf
+
+    # -- late records ----------------------------------------------------------------------------------------
+
+    def note_committed(self, items: Sequence[Item[Record]], now: float) -> None:
+        """Count the late records among these items."""
+        if late := [item for item in items if item.kind == "late" and not item.is_dead]:
+            self._late_count += len(late)
+            self._last_late = late[-1]
+        if now >= self._late_warned_at + LATE_WARNING_S:
+            self.warn_of_late_records(now)
+
+    def warn_of_late_records(self, now: float) -> None:
+        """Log the late records that no warning has mentioned yet, if there are any."""
+        if (item := self._last_late) is None:
+            return
+        copy, time = item.outputs[0], self._work.config.event_time
+        log.warning(
+            "group %s: %d late %s gone to the topic %s. The last was %s, when the watermark was %s: %s",
+            *(self._work.group, self._late_count, "record has" if self._late_count == 1 else "records have"),
+            *(copy.topic, place_of(item.record), (copy.headers[-1][1] or b"").decode()),
+            "if the previous stage writes outputs with earlier timestamps, set its EventTime(hold=...)"
+            if time is not None and time.lateness_ms is None
+            else "raise EventTime(lateness=...) to wait longer for such records",
+        )
+        self._late_count, self._last_late, self._late_warned_at = 0, None, now
+
+    # -- stalls ----------------------------------------------------------------------------------------------
+
+    def check_stalls(self, parts: Collection[PartitionState], now: float) -> None:
+        """Update ``waiting_for``, and warn once of each partition that holds a watermark back."""
+        before, self._advanced = self._advanced, {}
+        self.waiting_for.clear()
+        for part in parts:
+            watermark, since = before.get(part.index, (None, now))
+            since = since if watermark == part.watermark else now
+            self._advanced[part.index] = part.watermark, since
+            if now - since >= STALLED_S and self._is_awaited(part):
+                self.waiting_for[part.index] = _holder_of(part)
+        holders = set(self.waiting_for.values())
+        self._named &= holders
+        if holders - self._named and now >= self._stall_warned_at + STALLED_S:
+            self._named, self._stall_warned_at = holders, now
+            self._warn_of_stall(sorted(holders))
+
+    def _is_awaited(self, part: PartitionState) -> bool:
+        """Return whether something waits for the partition's watermark, and only new records can move it."""
+        time = self._work.config.event_time
+        if time is None or time.idle_ms is not None or part.watermark == FOREVER:
+            return False
+        if any(each.has_lag for each in part.inputs):
+            return False
+        return time.forward or self._work.drains or part.store.first_timer(FOREVER) is not None
+
+    def _warn_of_stall(self, holders: Sequence[str]) -> None:
+        time, advice = (
+            self._work.config.event_time,
+            "set EventTime(idle=...) to continue without quiet partitions",
+        )
+        if time is not None and time.lateness_ms is None:
+            advice = "run the previous stage with EventTime(forward=True), and " + (
+                "drain it too"
+                if self._work.drains
+                else "give the first stage idle=... if partitions are quiet"
+            )
+        log.warning(
+            "group %s: timers and windows are waiting, because the time of %s has not advanced for "
+            "%.0f s: %s",
+            *(self._work.group, some_of(holders), STALLED_S, advice),
+        )
+
+
+def _holder_of(part: PartitionState) -> str:
+    source = min(part.inputs, key=lambda each: each.limit)
+    if source.upstream is None:
+        return f"{source.place.topic}[{part.index}]"
+    limits = source.upstream_limits()
+    if source.upstream.source is None:
+        return f"partition {limits.index(min(limits))} of the stage before {source.place.topic}"
+    return f"{source.upstream.source}[{limits.index(min(limits))}]"

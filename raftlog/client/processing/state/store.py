@@ -1,0 +1,108 @@
+"""The entries and timers of one partition, with an undo log."""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left, insort
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from raftlog.client.processing.state.layout import split_address, timer_of
+
+_STALE_TIMERS_MIN: Final = 10_000
+_SPACE: Final = ord(" ")
+
+
+class Store:
+    """Maps addresses to entries.
+
+    Args:
+        is_ordered: whether to keep each key's slots in order, for :meth:`slots_of`.
+    """
+
+    def __init__(self, *, is_ordered: bool = False) -> None:
+        self.entries: Final[dict[bytes, bytes]] = {}
+        self.undo: Final[dict[bytes, bytes | None]] = {}
+        """The committed entry of each address that has changed since the last commit."""
+        self._timers: list[tuple[int, bytes]] = []
+        """A heap of (time, address). A pair is stale, and is skipped, if the entry's timer has changed."""
+        self._slots: Final[dict[bytes, list[bytes]] | None] = {} if is_ordered else None
+
+    def put(self, address: bytes, entry: bytes | None) -> None:
+        """Replace or delete an entry, so that :meth:`roll_back` can undo the change."""
+        if entry != (old := self.entries.get(address)):
+            self.undo.setdefault(address, old)
+            self._replace(address, old, entry)
+
+    def load(self, address: bytes, entry: bytes | None) -> None:
+        """Apply a committed record of the state topic."""
+        if entry != (old := self.entries.get(address)):
+            self._replace(address, old, entry)
+
+    def roll_back(self) -> None:
+        """Return to the entries and timers of the last commit."""
+        for address, entry in self.undo.items():
+            self.load(address, entry)
+        self.undo.clear()
+
+    def _replace(self, address: bytes, old: bytes | None, entry: bytes | None) -> None:
+        if self._slots is not None and (old is None or entry is None):
+            self._index_slot(self._slots, address, is_added=old is None)
+        if entry is None:
+            del self.entries[address]
+            return
+        self.entries[address] = entry
+        if entry[0] != _SPACE:
+            digits = entry[:24].partition(b" ")[0]
+            if old is None or digits != old[:24].partition(b" ")[0]:
+                heapq.heappush(self._timers, (int(digits), address))
+                if len(self._timers) > 2 * len(self.entries) + _STALE_TIMERS_MIN:
+                    self._drop_stale_timers()
+
+    # -- slots -----------------------------------------------------------------------------------------------
+
+    @staticmethod
+    def _index_slot(index: dict[bytes, list[bytes]], address: bytes, *, is_added: bool) -> None:
+        key, slot = split_address(address)
+        if not slot:
+            return
+        if is_added:
+            insort(index.setdefault(key, []), slot)
+        elif len(slots := index[key]) == 1:
+            del index[key]
+        else:
+            del slots[bisect_left(slots, slot)]
+
+    def slots_of(self, key: bytes) -> Sequence[bytes]:
+        """Return a key's slots in order, without the main slot."""
+        assert self._slots is not None, "an operator that lists slots must set is_ordered"
+        return self._slots.get(key, ())
+
+    # -- timers ----------------------------------------------------------------------------------------------
+
+    def _drop_stale_timers(self) -> None:
+        timed = ((timer_of(entry), address) for address, entry in self.entries.items())
+        timers = [(at, address) for at, address in timed if at is not None]
+        heapq.heapify(timers)
+        self._timers = timers
+
+    def first_timer(self, before: int) -> tuple[int, bytes] | None:
+        """Return the time and address of the earliest timer, if it is earlier than ``before``."""
+        timers = self._timers
+        while timers and timers[0][0] < before:
+            if timer_of(self.entries.get(timers[0][1])) == timers[0][0]:
+                return timers[0]
+            heapq.heappop(timers)
+        return None
+
+    def timers(self, before: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the time and address of all timers that are earlier than ``before``, in order."""
+        timers = self._timers
+        # Walk the heap from its root, so that the cost does not depend on the timers that are not yielded.
+        frontier = [(timers[0], 0)] if timers else []
+        while frontier and frontier[0][0][0] < before:
+            (at, address), position = heapq.heappop(frontier)
+            if timer_of(self.entries.get(address)) == at:
+                yield at, address
+            for child in range(2 * position + 1, min(2 * position + 3, len(timers))):
+                heapq.heappush(frontier, (timers[child], child))

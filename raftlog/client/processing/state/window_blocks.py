@@ -1,0 +1,81 @@
+"""Stores the open windows of a key. A *block* is an entry with some of them, in the order of their ends.
+
+In the old format, the main entry is the key's only block, and holds a list of [start, end, aggregate]. In the
+new format, a block in a slot has the windows whose ends are close together, which is one window unless they
+hop. Its value is ``start,end,start,end;`` followed by the list of aggregates.
+
+Lists are encoded by ``values`` if the window has the default serde. Otherwise they are MessagePack, and each
+aggregate in them is the output of the window's serde.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from raftlog import serde as serdes
+from raftlog.client.processing.state import values
+from raftlog.client.processing.state.layout import NEW_FORMAT
+
+Rows: TypeAlias = list[list[Any]]
+"""Windows as [start, end, stored aggregate], sorted by :func:`by_end`."""
+
+
+def by_end(row: list[Any]) -> tuple[int, int]:
+    """Return the key by which the windows of a block are sorted."""
+    return row[1], row[0]
+
+
+def header_of(bounds: Iterable[Iterable[int]]) -> bytes:
+    """Return the beginning of a block in a slot that has exactly these windows."""
+    return b",".join([b"%d,%d" % (start, end) for start, end, *_ in bounds]) + b";"
+
+
+class BlockCodec:
+    """Encodes the blocks of windows that have this serde. Only ``load`` and ``dump`` run the user's serde."""
+
+    def __init__(self, serde: serdes.Serde[Any]) -> None:
+        self.is_default: Final = serde == serdes.json
+        self._serde = serde
+
+    def load(self, stored: Any) -> Any:
+        """Return the aggregate for a stored aggregate."""
+        return stored if self.is_default or stored is None else self._serde.deserialize(stored)
+
+    def dump(self, aggregate: Any) -> Any:
+        """Return the stored aggregate for an aggregate."""
+        return aggregate if self.is_default or aggregate is None else self._serde.serialize(aggregate)
+
+    def encode_list(self, items: list[Any], version: int = NEW_FORMAT) -> bytes:
+        """Encode rows or stored aggregates."""
+        return values.encode(items, version) if self.is_default else msgspec.msgpack.encode(items)
+
+    def decode_list(self, data: bytes) -> list[Any]:
+        """Decode rows or stored aggregates."""
+        items: list[Any] = values.decode(data) if self.is_default else msgspec.msgpack.decode(data)
+        return items
+
+    def encode(self, slot: bytes, rows: Rows, version: int) -> bytes:
+        """Encode a block."""
+        if not slot:
+            return self.encode_list(rows, version)
+        return header_of(rows) + self.encode_list([row[2] for row in rows])
+
+    def decode(self, slot: bytes, data: bytes | None) -> Rows:
+        """Decode a block, which is empty if ``data`` is None."""
+        if data is None:
+            return []
+        if not slot:
+            return self.decode_list(data)
+        header, _, aggregates = data.partition(b";")
+        times = map(int, header.split(b","))
+        return list(map(list, zip(times, times, self.decode_list(aggregates), strict=True)))
+
+
+def open_windows(blocks: Mapping[bytes, bytes], serde: serdes.Serde[Any]) -> list[tuple[int, int, Any]]:
+    """Return the start, end and aggregate of a key's open windows, given the value in each of its slots."""
+    codec = BlockCodec(serde)
+    rows = sorted((row for slot, data in blocks.items() for row in codec.decode(slot, data)), key=by_end)
+    return [(start, end, codec.load(stored)) for start, end, stored in rows]
