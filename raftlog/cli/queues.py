@@ -16,6 +16,7 @@ from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade
 from raftlog.util.units import format_duration, format_rounded_duration
 
 if TYPE_CHECKING:
+    from raftlog import Output, Record
     from raftlog.client.admin.queues import QueueDescription
     from raftlog.client.log import Log
     from raftlog.client.queue.dead_letter_admin import LetterOutcome
@@ -193,16 +194,20 @@ def revive(
     dead_letters: FromOption = None,
     cluster: ClusterOption = "default",
 ) -> None:
-    """Put all of a queue's dead letters back into it, each only once and with a full set of attempts. This is
-    the same as `raftlog dead-letters retry --all`.
+    """Retry all of a topic's dead letters, each only once. This is the same as `raftlog dead-letters retry
+    --all`.
     """
+    from raftlog.cli.dead_letters import retry_summary  # that module imports this one
+
     with connected(ctx, cluster) as log:
         try:
             outcomes = log.retry_dead_letters(topic, "all", source=dead_letters)
-            count = sum(each.refusal is None for each in outcomes)
+            summary = retry_summary(outcomes, topic)
         except (NeedsUpgrade, IncompatibleVersion):
             outcomes, count = [], _revive_without_queues(log, topic, dead_letters)
-    console().print(f"{count} dead letters were put back into {topic}", markup=False)
+            summary = f"{count} dead letters were put back into {topic}"
+            say("this cluster cannot retry in one group, so every reader of the topic gets the records again")
+    console().print(summary, markup=False)
     report_failed_dead_letters(outcomes)
 
 
@@ -216,8 +221,15 @@ def _revive_without_queues(log: Log, topic: str, source: str | None) -> int:
     from raftlog.client.processing.dead_letters import dead_letter_topic_for, revived
     from raftlog.record.task_records import dead_letter_admin_group
 
+    def unless_timer(letter: Record) -> Output | None:
+        return None if dict(letter.headers).get("dead.offset") == b"-1" else revived(letter)
+
     with log.process(
-        source or dead_letter_topic_for(topic), topic, dead_letter_admin_group(topic), revived, until="end"
+        source or dead_letter_topic_for(topic),
+        topic,
+        dead_letter_admin_group(topic),
+        unless_timer,
+        until="end",
     ) as work:
         return work.wait().records_out
 

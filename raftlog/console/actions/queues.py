@@ -116,6 +116,7 @@ class ReviveDeadLetters(_DeadLetterAction, frozen=True):
         who = "Each dead letter" if self.selection == "all" else "The dead letter"
         says = (
             f"{who} will become a new task in {self.topic}, due immediately and with its attempt count reset."
+            " A dead letter of log.process will instead run again in its own group only."
         )
         return Plan(await self._command(site, "raftlog dead-letters retry"), says)
 
