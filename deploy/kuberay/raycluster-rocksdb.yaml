@@ -25,7 +25,7 @@ spec:
       spec:
         containers:
           - name: ray-head
-            image: &image raftlog:1.1.0
+            image: &image raftlog:1.2.0
             envFrom: &archive
               - secretRef: { name: raftlog-archive, optional: true }
             resources:

@@ -1,6 +1,6 @@
 # A Ray cluster on Kubernetes with three brokers, for KubeRay 1.5.1 or newer:
 #
-#     docker build -f deploy/kuberay/Dockerfile -t raftlog:1.1.0 .       # and push it where your nodes find it
+#     docker build -f deploy/kuberay/Dockerfile -t raftlog:1.2.0 .       # and push it where your nodes find it
 #     kubectl create secret generic raftlog-redis --from-literal=password=$(openssl rand -hex 16)
 #     kubectl apply -f deploy/kuberay/raycluster.yaml
 #     kubectl get pod -l ray.io/cluster=raftlog                          # repeat until all four pods are ready
@@ -60,7 +60,7 @@ spec:
       spec:
         containers:
           - name: ray-head
-            image: &image raftlog:1.1.0
+            image: &image raftlog:1.2.0
             envFrom: &archive
               - secretRef: { name: raftlog-archive, optional: true }
             resources:
