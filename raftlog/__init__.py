@@ -40,11 +40,14 @@ if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import (
         BrokerDescription,
         ClusterDescription,
+        DeadLetterCount,
         GroupDescription,
         GroupOffsetDescription,
         MemberDescription,
         PartitionDescription,
+        ProcessorDescription,
         TopicDescription,
+        WorkerDescription,
     )
     from raftlog.client.admin.health import Health, Problem
     from raftlog.client.admin.queues import QueueDescription, QueuePartitionDescription
@@ -85,6 +88,7 @@ __all__ = [
     "ClusterDescription",
     "Consumer",
     "DeadLetter",
+    "DeadLetterCount",
     "Delivery",
     "EventTime",
     "GroupDescription",
@@ -100,6 +104,7 @@ __all__ = [
     "Problem",
     "ProcessStats",
     "Processing",
+    "ProcessorDescription",
     "Producer",
     "Queue",
     "QueueDescription",
@@ -121,6 +126,7 @@ __all__ = [
     "TopicPartition",
     "Transaction",
     "TransactionDescription",
+    "WorkerDescription",
     "WriteResult",
     "__version__",
     "aio",
@@ -155,6 +161,7 @@ _MODULE_BY_NAME = {
     "ClusterDescription": "raftlog.client.admin.descriptions",
     "Consumer": "raftlog.client.consumer.sync_consumer",
     "DeadLetter": "raftlog.client.queue.dead_letter_admin",
+    "DeadLetterCount": "raftlog.client.admin.descriptions",
     "Delivery": "raftlog.client.producer.delivery",
     "EventTime": "raftlog.stateful",
     "GroupDescription": "raftlog.client.admin.descriptions",
@@ -170,6 +177,7 @@ _MODULE_BY_NAME = {
     "Problem": "raftlog.client.admin.health",
     "ProcessStats": "raftlog.client.processing.work",
     "Processing": "raftlog.client.processing.outcome",
+    "ProcessorDescription": "raftlog.client.admin.descriptions",
     "Producer": "raftlog.client.producer.sync_producer",
     "Queue": "raftlog.client.queue.sync_queue",
     "QueueDescription": "raftlog.client.admin.queues",
@@ -191,6 +199,7 @@ _MODULE_BY_NAME = {
     "TopicPartition": "raftlog.record.types",
     "Transaction": "raftlog.client.producer.sync_producer",
     "TransactionDescription": "raftlog.client.admin.transactions",
+    "WorkerDescription": "raftlog.client.admin.descriptions",
     "WriteResult": "raftlog.data.write_result",
 }
 _SUBMODULES = frozenset(

@@ -99,6 +99,16 @@ spec:
             runbook: docs/FAILURES.md#the-disk-is-full
             description: >-
               The broker takes no writes. Make room, or replace the disk.
+        - alert: RaftlogDiskFillingUp
+          expr: min by (cluster, broker) (ray_raftlog_disk_full_seconds) < 4 * 3600
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} will be full in {{ $value | humanizeDuration }}"
+            runbook: docs/FAILURES.md#the-disk-is-full
+            description: >-
+              The estimate assumes the rate of the last five minutes. Shorten a retention, delete topics or add a
+              node. `raftlog topics list --wide` shows the size of each topic.
         - alert: RaftlogDiskNearlyFull
           expr: min by (cluster, broker) (ray_raftlog_disk_free_bytes) < 10e9
           for: 5m
@@ -203,15 +213,49 @@ spec:
             description: >-
               Start more members, up to the number of partitions. Choose the number in the rule by what is late
               for you.
-        - alert: RaftlogDeadLetters
-          expr: sum by (cluster, topic) (ray_raftlog_dead_letters) > 0
+        - alert: RaftlogGroupStalled
+          # The limit for a stopped group leaves room for a daily job. A processor that has finished has no limit.
+          expr: >-
+            max by (cluster, group) (ray_raftlog_group_stalled_seconds{presence="lost"}) > 240
+            or max by (cluster, group) (ray_raftlog_group_stalled_seconds{presence="running"}) > 600
+            or max by (cluster, group) (ray_raftlog_group_stalled_seconds{presence="stopped"}) > 25 * 3600
           for: 1m
           labels: {severity: warning}
           annotations:
-            summary: "Tasks or records of {{ $labels.topic }} have failed for good"
+            summary: "Group {{ $labels.group }} has left records unread for {{ $value | humanizeDuration }}"
+            runbook: docs/MONITORING.md#when-is-a-group-stalled
+            description: >-
+              Its consumers or workers were killed, have failed or hang. `raftlog groups describe GROUP` says which.
+              Start them again, or delete the group if it is no longer needed.
+        - alert: RaftlogProcessorWaiting
+          expr: 'max by (cluster, group) (ray_raftlog_processor_state_seconds{state="waiting"}) > 240'
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "The processor of group {{ $labels.group }} is waiting out failures"
+            runbook: docs/MONITORING.md#what-is-a-processor-doing
+            description: >-
+              Its function keeps failing. `raftlog groups describe GROUP` shows the last error. Fix the cause, and the
+              processor resumes by itself.
+        - alert: RaftlogProcessorStuck
+          expr: 'max by (cluster, group) (ray_raftlog_processor_state_seconds{state="stuck"}) > 240'
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "The processor of group {{ $labels.group }} is stuck in a call"
+            runbook: docs/MONITORING.md#what-is-a-processor-doing
+            description: >-
+              A call of its function does not return. `raftlog groups describe GROUP` names the worker and the record.
+        - alert: RaftlogDeadLetters
+          expr: sum by (cluster, topic, group) (ray_raftlog_dead_letters) > 0
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "Tasks or records of {{ $labels.topic }} have failed for good{{ with $labels.group }} in group {{ . }}{{ end }}"
             runbook: docs/QUEUES.md#single-tasks-and-dead-letters
             description: >-
-              `raftlog dead-letters list TOPIC` says why. Mend the cause, then retry or remove them.
+              `raftlog dead-letters list TOPIC` says why; add `--from` for a custom dead-letter topic.
+              Fix the cause, then retry or remove them.
         - alert: RaftlogRequestsRefused
           expr: 'sum by (cluster) (rate(ray_raftlog_request_errors_total{error="Busy"}[5m])) > 10'
           for: 10m

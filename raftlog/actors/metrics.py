@@ -60,7 +60,9 @@ class RayMetrics:
         for metric, values, tags in samples:
             instrument, exported_tags = self._instrument(metric), self._exported_tags(metric, tags)
             if isinstance(instrument, Gauge):
-                gauges[metric, exported_tags] = gauges.get((metric, exported_tags), 0) + values[0]
+                gauges[metric, exported_tags] = metric.merge(
+                    gauges.get((metric, exported_tags), 0), values[0]
+                )
             elif isinstance(instrument, Counter):
                 self._add(instrument, metric, values[0], tags, exported_tags)
                 totals[metric, tags] = values[0]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 import time
-from typing import TYPE_CHECKING, Annotated, Literal
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
@@ -15,6 +16,8 @@ from raftlog.cli.session import ClusterOption, JsonOption, connected, console, p
 from raftlog.cli.tables import Table
 from raftlog.cli.times import TIMES_HELP, check_number, parse_time, say_time
 from raftlog.errors import ConfigError, UnknownGroup
+from raftlog.telemetry.visible import visible
+from raftlog.util.units import format_rounded_duration
 
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import GroupDescription
@@ -35,22 +38,25 @@ def list_groups(
     quiet: QuietOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """List the consumer groups with their members, partitions and lag."""
+    """List the consumer groups with their members, partitions and lag, and the state of their processors."""
+    from raftlog.client.admin.groups import describe_consumer_groups
+
     with connected(ctx, cluster) as log:
-        names = log.groups()
         if quiet:
-            print_names(names)
+            print_names(log.groups())
             return
-        groups = [log.describe_group(name) for name in names]
+        groups = describe_consumer_groups(log)
     if as_json:
         print_json(groups)
         return
+    has_processors = any(group.processor is not None for group in groups)
     rows = Table(
         "group",
         "state",
         "members",
         "partitions",
         "lag",
+        *(["processor"] if has_processors else []),
         "",
         right=frozenset({"members", "partitions", "lag"}),
         names=("group",),
@@ -63,6 +69,7 @@ def list_groups(
             str(len(group.members)),
             str(len(group.offsets)),
             str(group.lag),
+            *([group.processor.state if group.processor else "-"] if has_processors else []),
             group.doubt,
         )
     console().print(rows, markup=False)
@@ -72,16 +79,18 @@ def list_groups(
 def describe(
     ctx: typer.Context, group: GroupArgument, cluster: ClusterOption = "default", as_json: JsonOption = False
 ) -> None:
-    """Show a group's members, and its committed offset and lag in each partition."""
+    """Show what a group's processor is doing, the group's dead letters and members, and its committed offset
+    and lag in each partition.
+    """
     with connected(ctx, cluster) as log:
         described = log.describe_group(group)
     if as_json:
         print_json(described)
     else:
-        _print_group(described)
+        _print_group(described, cluster)
 
 
-def _print_group(group: GroupDescription) -> None:
+def _print_group(group: GroupDescription, cluster: str = "default") -> None:
     from rich.markup import escape
 
     out = console()
@@ -89,8 +98,21 @@ def _print_group(group: GroupDescription) -> None:
     facts = [group.state, f"epoch {group.epoch}", escape(group.assignor)]
     if group.protocol == "classic":
         facts.append("classic protocol")
+    elif group.protocol == "queue":
+        facts = ["reads through a task queue"]
     out.print(f"group [bold]{escape(group.name)}[/bold], {', '.join(filter(None, [*facts, doubt]))}")
+    for line in _status_lines(group, cluster):
+        out.print(visible(line), markup=False)
     out.print()
+    if group.processor is not None and group.processor.workers:
+        rows = Table(
+            "worker", "client", "state", "for", "record", names=("client", "record"), optional=("client",)
+        )
+        for worker in group.processor.workers:
+            since = format_rounded_duration(worker.for_s)
+            rows.add_row(worker.name[-8:], worker.client_id, worker.state, since, worker.record or "-")
+        out.print(rows, markup=False)
+        out.print()
     if group.members:
         rows = Table(
             *("member", "client", "host", "state", "partitions"),
@@ -128,6 +150,39 @@ def _print_group(group: GroupDescription) -> None:
     out.print(rows, markup=False)
 
 
+_PROCESSOR_STATES: Final = {
+    "working": "working for {}",
+    "waiting": "waiting out failures for {}",
+    "stuck": "stuck in a call for {}",
+    "finished": "finished {} ago",
+    "stopped": "stopped {} ago",
+    "failed": "failed {} ago",
+    "lost": "killed or cut off, last heard from {} ago",
+}
+
+
+def _status_lines(group: GroupDescription, cluster: str) -> Iterator[str]:
+    """Yield the lines about the group's processor, dead letters and backlog. They contain users' text."""
+    from raftlog.client.admin.health import list_dead_letters_command
+
+    if (processor := group.processor) is not None:
+        since = format_rounded_duration(processor.for_s)
+        wording = _PROCESSOR_STATES.get(processor.state)
+        state = f"{processor.state} for {since}" if wording is None else wording.format(since)
+        yield f"processor: {state}" + (f", at {processor.record}" if processor.record else "")
+        if processor.error is not None:
+            yield f"last error, {format_rounded_duration(processor.error_age_s or 0)} ago: {processor.error}"
+        if not group.dead_letters:
+            yield f"dead letters: {'unknown' if group.dead_letters is None else 'none'}"
+    for each in group.dead_letters or ():
+        command = list_dead_letters_command(each.topic, each.dead_letter_topic, cluster)
+        yield f"dead letters: {each.count:,} in {each.dead_letter_topic}, see {command}"
+    oldest = max(group.offsets, key=lambda each: each.oldest_s or 0.0, default=None)
+    if oldest is not None and oldest.oldest_s is not None:
+        age = format_rounded_duration(oldest.oldest_s)
+        yield f"oldest unread record: written {age} ago, in {oldest.topic}[{oldest.partition}]"
+
+
 def _shorten_member_id(member_id: str) -> str:
     """Shorten a member id to the first 8 characters of the UUID at its end.
 
@@ -146,7 +201,12 @@ def delete(
 ) -> None:
     """Delete a group and its committed offsets. The group must have no members."""
     with connected(ctx, cluster) as log:
-        log.describe_group(group)  # Raise UnknownGroup before prompting the user.
+        described = log.describe_group(group)  # Raise UnknownGroup before prompting the user.
+        if described.protocol == "queue" and group not in log.groups():
+            raise UnknownGroup(
+                f"group {group!r} is a task queue, not a consumer group",
+                hint="delete it with `raftlog queues delete TOPIC --group GROUP`",
+            )
         if not yes:
             typer.confirm(f"Delete group {group} and all offsets it has committed?", abort=True)
         log.delete_group(group)

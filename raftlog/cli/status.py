@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -36,11 +36,12 @@ if TYPE_CHECKING:
 
     from raftlog.client.admin.descriptions import (
         ClusterDescription,
+        DeadLetterCount,
         GroupDescription,
         PartitionDescription,
         TopicDescription,
     )
-    from raftlog.client.admin.health import Health
+    from raftlog.client.admin.health import Health, Readers
     from raftlog.client.admin.queues import QueueDescription
     from raftlog.client.admin.rates import Rates
     from raftlog.client.admin.replicas import ReplicaDescription
@@ -78,7 +79,7 @@ def status(
     with connected(ctx, cluster, explain=False) as log:
         if watch:
             silence_library_stderr(ctx)
-        from raftlog.client.admin.health import groups_of, look_at, queues_of
+        from raftlog.client.admin.health import look_at, readers_of
 
         def look() -> tuple[ClusterDescription, list[TopicDescription]]:
             with waiting_for(WAITING_FOR_BROKERS):
@@ -87,8 +88,7 @@ def status(
         watcher = Watcher(
             partial(look_at, log, DESCRIBE_TIMEOUT_S) if watch else look,
             partial(time.sleep, seconds or INTERVAL_S),
-            groups=lambda seen: groups_of(log, seen, DESCRIBE_TIMEOUT_S),
-            queues=lambda seen: queues_of(log, seen, DESCRIBE_TIMEOUT_S),
+            readers=lambda seen: readers_of(log, seen, DESCRIBE_TIMEOUT_S),
         )
         if as_json:
             for seen in watcher.snapshots(forever=watch):
@@ -119,6 +119,7 @@ class StatusSnapshot:
         partitions: Records per second, by (topic, partition).
         groups: The consumer groups.
         queues: The task queues.
+        dead_letters: The dead letters of all groups.
     """
 
     at: float
@@ -129,13 +130,16 @@ class StatusSnapshot:
     partitions: dict[tuple[str, int], float] = field(default_factory=dict)
     groups: list[GroupDescription] = field(default_factory=list)
     queues: list[QueueDescription] = field(default_factory=list)
+    dead_letters: list[DeadLetterCount] = field(default_factory=list)
 
     @property
     def health(self) -> Health:
         """The cluster's health, as judged from this snapshot."""
         from raftlog.client.admin.health import judge
 
-        return judge(self.cluster, self.topics, self.groups, queues=self.queues)
+        return judge(
+            self.cluster, self.topics, self.groups, queues=self.queues, dead_letters=self.dead_letters
+        )
 
     def since(self, before: StatusSnapshot) -> StatusSnapshot:
         """Return a copy of this snapshot that includes the rates since the snapshot ``before``."""
@@ -144,9 +148,7 @@ class StatusSnapshot:
         seconds = max(self.at - before.at, 1e-3)
         rates = broker_rates(before.cluster, self.cluster, seconds)
         records = partition_rates(before.topics, self.topics, seconds)
-        return StatusSnapshot(
-            self.at, self.cluster, self.topics, "", rates, records, self.groups, self.queues
-        )
+        return replace(self, trouble="", brokers=rates, partitions=records)
 
     def as_json(self) -> dict[str, Any]:
         """Return the value that ``--json`` prints. The first snapshot has no rates."""
@@ -213,8 +215,7 @@ class Watcher:
             responds.
         sleep: Waits until the next poll.
         clock: Returns the time in seconds.
-        groups: Returns the consumer groups of the described cluster.
-        queues: Returns the task queues of the described cluster.
+        readers: Returns the groups, queues and dead letters of the described cluster.
     """
 
     def __init__(
@@ -222,18 +223,17 @@ class Watcher:
         look: Callable[[], tuple[ClusterDescription, list[TopicDescription]]],
         sleep: Callable[[], None],
         clock: Callable[[], float] = time.monotonic,
-        groups: Callable[[ClusterDescription], list[GroupDescription]] = lambda _: [],
-        queues: Callable[[ClusterDescription], list[QueueDescription]] = lambda _: [],
+        readers: Callable[[ClusterDescription], Readers] | None = None,
     ) -> None:
         self._describe_cluster = look
         self._sleep = sleep
         self._clock = clock
-        self._groups = groups
-        self._queues = queues
+        self._readers = readers
 
     def _take_snapshot(self) -> StatusSnapshot:
         at, (cluster, topics) = self._clock(), self._describe_cluster()
-        return StatusSnapshot(at, cluster, topics, groups=self._groups(cluster), queues=self._queues(cluster))
+        groups, queues, letters = ([], [], []) if self._readers is None else self._readers(cluster)
+        return StatusSnapshot(at, cluster, topics, groups=groups, queues=queues, dead_letters=letters)
 
     def snapshots(self, *, forever: bool) -> Iterator[StatusSnapshot]:
         """Yield a status snapshot. With ``forever``, keep yielding snapshots, each with the rates since the

@@ -49,6 +49,10 @@ class GroupRow(msgspec.Struct, frozen=True):
     """The growth of the lag in records per second, or None until there are two samples."""
     history: list[tuple[float, float]]
     """The group's lag over the last hour, as (time, lag) points."""
+    processor: str | None
+    """The state of the group's processor, or None if it has none."""
+    dead: int | None
+    """The number of the group's dead letters, or None if it is unknown."""
 
 
 @routes.get("/api/groups")
@@ -61,6 +65,7 @@ async def groups(request: web.Request) -> web.Response:
         "state": lambda group: group.state,
         "members": lambda group: len(group.members),
         "lag": lambda group: group.lag,
+        "dead": _dead,
         "trend": lambda group: _growth_per_s(site.sampler.lag.get(group.name)),
     }
     found = paginate(
@@ -88,7 +93,13 @@ def _row(group: GroupDescription, sampler: Sampler, history: int = SPARKLINE_POI
         group.doubt,
         _growth_per_s(series),
         [] if series is None else series.points(history),
+        None if group.processor is None else group.processor.state,
+        _dead(group),
     )
+
+
+def _dead(group: GroupDescription) -> int | None:
+    return None if group.dead_letters is None else sum(each.count for each in group.dead_letters)
 
 
 def _growth_per_s(series: Series | None) -> float | None:
@@ -118,6 +129,7 @@ class OffsetRow(msgspec.Struct, frozen=True):
     member: str | None
     metadata: str
     history: list[tuple[float, float]]
+    oldest_s: float | None
 
 
 @routes.get("/api/group")
@@ -149,6 +161,8 @@ async def group(request: web.Request) -> web.Response:
             "epoch": found.epoch,
             "assignor": found.assignor,
             "protocol": found.protocol,
+            "processor": found.processor,
+            "dead_letters": found.dead_letters,
             "members": [
                 {
                     "id": member.member_id,
@@ -182,6 +196,7 @@ def _offset(group: str, offset: GroupOffsetDescription, sampler: Sampler) -> Off
         offset.member_id,
         offset.metadata,
         [] if series is None else series.points(SPARKLINE_POINTS),
+        offset.oldest_s,
     )
 
 

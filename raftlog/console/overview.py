@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any, Final
 
 from aiohttp import web
@@ -48,6 +49,10 @@ async def overview(request: web.Request) -> web.Response:
     behind = lag_causes(sample)
     # Count dead letters once per topic, because all groups of a topic share them.
     dead = {each.topic: each.dead for each in sample.queues if each.dead is not None}
+    by_topic = Counter[str]()
+    for letters in sample.dead_letters:  # these also cover topics that only consumer groups read
+        by_topic[letters.topic] += letters.count
+    dead |= by_topic
     return json_response(
         {
             "trouble": site.sampler.last_error,
@@ -62,6 +67,7 @@ async def overview(request: web.Request) -> web.Response:
             "size_bytes": sum(each.size_bytes for each in partitions),
             "groups": len(sample.groups),
             "dead": sum(dead.values()) if dead else None,
+            "dead_in_queues": not by_topic or any(each.dead for each in sample.queues),
             "traffic": {name: series.points() for name, series in site.sampler.traffic.items()},
         }
     )

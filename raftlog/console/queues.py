@@ -93,10 +93,13 @@ async def queue(request: web.Request) -> web.Response:
     )  # Ask the brokers if the queue was created after the console last polled the cluster.
     partitions = paginate(request, found.partitions, lambda each: str(each.partition), _PARTITION_SORTS)
     workers = sorted(found.workers.items(), key=lambda each: (-each[1], each[0]))
+    # A custom dead-letter topic does not exist until it gets its first dead letter.
+    custom = (found.settings or {}).get("dead_letters")
     return json_response(
         {
             "summary": _row(found, site.sampler, POINTS_MAX),
             "settings": found.settings,
+            "dead_letter_topic": custom if custom in sample.topics else None,
             "workers": workers,
             "partitions": partitions,
         }

@@ -6,14 +6,14 @@ import asyncio
 import contextlib
 import logging
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from raftlog.client.admin.descriptions import Reader, readers_by_topic
+from raftlog.client.admin.descriptions import DeadLetterCount, Reader, readers_by_topic
 from raftlog.client.admin.groups import GroupAdmin, Span
-from raftlog.client.admin.health import Health, judge, unsaved_s
-from raftlog.client.admin.queues import QueueAdmin, QueueDescription
+from raftlog.client.admin.health import Health, judge, survey_readers, unsaved_s
+from raftlog.client.admin.queues import QueueDescription
 from raftlog.client.admin.rates import Rates, broker_rates, partition_rates
 from raftlog.client.admin.topics import Admin
 from raftlog.client.extension import GROUPS_TOPIC, cluster_of
@@ -59,6 +59,7 @@ class Sample:
         health: The cluster's health, as ``raftlog status`` reports it.
         brokers: Maps each broker id to the broker's rates since the previous sample.
         records: Maps (topic, partition) to the records written per second since the previous sample.
+        dead_letters: The dead letters of all groups.
     """
 
     at: float
@@ -70,6 +71,7 @@ class Sample:
     health: Health
     brokers: dict[int, Rates]
     records: dict[tuple[str, int], float]
+    dead_letters: list[DeadLetterCount] = field(default_factory=list)
 
     @cached_property
     def topic_rates(self) -> dict[str, float]:
@@ -179,7 +181,7 @@ class Sampler:
         client = cluster_of(self._log)
         cluster, described = await Admin(client).survey(TIMEOUT_S)
         groups = await self._groups(GroupAdmin(client), cluster, described)
-        queues = await QueueAdmin(client).survey(cluster, TIMEOUT_S)
+        groups, queues, dead_letters = await survey_readers(client, cluster, groups, TIMEOUT_S)
         now, clock = time.time(), asyncio.get_running_loop().time()
         before = self.latest
         brokers: dict[int, Rates] = {}
@@ -198,9 +200,10 @@ class Sampler:
             {topic.name: topic for topic in described},
             {group.name: group for group in groups},
             [each for each in queues if not each.group.endswith(DEAD_LETTER_GROUP_SUFFIX)],
-            judge(cluster, described, groups, queues=queues),
+            judge(cluster, described, groups, queues=queues, dead_letters=dead_letters),
             brokers,
             records,
+            dead_letters,
         )
         self._record_history(self.latest)
 

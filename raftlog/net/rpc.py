@@ -605,6 +605,8 @@ class BrokerStatusResponse(Struct, frozen=True):
 
     The broker repeats what the controller last told it.
     """
+    disk_full_in_s: int = -1
+    """The seconds until the broker's disk is full at the recent rate, or -1 if it is not filling."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):

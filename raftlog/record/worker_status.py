@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -20,3 +20,71 @@ class Activity(msgspec.Struct, frozen=True):
     """The worker's last error, which it may have overcome since."""
     error_age_s: float = 0.0
     """How many seconds ago that error occurred."""
+
+
+REPORT_INTERVAL_S: Final = 5.0
+"""How often a worker repeats its report."""
+REPORT_EXPIRY_S: Final = 20.0
+"""A worker counts as lost if a broker has received no report from it for this long."""
+TEXT_CHARS_MAX: Final = 1_000
+"""The maximum length of each string in a report."""
+SOURCES_MAX: Final = 100
+"""The maximum number of source topics in a report."""
+
+WORKING: Final = "working"
+WAITING: Final = "waiting"
+STUCK: Final = "stuck"
+FINISHED: Final = "finished"
+"""The state of a worker that has reached the end which ``until=`` asked for."""
+STOPPED: Final = "stopped"
+"""The state of a worker that was told to stop."""
+FAILED: Final = "failed"
+"""The state of a worker that has ended with an error."""
+LOST: Final = "lost"
+"""The state of a worker that has gone silent, for example because it was killed. Brokers assign it."""
+ENDED_STATES: Final = (FINISHED, STOPPED, FAILED, LOST)
+RUNNING: Final = "running"
+"""The *presence* of a group that has members or workers. Otherwise its presence is LOST, STOPPED or FINISHED,
+depending on how the last of them ended.
+"""
+
+
+class WorkerReport(msgspec.Struct, frozen=True, array_like=True):
+    """A worker's status, as it travels from the worker to brokers and from there to ``describe_group``.
+
+    Reports are never stored on disk. To report something new, add a field with a default at the end. Brokers
+    of an older release drop the fields that they do not know.
+    """
+
+    state: str
+    """One of the states above. The type is not a literal, so that later releases can add states."""
+    for_s: float = 0.0
+    record: str | None = None
+    error: str | None = None
+    error_age_s: float = 0.0
+
+    def aged(self, seconds: float) -> WorkerReport:
+        """Return the report as it reads ``seconds`` after it was made."""
+        return msgspec.structs.replace(
+            self, for_s=self.for_s + seconds, error_age_s=self.error_age_s + seconds
+        )
+
+
+class ProcessorSetup(msgspec.Struct, frozen=True, array_like=True):
+    """The arguments of ``log.process`` that brokers need to interpret a report. All workers share them."""
+
+    sources: tuple[str, ...]
+    is_queue: bool = False
+    """True if the group is a task queue rather than a consumer group, as with ``order="none"``."""
+    dead_letters: str | None = None
+    """The dead-letter topic, or None if each source has its default one."""
+    starts_at_earliest: bool = True
+    """Whether the workers read a partition from its first record if the group has no offset in it."""
+
+
+def error_type_of(error: str) -> str:
+    """Return the exception's class name from an error such as "ValueError: bad input", or "Exception" if the
+    error does not begin with one. Unlike the message, the name cannot quote a record.
+    """
+    name = error.partition(":")[0]
+    return name if name.isascii() and name.isidentifier() and len(name) <= 100 else "Exception"

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 AGGREGATED_TAG: Final = "*"
 """The tag value that replaces the name of a topic, group or partition when a metric has too many series. The
-metric's value is then the sum over all of them.
+metric's value is then the sum over all of them or, for an age, the largest.
 """
 
 
@@ -37,12 +37,18 @@ class Metric(NamedTuple):
         kind: The metric's type.
         description: The help text that is shown with the metric.
         tags: The names of its tags, in addition to ``cluster`` and, for brokers, ``broker``.
+        is_additive: Whether series that have to be merged are summed. Otherwise the largest value is used.
     """
 
     name: str
     kind: Kind
     description: str
     tags: tuple[str, ...] = ()
+    is_additive: bool = True
+
+    def merge(self, first: float, second: float) -> float:
+        """Return the value of a series that replaces two others."""
+        return first + second if self.is_additive else max(first, second)
 
 
 class Sample(NamedTuple):
@@ -194,6 +200,43 @@ GROUP_LAG = Metric(
     "partition.",
     ("group", "topic", "partition"),
 )
+OLDEST_UNREAD = Metric(
+    "raftlog_group_oldest_unread_seconds",
+    Kind.GAUGE,
+    "Time since the oldest record that a group has not read was written, whatever its timestamp says.",
+    ("group", "topic"),
+    is_additive=False,
+)
+GROUP_STALLED = Metric(
+    "raftlog_group_stalled_seconds",
+    Kind.GAUGE,
+    "How long unread records have waited in a partition without the group making progress there, by the "
+    "presence of its readers: running, lost, stopped or finished.",
+    ("presence", "group"),
+    is_additive=False,
+)
+PROCESSOR_STATE = Metric(
+    "raftlog_processor_state_seconds",
+    Kind.GAUGE,
+    "How long a group's processor has been in its state: working, waiting (for failures to end), stuck (in "
+    "a call), finished, stopped, failed or lost. Its earlier states have the value 0.",
+    ("state", "group"),
+    is_additive=False,
+)
+PROCESSOR_WORKERS = Metric(
+    "raftlog_processor_workers",
+    Kind.GAUGE,
+    "Running workers of a group's processor, by state: working, waiting or stuck.",
+    ("state", "group"),
+)
+PROCESSOR_ERROR = Metric(
+    "raftlog_processor_last_error_seconds",
+    Kind.GAUGE,
+    "Time since the last error of a group's processor, by the exception's type. Earlier types have the "
+    "value 0.",
+    ("error", "group"),
+    is_additive=False,
+)
 QUEUE_TASKS = Metric(
     "raftlog_queue_tasks",
     Kind.GAUGE,
@@ -223,8 +266,9 @@ QUEUE_FAILED = Metric(
 DEAD_LETTERS = Metric(
     "raftlog_dead_letters",
     Kind.GAUGE,
-    "Tasks and records of a topic that have failed permanently, and were neither retried nor removed.",
-    ("topic",),
+    "Tasks and records of a topic that have failed permanently, and were neither retried nor removed, by "
+    "the group in which they failed.",
+    ("topic", "group"),
 )
 MEMORY = Metric(
     "raftlog_memory_bytes",
@@ -233,6 +277,12 @@ MEMORY = Metric(
     ("of",),
 )
 DISK_FREE = Metric("raftlog_disk_free_bytes", Kind.GAUGE, "Free bytes on the device of the data directory.")
+DISK_FULL = Metric(
+    "raftlog_disk_full_seconds",
+    Kind.GAUGE,
+    "Time until the device of the data directory is full at the rate of the last minutes. The value is a "
+    "week if that would take longer, or if the device is not filling.",
+)
 ARCHIVED_BYTES = Metric("raftlog_archived_bytes_total", Kind.COUNTER, "Bytes written to the archive.")
 ARCHIVE_READ_BYTES = Metric("raftlog_archive_read_bytes_total", Kind.COUNTER, "Bytes read from the archive.")
 ARCHIVE_ERRORS = Metric("raftlog_archive_errors_total", Kind.COUNTER, "Writes to the archive that failed.")
@@ -289,6 +339,7 @@ BROKER_METRICS: Final = (
     *(ARCHIVED_BYTES, ARCHIVE_READ_BYTES, ARCHIVE_ERRORS, QUEUE_TASKS, QUEUE_FINISHED, QUEUE_FAILED),
     *(ARCHIVE_AGE, ARCHIVE_CUT_KNOWN, ARCHIVE_HOLD, ARCHIVE_MISSING, ARCHIVE_REWRITTEN, DEAD_LETTERS),
     QUEUE_FORGETTING_IDS,
+    *(OLDEST_UNREAD, GROUP_STALLED, PROCESSOR_STATE, PROCESSOR_WORKERS, PROCESSOR_ERROR, DISK_FULL),
 )
 CLUSTER_METRICS: Final = (OFFLINE, PARTITIONS, BROKERS, MOVES, OBSERVATION_AGE)
 
@@ -297,7 +348,7 @@ def limit_series(samples: Iterable[Sample], series_max: int) -> list[Sample]:
     """Limit each tagged metric to ``series_max`` series.
 
     While a metric has more, the values of its tags are replaced by ``AGGREGATED_TAG``, one tag at a time
-    starting with the last. Series that become identical are summed.
+    starting with the last. Series that become identical are merged (:meth:`Metric.merge`).
     """
     by_metric: dict[Metric, dict[tuple[str, ...], Sequence[float]]] = {}
     for metric, values, tags in samples:
@@ -310,7 +361,7 @@ def limit_series(samples: Iterable[Sample], series_max: int) -> list[Sample]:
             sums: dict[tuple[str, ...], float] = {}
             for tags, values in series.items():
                 short = (*tags[:last], AGGREGATED_TAG, *tags[last + 1 :])
-                sums[short] = sums.get(short, 0) + sum(values)
+                sums[short] = metric.merge(sums.get(short, 0), sum(values))
             series = {tags: (value,) for tags, value in sums.items()}
         found += [Sample(metric, values, tags) for tags, values in series.items()]
     return found

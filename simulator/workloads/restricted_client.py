@@ -26,6 +26,7 @@ from raftlog.net.catalogue import ONE_WAY, REQUESTS
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import Runtime
+from raftlog.net.rpc_processors import CountDeadLettersRequest, GroupStatusRequest
 from raftlog.net.rpc_queues import DescribeQueuesRequest
 from raftlog.net.rpc_transactions import DescribeTransactionsRequest
 from raftlog.record.codec import encode_batch
@@ -51,10 +52,12 @@ _CALL_S: Final = 0.5
 _NUMBERS: Final = (0, 0, 0, 0, 1, 1, -1, -2, 9_000)
 _LISTS: Final = (
     rpc.BrokerStatusRequest,
+    CountDeadLettersRequest,
     rpc.DescribeGroupsRequest,
     DescribeQueuesRequest,
     DescribeTransactionsRequest,
     rpc.FetchRequest,
+    GroupStatusRequest,
     rpc.ListOffsetsRequest,
     rpc.MetadataRequest,
     rpc.ProduceRequest,

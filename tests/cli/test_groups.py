@@ -12,6 +12,8 @@ from kafka import KafkaConsumer
 from waiting import until
 
 from raftlog.client.log import Log
+from raftlog.client.processing.process_loop import ProcessLoop
+from raftlog.record.worker_status import Activity
 from raftlog.testing.local_cluster import LocalCluster
 from tests.kafka.abandoned_sockets import close_abandoned_sockets
 
@@ -44,6 +46,7 @@ def read(run: Run, cluster: LocalCluster, request: pytest.FixtureRequest) -> tup
 def test_groups_list_describe_delete(run: Run, cluster: LocalCluster, read: tuple[str, str]) -> None:
     topic, group = read
     assert group in ok(run("groups", "list", "--quiet")).split()
+    assert f" ago, in {topic}[0]\n" in ok(run("groups", "describe", group))
     with Log(cluster.bootstrap) as log, log.consumer(topic, group=group) as consumer:
         while sum(consumer.lag().values()) or len(consumer.assignment()) < 2:
             consumer.poll(timeout=1)
@@ -140,3 +143,29 @@ def test_names_and_metadata_are_printed_as_they_are(run: Run, cluster: LocalClus
     described = ok(run("groups", "describe", group))
     assert f"group {group}, " in described
     assert rows(described, "marked")[0][-1] == metadata
+
+
+@pytest.mark.parametrize("order", ["partition", "none"])
+def test_describe_shows_a_processor_and_keeps_its_error_as_text(run, cluster, monkeypatch, order):
+    activity = Activity("waiting", 150, "texts[0] offset 2", "OSError: [bold]down[/x]\x1b[2J\nforged", 30)
+    monkeypatch.setattr(ProcessLoop, "activity", lambda _: activity)
+    name = f"texts-{order}"
+    ok(run("topics", "create", name))
+    ok(run("produce", name, input="1\nbad\n3\n"))
+    with Log(cluster.bootstrap) as log:
+        processing = log.process(
+            name, None, name, lambda record: int(record.value) and None, order=order, retries=0
+        )
+        until("there is a dead letter", lambda: processing.stats.dead_letters == 1)
+        until("the worker has reported", lambda: "processor:" in run("groups", "describe", name).stdout)
+        text = ok(run("groups", "describe", name))
+        assert run("health").exit_code == 4
+        assert run("health", "--probe").exit_code == 0
+        processing.stop()
+    assert "processor: waiting out failures for 2." in text
+    assert "ago: OSError: [bold]down[/x]\\u001b[2J\\u000aforged\n" in text
+    assert f"dead letters: 1 in {name}.dead, see `raftlog dead-letters list {name}" in text
+    assert "processor: stopped" in ok(run("groups", "describe", name))
+    assert ok(run("health", "--ready")) == "ready\n"
+    ok(run("dead-letters", "remove", name, "--all", "--yes"))
+    assert json.loads(ok(run("groups", "describe", name, "--json")))["dead_letters"] == []

@@ -49,12 +49,14 @@ class Exposed:
 class ScrapedWorld(CoordinatedWorld):
     """Brokers and a controller that export metrics. ``scrapes`` has one mapping of series for each scrape."""
 
-    def __init__(self, brokers, partitions=1, **config):
+    def __init__(self, brokers, partitions=1, capacity=None, **config):
         settings = BrokerConfig(internal_partitions=1, **config)
         super().__init__(
             brokers, partitions=partitions, topic_config={"segment_bytes": 64 << 10}, config=settings
         )
         self.loop.on_step = None  # the simulator's watch would object to some causes
+        if capacity is not None:
+            self.cluster.disks[0].capacity = capacity
         self.scrapes = []
         self._exposed = {}
         self.controllers = Reassignments(self.cluster, Policy(), set())

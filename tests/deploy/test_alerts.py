@@ -17,10 +17,13 @@ from raftlog.errors import RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.net.rpc_processors import ReportWorkerRequest
+from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 from raftlog.security.credentials import Credentials
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES
 from simulator.environment.sim_cluster import PORT, broker_name
 from tests.broker.broker_kit import RAW, TOPIC, batch
+from tests.broker.coordinators.coordination_kit import GROUP
 from tests.deploy.alert_kit import SCRAPE_S, ScrapedWorld
 
 ROOT = Path(__file__).parents[2]
@@ -97,6 +100,14 @@ def fill_the_disk(world):
 def let_the_disk_hang(world):
     world.loop.call_soon(world.cluster.disks[0].stall, 3600)
     send(world, batch(b"x"), 1)
+
+
+@causes("RaftlogDiskFillingUp", capacity=100 * 10**9)
+def lose_space_steadily(world):
+    def lose_space():
+        world.cluster.disks[0].capacity -= 50 * 10**6 * SCRAPE_S
+
+    return lose_space
 
 
 @causes("RaftlogDiskNearlyFull")
@@ -183,6 +194,35 @@ def leave_a_group_behind(world):
     many = batch(*[b""] * 50_001)
     for _ in range(20):
         world.written(world.connection(0), many)
+
+
+def report(world, state, for_s=0.0):
+    request = ReportWorkerRequest(GROUP, "worker", ProcessorSetup((TOPIC,)), WorkerReport(state, for_s))
+    world.call(world.connection(0), request)
+
+
+def keep_reporting(world, state):
+    since = world.loop.time()
+    return lambda: report(world, state, world.loop.time() - since)
+
+
+@causes("RaftlogGroupStalled")
+def kill_a_processor(world):
+    world.commit(0)
+    report(world, "working")
+    write(world)
+
+
+@causes("RaftlogProcessorWaiting")
+def wait_out_failures(world):
+    world.commit(0)
+    return keep_reporting(world, "waiting")
+
+
+@causes("RaftlogProcessorStuck")
+def hang_in_a_call(world):
+    world.commit(0)
+    return keep_reporting(world, "stuck")
 
 
 @causes("RaftlogDeadLetters")

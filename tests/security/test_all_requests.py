@@ -13,10 +13,12 @@ import pytest
 from raftlog.config import BrokerConfig
 from raftlog.errors import PermissionDenied
 from raftlog.net import rpc, rpc_archive, rpc_cluster, rpc_queues, rpc_repair, rpc_schedules, rpc_security
+from raftlog.net import rpc_processors as processors
 from raftlog.net import rpc_transactions as txn
 from raftlog.net.catalogue import REQUESTS
 from raftlog.record.schedule import Schedule
 from raftlog.record.volume import Volume
+from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 from raftlog.security.acls import CLUSTER_NAME, Operation, Permission, Resource
 from tests.broker.broker_kit import TOPIC, World, batch
 from tests.broker.users_kit import Need, acl, dial_as, outcome, refusals, set_acls
@@ -181,6 +183,32 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
             (on_group(DESCRIBE),),
             shows=lambda answer: GROUP in [row.group_id for row in answer.groups],
         ),
+    ],
+    processors.ReportWorkerRequest: [
+        Row(
+            lambda ids: processors.ReportWorkerRequest(
+                GROUP, "w", ProcessorSetup((TOPIC,)), WorkerReport("working")
+            ),
+            (on_group(READ), on_topic(READ)),
+        )
+    ],
+    processors.GroupStatusRequest: [
+        Row(lambda ids: processors.GroupStatusRequest(ids.groups, 0, [GROUP]), (on_group(DESCRIBE),)),
+        Row(
+            lambda ids: processors.GroupStatusRequest(ids.groups, 0),
+            (on_group(DESCRIBE),),
+            shows=lambda answer: GROUP in [row.group_id for row in answer.groups],
+        ),
+    ],
+    processors.OldestUnreadRequest: [
+        Row(lambda ids: processors.OldestUnreadRequest(ids.topic, 0, [0], []), None)
+    ],
+    processors.CountDeadLettersRequest: [
+        Row(
+            lambda ids: processors.CountDeadLettersRequest(),
+            (on_topic(DESCRIBE, f"{TOPIC}.dead"),),
+            shows=lambda answer: bool(answer.counted),
+        )
     ],
     rpc.DeleteGroupRequest: [
         Row(lambda ids: rpc.DeleteGroupRequest(ids.groups, 0, GROUP), (on_group(DELETE),))
@@ -378,6 +406,7 @@ def world() -> Iterator[World]:
     with World(brokers=1, config=BrokerConfig(internal_partitions=1)) as made:
         connection = made.dial(0)
         made.call(connection, rpc.MetadataRequest(["__groups", "__transactions"]))
+        made.call(connection, rpc.CreateTopicRequest(f"{TOPIC}.dead", 1, 1, {}, True))
         ids = Places(made)
         made.until(lambda: all(each.node.serving for each in made.broker(0).replicas))
         made.call(

@@ -400,8 +400,9 @@ class ClassicGroups:
         else:
             if now_ms - self._timer_ms > _LOOP_STALL_THRESHOLD_MS:
                 self._coordinator.renew_sessions(now_ms)
-            for outcome in self._coordinator.expire(staged, now_ms):
-                self._carry_out_outcome(staged, outcome)
+            with self._replica.expiring_members():
+                for outcome in self._coordinator.expire(staged, now_ms):
+                    self._carry_out_outcome(staged, outcome)
         self._schedule()
 
 

@@ -2,8 +2,11 @@
 
 Begin with ``replica_manager.py``, which creates, opens and deletes replicas according to the metadata, and
 lists them in the table of ``replica_table.py``. ``replica_repair.py`` repairs damaged replicas from peers,
-and ``housekeeping.py`` lets each replica drop the data that it no longer needs. ``dead_letter_counts.py``
-counts the dead letters in the partitions that the broker leads.
+and ``housekeeping.py`` lets each replica drop the data that it no longer needs.
+
+The other modules observe the replicas for health checks and metrics. ``dead_letter_counts.py`` counts the
+dead letters in the topics that ``dead_letter_topics.py`` finds. ``group_status.py`` says whether groups make
+progress, with the help of ``oldest_unread.py``. ``disk_forecast.py`` estimates when the disk will be full.
 
 Terms used in this package:
 

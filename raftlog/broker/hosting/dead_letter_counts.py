@@ -1,31 +1,39 @@
-"""Counts a topic's dead letters: the records in ``<topic>.dead`` that have not been retried or removed.
+"""Counts the dead letters that have not been retried or removed, by source topic and group.
 
 The count cannot be derived from offsets, because dead letters are written in transactions, whose markers and
-aborted records take up offsets too. The leader therefore reads each dead letter once, when a count is first
-requested, and remembers its offset.
+aborted records take up offsets too, and because several groups and topics may share a dead-letter topic. The
+leader therefore reads each dead letter once, when a count is first requested, and remembers its offset under
+the topic and group that its headers name.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection, Iterable
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeAlias
 
+from raftlog.broker.hosting.dead_letter_topics import dead_letter_topic_of, is_registered
+from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, internal_topic, partition_of
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.broker.queues.task_finder import TaskFinder
+from raftlog.broker.queues.task_finder import TaskFinder, batches_of
 from raftlog.broker.replication.leader_router import LeaderRouter
-from raftlog.errors import RaftlogError
+from raftlog.errors import CorruptBatch, RaftlogError
 from raftlog.net.rpc import OffsetFetchRequest
+from raftlog.record.batch import BatchHeader
+from raftlog.record.codec import decode_batch
+from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, frame_length
 from raftlog.record.gap import offsets_between
 from raftlog.record.runs import Runs
-from raftlog.record.task_records import DEAD_LETTER_SUFFIX, dead_letter_admin_group
+from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SUFFIX, dead_letter_admin_group
+from raftlog.record.types import Record
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.state.queues import QueueState
-from raftlog.util.names import name_with_suffix
+from raftlog.util.names import ID_LENGTH_MAX
 
 _READS_MAX: Final = 16
 _RANGES_MAX: Final = 100_000
@@ -35,11 +43,12 @@ that is still unread.
 
 The two constants above likewise limit the number of log reads, and the number of offset ranges to remember.
 """
+_ORIGINS_MAX: Final = 1_000
+"""The number of origins to tell apart in one partition. Further dead letters are counted without a group."""
 
-
-def dead_letter_topic_of(image: MetadataState, topic: Topic) -> Topic | None:
-    """Return the default dead-letter topic of ``topic``, or None if it does not exist."""
-    return image.topics.get(name_with_suffix(topic.name, DEAD_LETTER_SUFFIX))
+Origin: TypeAlias = tuple[str, str]
+"""The source topic and the group of a dead letter. Either is empty if the dead letter does not name it."""
+_UNKNOWN: Final[Origin] = ("", "")
 
 
 class _DeadLetterOffsets:
@@ -49,35 +58,82 @@ class _DeadLetterOffsets:
         self.replica: Final = replica
         self.start = start
         self._finder = TaskFinder(replica, QueueState(start, keeps=False))
-        self._found_offsets = Runs()
+        self._found: dict[Origin, Runs] = {}
+        self._latest_origin = _UNKNOWN
 
-    async def read_from(self, start: int) -> None:
+    async def read_from(self, start: int, image: MetadataState) -> None:
         """Forget the dead letters below ``start``, and scan the log for new ones."""
         self.start = start
-        self._found_offsets.remove(0, start)
+        for offsets in self._found.values():
+            offsets.remove(0, start)
+        self._found = {origin: offsets for origin, offsets in self._found.items() if offsets}
         self._finder.unread.remove(0, start)
         for _ in range(_READS_MAX):
             end = self.replica.machine.last_stable_offset
             first = self._finder.first(start, end)
-            if first is None or len(self._found_offsets) >= _RANGES_MAX:
+            if first is None or sum(map(len, self._found.values())) >= _RANGES_MAX:
                 return
-            found = self._finder.classify(await self._finder.read(first), first, end)
+            frames = await self._finder.read(first)
+            found = self._finder.classify(frames, first, end)
             if found is None:
                 return
-            self._found_offsets.update(found.tasks)
+            self._sort_by_origin(frames, found.tasks, image)
+            await asyncio.sleep(0)  # decoding takes milliseconds, and a read from memory does not yield
 
-    def count(self, finished: Runs) -> int:
-        """Return the number of dead letters in the partition, excluding those at the offsets in ``finished``.
+    def _sort_by_origin(self, frames: list[Buffer], offsets: Runs, image: MetadataState) -> None:
+        for buffer, at in batches_of(frames):
+            batch = memoryview(buffer)[at + FRAME_HEADER_BYTES : at + frame_length(buffer, at)]
+            header = BatchHeader.parse(batch)
+            if not offsets.overlaps(header.base_offset, header.next_offset):
+                continue
+            try:
+                records = decode_batch(batch, "", 0, check=False)
+            except CorruptBatch:
+                self._found.setdefault(_UNKNOWN, Runs()).add(header.base_offset, header.next_offset)
+                continue
+            for record in records:
+                if record.offset in offsets:
+                    origin = _origin_of(record)
+                    if origin not in self._found and len(self._found) >= _ORIGINS_MAX:
+                        origin = (origin[0], "") if origin[0] in image.topics else _UNKNOWN
+                    self._found.setdefault(origin, Runs()).add(record.offset, record.offset + 1)
+                    self._latest_origin = origin
+
+    def count(self, origin_of: Callable[[Origin], Origin | None]) -> Counter[Origin]:
+        """Return the number of dead letters that are neither retried nor removed, by origin.
 
         For offsets that have not been read yet, the count is an estimate. It assumes that transaction markers
-        are as frequent there as in the whole log.
+        are as frequent there as in the whole log, and that the origin is that of the last dead letter read.
+
+        Args:
+            origin_of: Takes the origin that dead letters name, and returns the origin to count them under, or
+                None if they do not count.
         """
-        replica = self.replica
-        unread = Runs(self._finder.unread.within(0, replica.machine.last_stable_offset)).without(finished)
-        offsets = offsets_between(replica.first_offset, replica.committed_offset)
-        share = max(offsets - replica.markers, 0) / max(offsets, 1)
-        guessed = math.ceil(offsets_between(0, unread.size) * share)
-        return self._found_offsets.size - self._found_offsets.common(finished).size + guessed
+        replica, counts = self.replica, Counter[Origin]()
+        for named, offsets in self._found.items():
+            if (origin := origin_of(named)) is not None:
+                counts[origin] += self._unfinished(offsets, origin).size
+        unread = Runs(self._finder.unread.within(0, replica.machine.last_stable_offset))
+        if unread and (origin := origin_of(self._latest_origin)) is not None:
+            total = offsets_between(replica.first_offset, replica.committed_offset)
+            share = max(total - replica.markers, 0) / max(total, 1)
+            counts[origin] += math.ceil(offsets_between(0, self._unfinished(unread, origin).size) * share)
+        return counts
+
+    def _unfinished(self, offsets: Runs, origin: Origin) -> Runs:
+        queue = self.replica.machine.queues.by_group.get(dead_letter_admin_group(origin[0]))
+        if queue is None:
+            return offsets
+        left = offsets.without(queue.done)
+        left.remove(0, queue.start)
+        return left
+
+
+def _origin_of(letter: Record) -> Origin:
+    # A record that was dead-lettered twice has two sets of headers, of which the last one applies.
+    headers = dict(letter.headers)
+    topic, group = ((headers.get(name) or b"")[: 4 * ID_LENGTH_MAX] for name in ("dead.topic", "dead.group"))
+    return topic.decode(errors="replace")[:ID_LENGTH_MAX], group.decode(errors="replace")[:ID_LENGTH_MAX]
 
 
 class DeadLetterCounts:
@@ -119,25 +175,62 @@ class DeadLetterCounts:
             for replica in led.get(letters.topic_id, ())
         ]
 
-    async def count(self, image: MetadataState, topic: Topic, replica: PartitionReplica) -> int | None:
-        """Return how many of the topic's dead letters this partition holds, or None if that cannot be
-        determined now.
+    def find_all(
+        self, image: MetadataState, replicas: ReplicaTable
+    ) -> list[tuple[str | None, PartitionReplica]]:
+        """Return the partitions of default and custom dead-letter topics that this broker leads.
+
+        Each comes with the name of the topic whose default dead-letter topic it belongs to, or with None.
         """
-        group = dead_letter_admin_group(topic.name)
-        queue = replica.machine.queues.by_group.get(group)
-        try:
-            start = await self._legacy_retried_offset(image, group, replica) if queue is None else queue.start
-        except RaftlogError:
-            return None
-        start = max(start, replica.first_offset)
+        sources = {replica.replica_id: topic.name for topic, replica in self.find(image, replicas)}
+        return [
+            (sources.get(each.replica_id), each)
+            for each in replicas
+            if isinstance(each, PartitionReplica)
+            and each.staged is not None
+            and (each.replica_id in sources or is_registered(each))
+        ]
+
+    async def count(self, image: MetadataState, topic: Topic, replica: PartitionReplica) -> int | None:
+        """Return how many of the topic's dead letters this partition of its default dead-letter topic holds,
+        or None if that cannot be determined now.
+        """
+        counts = await self.count_by_group(image, topic.name, replica)
+        return None if counts is None else sum(n for (source, _), n in counts.items() if source == topic.name)
+
+    async def count_by_group(
+        self, image: MetadataState, default_source: str | None, replica: PartitionReplica
+    ) -> Counter[Origin] | None:
+        """Count the dead letters in a partition by origin, or return None if that cannot be done now.
+
+        Args:
+            default_source: The topic whose default dead-letter topic this is, or None. Records that name no
+                existing topic count as its dead letters. In a custom dead-letter topic they do not count.
+        """
+        queues = replica.machine.queues.by_group
+        starts = {
+            name: queue.start for name, queue in queues.items() if name.endswith(DEAD_LETTER_GROUP_SUFFIX)
+        }
+        if default_source is not None and (group := dead_letter_admin_group(default_source)) not in starts:
+            try:
+                starts[group] = await self._legacy_retried_offset(image, group, replica)
+            except RaftlogError:
+                return None
+        # The records below this offset are finished for every source topic, and need not be read.
+        start = max(min(starts.values(), default=0), replica.first_offset)
         letters = self._dead_letters_by_replica.get(replica.replica_id)
         if letters is None or letters.replica is not replica or start < letters.start:
             letters = self._dead_letters_by_replica[replica.replica_id] = _DeadLetterOffsets(replica, start)
         # The records may be damaged, or in a slow archive. The unread part is then estimated.
         with suppress(RaftlogError, TimeoutError):
             async with asyncio.timeout(_TIMEOUT_S):
-                await letters.read_from(start)
-        return letters.count(Runs() if queue is None else queue.done)
+                await letters.read_from(start, image)
+
+        def origin_of(named: Origin) -> Origin | None:
+            source = named[0] if named[0] in image.topics else default_source
+            return None if source is None else (source, named[1])
+
+        return letters.count(origin_of)
 
     async def _legacy_retried_offset(
         self, image: MetadataState, group: str, replica: PartitionReplica

@@ -13,14 +13,19 @@ from typing import Any, Final
 
 from raftlog.broker.archiving.volumes.archive_upkeep import missing_objects
 from raftlog.broker.broker import Broker
+from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
+from raftlog.broker.hosting.dead_letter_counts import Origin
+from raftlog.broker.hosting.dead_letter_topics import named_by_queues
 from raftlog.broker.metrics.group_lag import GroupLag
+from raftlog.broker.metrics.processor_metrics import status_samples
 from raftlog.broker.partitions.assigned_replica import AssignedReplica
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.custom_task_ids import forgets_ids_early
 from raftlog.broker.replication.replica import Replica
 from raftlog.broker.requests.status import disk_wait_s, out_of_service_rows
 from raftlog.errors import RaftlogError
+from raftlog.net.rpc_processors import GroupStatusRow
 from raftlog.raft.quorum import voter_ids
 from raftlog.raft.types import Role
 from raftlog.telemetry import catalogue as c
@@ -30,6 +35,7 @@ from raftlog.telemetry.process_memory import resident_bytes
 
 _DISK_TIMEOUT_S: Final = 1.0
 """How long to wait for the free disk space. A hanging disk must not block the metrics that reveal it."""
+_WEEK_S: Final = 7 * 86_400.0
 _ROLES: Final = ("broker", "client", "controller")
 _TASK_STATES: Final = ("waiting", "running", "delayed")
 
@@ -49,7 +55,9 @@ class BrokerSampler:
         self._syncs = syncs
         self._series_max = series_max
         self._group_lag = GroupLag(broker, broker.replicas)
-        self._dead_letters: Counter[str] = Counter()
+        self._dead_letters: dict[int, Counter[Origin]] = {}
+        """The dead letters in each partition that this broker leads, by replica id."""
+        self._group_status: list[GroupStatusRow] = []
         self._free_bytes: int | None = None
         self._disk_measurement_task: asyncio.Task[None] | None = None
         self._previous_commit_indexes: dict[int, int] = {}
@@ -58,12 +66,25 @@ class BrokerSampler:
         """The ids of the replicas that knew no leader at the previous sample."""
 
     async def refresh(self) -> None:
-        """Update the values that need I/O: consumer group lag, dead letter counts and free disk space."""
-        await self._group_lag.refresh()
-        await self._count_dead_letters()
+        """Update the values that need I/O: the lag and status of groups, dead letters and free disk space."""
+        await asyncio.gather(self._group_lag.refresh(), self._describe_groups(), self._count_dead_letters())
         if self._disk_measurement_task is None or self._disk_measurement_task.done():
             self._disk_measurement_task = self._broker.spawn(self._measure_disk())
             await asyncio.wait([self._disk_measurement_task], timeout=_DISK_TIMEOUT_S)
+
+    async def _describe_groups(self) -> None:
+        async def describe(replica: GroupReplica) -> list[GroupStatusRow]:
+            try:
+                return await self._broker.group_status.describe(replica, None)
+            except RaftlogError:  # another broker coordinates these groups
+                return []
+
+        led = [
+            each
+            for each in self._broker.replicas
+            if isinstance(each, GroupReplica) and each.staged is not None
+        ]
+        self._group_status = [row for rows in await asyncio.gather(*map(describe, led)) for row in rows]
 
     async def _measure_disk(self) -> None:
         try:
@@ -83,6 +104,7 @@ class BrokerSampler:
             *self._replicas(),
             *self._pending_work(),
             *self._queues(),
+            *(each for row in self._group_status for each in status_samples(row, self._broker.image)),
         ]
         return c.limit_series(found, self._series_max)
 
@@ -190,17 +212,20 @@ class BrokerSampler:
     # -- queues of tasks -------------------------------------------------------------------------------------
 
     async def _count_dead_letters(self) -> None:
-        broker, dead = self._broker, Counter[str]()
-        led = broker.dead_letters.find(broker.image, broker.replicas)
-        counts = await asyncio.gather(*(broker.dead_letters.count(broker.image, *each) for each in led))
-        for (topic, _), count in zip(led, counts, strict=True):
-            dead[topic.name] += count or 0
-        for (topic, _), count in zip(led, counts, strict=True):
-            # The count is unavailable. Keep the previous one, or an alert on dead letters would clear by
-            # mistake.
-            if count is None:
-                dead[topic.name] = max(dead[topic.name], self._dead_letters[topic.name])
-        self._dead_letters = dead
+        broker = self._broker
+        await broker.dead_letter_topics.register(named_by_queues(broker.replicas))
+        led = broker.dead_letters.find_all(broker.image, broker.replicas)
+        found = await asyncio.gather(
+            *(broker.dead_letters.count_by_group(broker.image, *each) for each in led)
+        )
+        before, self._dead_letters = self._dead_letters, {}
+        for (source, replica), counts in zip(led, found, strict=True):
+            if counts is None:
+                # Keep the previous count, or an alert on dead letters would clear by mistake.
+                counts = before.get(replica.replica_id, Counter())
+            if not counts and source is not None:
+                counts = Counter({(source, ""): 0})
+            self._dead_letters[replica.replica_id] = counts
 
     def _partitions_forgetting_ids(self) -> Iterator[Sample]:
         counts, expiry_ms = Counter[str](), self._broker.config.producer_expiry_ms
@@ -221,8 +246,11 @@ class BrokerSampler:
         for tags, count in tasks.items():
             yield Sample(c.QUEUE_TASKS, (count,), tags)
         yield from self._partitions_forgetting_ids()
-        for name, count in self._dead_letters.items():
-            yield Sample(c.DEAD_LETTERS, (count,), (name,))
+        dead = Counter[Origin]()
+        for counts in self._dead_letters.values():
+            dead.update(counts)
+        for origin, count in dead.items():
+            yield Sample(c.DEAD_LETTERS, (count,), origin)
         for topic_id, group, ended in self._broker.queues.ended():
             topic = self._broker.image.topic_by_id(topic_id)
             if topic is not None:
@@ -248,6 +276,8 @@ class BrokerSampler:
             yield Sample(c.GROUP_LAG, (lag,), tuple(map(str, place)))
         if self._free_bytes is not None:
             yield Sample(c.DISK_FREE, (self._free_bytes,))
+        full_in_s = broker.disk_forecast.full_in_s()
+        yield Sample(c.DISK_FULL, (_WEEK_S if full_in_s is None else min(full_in_s, _WEEK_S),))
         archive = self._broker.archive
         yield Sample(c.ARCHIVED_BYTES, (archive.bytes_written if archive else 0,))
         yield Sample(c.ARCHIVE_READ_BYTES, (archive.chunks.bytes_read if archive else 0,))

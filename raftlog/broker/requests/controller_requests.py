@@ -15,7 +15,6 @@ import msgspec
 
 from raftlog.broker.hosting.host import CutMakerHost
 from raftlog.broker.hosting.replica_table import ReplicaTable
-from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import RaftlogError
 from raftlog.net.network import Runtime
 from raftlog.net.rpc import BrokerRow
@@ -48,6 +47,7 @@ class Host(CutMakerHost, Protocol):
     def replicas(self) -> ReplicaTable: ...
 
     async def free_bytes(self) -> int: ...
+    def archived_bytes(self) -> int: ...
 
 
 class ControllerRequests:
@@ -120,10 +120,7 @@ class ControllerRequests:
             if replica is not own and replica.staged is not None
         ]
         digest = _digest(rows)
-        partitions = () if broker.archive is None else broker.replicas
-        spare = sum(
-            each.archiving.archived_bytes for each in partitions if isinstance(each, PartitionReplica)
-        )
+        spare = broker.archived_bytes()
         report = ReportResponse(
             self._describe(),
             [] if digest == request.known else rows,

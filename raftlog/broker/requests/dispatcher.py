@@ -24,6 +24,7 @@ from raftlog.broker.requests.coordinator_requests import CoordinatorRequests
 from raftlog.broker.requests.fetch_sessions import FetchSessions
 from raftlog.broker.requests.offsets import list_offsets
 from raftlog.broker.requests.permissions import PERMISSIONS, ROLES, Needs, PerPartition, UserAccess
+from raftlog.broker.requests.processor_requests import ProcessorRequests
 from raftlog.broker.requests.produce import MultiBatchResponse, answer_batch, split_batches
 from raftlog.broker.requests.producer_claims import ProducerClaim, ProducerClaims
 from raftlog.broker.requests.queue_requests import QueueRequests
@@ -128,6 +129,7 @@ class RequestDispatcher:
         self._handlers |= self._controller.handlers
         self._handlers |= SecurityRequests(broker).handlers
         self._handlers |= QueueRequests(broker).handlers
+        self._handlers |= ProcessorRequests(broker).handlers
         self._handlers |= ScheduleRequests(
             lambda topic_id, partition: broker.replicas.partition(topic_id, partition),
             lambda replica: broker.queues.schedulers.of(replica),
@@ -590,6 +592,7 @@ class RequestDispatcher:
         archive, tls = self._broker.archive, self._broker.server.tls
         expires_ms = 0 if tls is None else await tls.expires_ms()
         claimed_s = self._broker.cut_participant.claimed_s
+        full_in_s = self._broker.disk_forecast.full_in_s()
         reply.ok(
             msgspec.structs.replace(
                 answer,
@@ -608,6 +611,7 @@ class RequestDispatcher:
                 else int(asyncio.get_running_loop().time() - claimed_s),
                 knows_no_cut=archive is not None and self._broker.cut_participant.saved_s is None,
                 settings=shown_settings(self._broker),
+                disk_full_in_s=-1 if full_in_s is None else int(full_in_s),
             )
         )
 

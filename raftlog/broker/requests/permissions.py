@@ -32,6 +32,7 @@ from raftlog.errors import PermissionDenied, RaftlogError, UnknownReplica
 from raftlog.net import rpc
 from raftlog.net import rpc_archive as archive
 from raftlog.net import rpc_cluster as admin
+from raftlog.net import rpc_processors as processors
 from raftlog.net import rpc_queues as queues
 from raftlog.net import rpc_repair as repair
 from raftlog.net import rpc_schedules as schedules
@@ -40,6 +41,7 @@ from raftlog.net import rpc_transactions as txn
 from raftlog.net.frames import Buffer
 from raftlog.net.handshake import encode_error
 from raftlog.net.server import Reply, ServerConnection
+from raftlog.record.worker_status import WorkerReport, error_type_of
 from raftlog.security.acls import ANY_NAME, CLUSTER_NAME, Operation, Resource
 from raftlog.security.users import Client, User
 from raftlog.state.metadata import MetadataState
@@ -231,6 +233,11 @@ def _check_subscribed_topics(user: UserAccess, request: rpc.GroupHeartbeatReques
             user.check(READ, Resource.TOPIC, name)
 
 
+def _check_processor_sources(user: UserAccess, request: processors.ReportWorkerRequest) -> None:
+    for name in request.setup.sources:
+        user.check(READ, Resource.TOPIC, name)
+
+
 def _check_may_create_internal_topics(user: UserAccess, request: rpc.MetadataRequest) -> None:
     """Check that the user may trigger the creation of the internal topics that it asks for.
 
@@ -298,6 +305,16 @@ def _resolve_patterns(user: UserAccess, request: rpc.GroupHeartbeatRequest) -> r
     """Restrict the request's topic patterns to the topics that the user may read."""
     is_readable = partial(user.allows, READ, Resource.TOPIC)
     return replace(request, topics=restrict(request.topics, user.image.topics, is_readable))
+
+
+def _restrict_dead_letter_topic(
+    user: UserAccess, request: processors.ReportWorkerRequest
+) -> processors.ReportWorkerRequest:
+    """Remove the dead-letter topic from a worker's report, unless the user may write to that topic."""
+    name = request.setup.dead_letters
+    if name is None or user.allows(WRITE, Resource.TOPIC, name):
+        return request
+    return replace(request, setup=replace(request.setup, dead_letters=None))
 
 
 def _restrict_next_transaction(
@@ -437,6 +454,58 @@ def _filter_group(user: UserAccess, row: rpc.GroupRow) -> rpc.GroupRow:
         offsets=[each for each in row.offsets if user.sees_topic_id(each.topic_id)],
         pending=[each for each in row.pending if user.sees_topic_id(each[0])],
     )
+
+
+def _filter_group_status(
+    user: UserAccess, request: processors.GroupStatusRequest, response: processors.GroupStatusResponse
+) -> processors.GroupStatusResponse:
+    return processors.GroupStatusResponse(
+        [
+            replace(
+                row,
+                processor=None if row.processor is None else _filter_processor(user, row.processor),
+                unread=[each for each in row.unread if user.sees_topic_id(each.topic_id)],
+            )
+            for row in response.groups
+            if user.allows(DESCRIBE, Resource.GROUP, row.group_id)
+        ]
+    )
+
+
+def _filter_processor(user: UserAccess, row: processors.ProcessorRow) -> processors.ProcessorRow:
+    """Hide the names of topics that the user may not see. Reduce errors to their types unless the user may
+    read all sources, since an error's message may quote a record.
+    """
+    sources, letters = row.setup.sources, row.setup.dead_letters
+    may_read = all(user.allows(READ, Resource.TOPIC, name) for name in sources)
+
+    def shown(report: WorkerReport) -> WorkerReport:
+        if may_read:
+            return report
+        return replace(report, record=None, error=report.error and error_type_of(report.error))
+
+    setup = replace(
+        row.setup,
+        sources=tuple(filter(user.sees_topic, sources)),
+        dead_letters=letters if letters is not None and user.sees_topic(letters) else None,
+    )
+    workers = [replace(each, report=shown(each.report)) for each in row.workers]
+    return processors.ProcessorRow(setup, shown(row.summary), workers)
+
+
+def _filter_dead_letter_counts(
+    user: UserAccess,
+    request: processors.CountDeadLettersRequest,
+    response: processors.CountDeadLettersResponse,
+) -> processors.CountDeadLettersResponse:
+    """Keep the counts for topics that the user may see, but hide the names of groups that they may not."""
+    counts = [
+        row if user.allows(DESCRIBE, Resource.GROUP, row.group_id) else replace(row, group_id="")
+        for row in response.counts
+        if user.sees_topic_id(row.topic_id) and user.sees_topic_id(row.dead_letter_topic_id)
+    ]
+    counted = [each for each in response.counted if user.sees_topic_id(each[0])]
+    return replace(response, counts=counts, counted=counted)
 
 
 def _filter_transactions(
@@ -607,6 +676,15 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     rpc.DescribeGroupsRequest: Needs(named(DESCRIBE, Resource.GROUP, "groups"), show=_filter_groups),
     rpc.DeleteGroupRequest: Needs(group(DELETE)),
     rpc.DeleteOffsetsRequest: Needs(group(DELETE), topics(READ, "partitions")),
+    # Requests that show what groups and processors are doing.
+    processors.ReportWorkerRequest: Needs(
+        group(READ), _check_processor_sources, change=_restrict_dead_letter_topic
+    ),
+    processors.GroupStatusRequest: Needs(
+        named(DESCRIBE, Resource.GROUP, "groups"), show=_filter_group_status
+    ),
+    processors.CountDeadLettersRequest: Needs(show=_filter_dead_letter_counts),
+    processors.OldestUnreadRequest: TrustedOnly(),
     # Requests about task queues.
     queues.TakeTasksRequest: Needs(group(READ), partition(READ)),
     queues.SettleTasksRequest: Needs(group(READ), partition(READ), claim=_producer_of_tasks),

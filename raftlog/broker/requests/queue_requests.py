@@ -11,7 +11,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftlog.broker.broker import Broker
-from raftlog.broker.hosting.dead_letter_counts import dead_letter_topic_of
+from raftlog.broker.hosting.dead_letter_topics import dead_letter_topic_of
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.partitions.record_replica import ignore_result
 from raftlog.broker.queues import custom_task_ids

@@ -20,6 +20,7 @@ from raftlog.record.gap import GAP_OFFSETS, offsets_between
 from raftlog.record.types import TopicPartition
 
 LEADER = "leader"
+QUEUE_PROTOCOL = "queue"
 
 
 class PartitionDescription(Description, frozen=True):
@@ -151,6 +152,10 @@ class BrokerDescription(Description, frozen=True):
     """The BrokerConfig settings that were set explicitly. The value is None if the broker does not respond,
     if its version does not report settings, or if the user is not allowed to describe the cluster's configs.
     """
+    disk_full_in_s: int | None = None
+    """The seconds until the broker's disk is full at the rate of the last minutes. The value is None if the
+    disk is not filling, or if that is unknown.
+    """
 
     _first_fields = 16
 
@@ -193,10 +198,74 @@ class GroupOffsetDescription(Description, frozen=True):
     metadata: str
     member_id: str | None
     """The member to which the partition is currently assigned, if any."""
+    oldest_s: float | None = None
+    """How many seconds ago the oldest unread record was written, whatever its timestamp says. The value is
+    None if there is no such record, or if its age is unknown.
+    """
+
+    _first_fields = 7
+
+
+class WorkerDescription(Description, frozen=True):
+    """Describes one running worker of ``log.process``."""
+
+    name: str
+    client_id: str
+    """Identifies the worker's process, in the form host:pid:random."""
+    state: str
+    """The worker's state: "working", "waiting" (for failures to end) or "stuck" (in a call)."""
+    for_s: float
+    """For how many seconds the worker has been in this state."""
+    record: str | None
+    """The record that the worker is waiting for or is stuck at, such as "texts[2] offset 17"."""
+    error: str | None
+    """The worker's last error, which it may have overcome since."""
+    error_age_s: float | None
+    """How many seconds ago that error occurred."""
+
+
+class ProcessorDescription(Description, frozen=True):
+    """Describes what the workers of ``log.process`` in one group are doing, or how they ended.
+
+    A user who may not read the source topics sees no records, and only the types of errors.
+    """
+
+    state: str
+    """While workers are running, the state of the one that is worst off: "stuck", "waiting" or "working".
+    Afterwards, the state says how the last one ended:
+
+    - "finished": it reached the end that ``until=`` asked for.
+    - "stopped": it was told to stop.
+    - "failed": it raised an error.
+    - "lost": it stopped reporting, for example because it was killed.
+    """
+    for_s: float
+    """For how many seconds the processor has been in this state."""
+    record: str | None
+    """The record that the processor is waiting for or is stuck at."""
+    error: str | None
+    """The last error of any worker, which it may have overcome since."""
+    error_age_s: float | None
+    """How many seconds ago that error occurred."""
+    workers: list[WorkerDescription]
+    """The workers that are running."""
+
+
+class DeadLetterCount(Description, frozen=True):
+    """Counts the dead letters that one group has made of one topic's records, and that were neither retried
+    nor removed.
+    """
+
+    group: str
+    """The group's name. It is empty if the dead letters do not name a group that the user may see."""
+    topic: str
+    dead_letter_topic: str
+    count: int
+    """If there are many megabytes of dead letters, this is an estimate until the brokers have read them."""
 
 
 class GroupDescription(Description, frozen=True):
-    """Describes one consumer group."""
+    """Describes one consumer group, or the group of a processor that reads through a task queue."""
 
     name: str
     state: str
@@ -207,8 +276,29 @@ class GroupDescription(Description, frozen=True):
     offsets: list[GroupOffsetDescription]
     protocol: str = "consumer"
     """The protocol is "consumer" if the coordinator assigns the partitions (KIP-848), and "classic" if the
-    members are Kafka clients that assign the partitions among themselves.
+    members are Kafka clients that assign the partitions among themselves. It is "queue" for a processor with
+    ``order="none"`` or ``"key"``. Such a group has no members, and its lag counts the tasks that are due.
     """
+    presence: str | None = None
+    """Whether anything reads for the group. The value is None if the coordinator runs release 1.1 or older.
+
+    - "running": the group has members or workers.
+    - "lost": the last of them was killed, timed out or failed.
+    - "finished": its processor reached the end that ``until=`` asked for.
+    - "stopped": the last of them left in good order, or the brokers no longer know how it ended.
+    """
+    stalled_s: float = 0.0
+    """For how many seconds unread records have waited in a partition without the group making progress
+    there.
+    """
+    processor: ProcessorDescription | None = None
+    """What the group's processor is doing, or None if the brokers know of no processor in this group."""
+    dead_letters: list[DeadLetterCount] | None = None
+    """The group's dead letters. The value is None if a broker that holds them does not respond or runs an
+    older release, or if the user may not see the dead-letter topic.
+    """
+
+    _first_fields = 7
 
     @property
     def lag(self) -> int:
@@ -427,6 +517,7 @@ def describe_brokers(
                 else status.archive_claimed_s,
                 knows_no_cut=status is not None and status.knows_no_cut,
                 settings=None if status is None else status.settings,
+                disk_full_in_s=None if status is None or status.disk_full_in_s < 0 else status.disk_full_in_s,
             )
         )
     return described
@@ -516,6 +607,8 @@ def readers_by_topic(groups: Iterable[GroupDescription]) -> dict[str, list[Reade
     """Return the groups that read each topic, sorted by descending lag."""
     found: dict[str, list[Reader]] = {}
     for group in groups:
+        if group.protocol == QUEUE_PROTOCOL:
+            continue  # its queue is listed separately
         of_group: dict[str, list[GroupOffsetDescription]] = {}
         for each in group.offsets:
             of_group.setdefault(each.topic, []).append(each)

@@ -11,10 +11,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from math import inf
-from typing import Literal, TypeAlias, TypeVar
+from typing import ClassVar, Literal, TypeAlias, TypeVar
 
 import msgspec
 
+from raftlog.client.admin.dead_letter_counts import count_dead_letters
 from raftlog.client.admin.descriptions import (
     GroupDescription,
     GroupOffsetDescription,
@@ -26,10 +27,13 @@ from raftlog.client.admin.descriptions import (
     next_offset,
     partitions_of_group,
 )
+from raftlog.client.admin.group_status import queue_topic_of, status_of, with_all_statuses, with_status
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
+from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, CommitRequest, coordinator
 from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.client.cluster.process_client import HasProcessClient
 from raftlog.client.cluster.retry import UncertainAttempts, is_retriable
 from raftlog.client.consumer.assigned_partition import is_hidden
 from raftlog.client.consumer.offsets import (
@@ -113,6 +117,8 @@ async def check_topics(cluster: ClusterClient, offsets: object, timeout: float) 
 class GroupMethods(ClusterMethods):
     """The methods of a Log that administer consumer groups."""
 
+    _describes_status: ClassVar[bool] = True
+
     async def groups(self) -> list[str]:
         """Return the sorted names of all consumer groups that have members or committed offsets."""
         answer = await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)
@@ -130,14 +136,31 @@ class GroupMethods(ClusterMethods):
         return [row.group_id for row in answer.groups]
 
     async def describe_group(self, group: str) -> GroupDescription:
-        """Describe a group's members, and its committed offset and lag in each partition.
+        """Describe a group's members, its committed offset and lag in each partition, and its dead letters.
+
+        For the group of ``log.process``, the result also says what the workers are doing. This includes
+        processors with ``order="none"`` or ``"key"``, although :meth:`groups` does not list them.
 
         Raises:
             UnknownGroup, ConnectionLost, RequestTimeout.
         """
+        cluster, described = self._cluster, await self._describe_consumer_group(group)
+        status = await status_of(cluster, group, CALL_TIMEOUT_S) if self._describes_status else None
+        if status is None:
+            if described is None:
+                raise await self._unknown_group_error(group)
+            return described
+        topic = queue_topic_of(status)
+        queues = [] if topic is None else await QueueAdmin(cluster).describe_queues(topic)
+        letters = await count_dead_letters(cluster)
+        topics = {row.topic_id: row for row in (await cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics}
+        return with_status(described, status, topics, queues, letters)
+
+    async def _describe_consumer_group(self, group: str) -> GroupDescription | None:
+        """Describe a consumer group's members and offsets, or return None if it does not exist."""
         answer = await self._call(group, lambda topic, index: DescribeGroupsRequest(topic, index, [group]))
         if not answer.groups:
-            raise await self._unknown_group_error(group)
+            return None
         row = answer.groups[0]
         topics = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
         names = {topic.topic_id: topic.name for topic in topics}
@@ -385,8 +408,12 @@ class GroupMethods(ClusterMethods):
 class GroupAdmin(GroupMethods, OfCluster):
     """Administers consumer groups through one given cluster client.
 
-    raftlog uses this class internally, so it has a few methods that a Log does not offer.
+    raftlog uses this class internally, so it has a few methods that a Log does not offer. It describes only
+    consumer groups, and only their members and offsets, because workers that measure their lag need no more.
+    :mod:`raftlog.client.admin.group_status` adds the rest.
     """
+
+    _describes_status = False
 
     async def describe_all(
         self, topics: Sequence[TopicDescription], nothing_left: dict[Span, bool] | None = None
@@ -494,6 +521,25 @@ class GroupAdmin(GroupMethods, OfCluster):
     async def targets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:
         """Return the offsets to which :meth:`reset_offsets` would set a group, without changing anything."""
         return await self._targets(topic, to)
+
+
+def describe_consumer_groups(log: HasProcessClient) -> list[GroupDescription]:
+    """Describe each group that ``log.groups()`` lists as ``log.describe_group`` does, in fewer requests.
+
+    Raises:
+        ConnectionLost, RequestTimeout.
+    """
+
+    async def describe(cluster: ClusterClient) -> list[GroupDescription]:
+        admin = GroupAdmin(cluster)
+        names = await admin.groups()
+        groups = [each for name in names if (each := await admin._describe_consumer_group(name)) is not None]
+        queues, letters = await QueueAdmin(cluster).describe_queues(), await count_dead_letters(cluster)
+        found = await with_all_statuses(cluster, groups, queues, letters, CALL_TIMEOUT_S)
+        return [each for each in found if each.name in names]
+
+    client = log._connected()
+    return client.io.call(describe(client.cluster))
 
 
 def _group_description(

@@ -8,22 +8,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
+from raftlog.client.admin.dead_letter_counts import count_dead_letters
 from raftlog.client.admin.descriptions import (
+    QUEUE_PROTOCOL,
     ClusterDescription,
+    DeadLetterCount,
     GroupDescription,
     PartitionDescription,
     TopicDescription,
 )
 from raftlog.client.admin.display import Description
+from raftlog.client.admin.group_status import with_all_statuses
 from raftlog.client.admin.groups import GroupAdmin
-from raftlog.client.admin.queues import QueueAdmin, QueueDescription
+from raftlog.client.admin.queues import WORKERS, QueueAdmin, QueueDescription
 from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.leaderless import (
     POWER_LOSS_CAUSE,
     RECOVER_ADVICE,
@@ -32,8 +38,10 @@ from raftlog.client.cluster.leaderless import (
 )
 from raftlog.client.cluster.process_client import HasProcessClient
 from raftlog.errors import RaftlogError
-from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
+from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SUFFIX
+from raftlog.record.worker_status import FAILED, FINISHED, LOST, RUNNING, STOPPED, STUCK, WAITING
 from raftlog.telemetry.visible import shell_command, visible
+from raftlog.util.names import name_with_suffix
 from raftlog.util.units import format_rounded_duration, format_rounded_size
 
 LAG_MAX: Final = 100_000
@@ -42,6 +50,18 @@ records.
 """
 ROOM_MIN_BYTES: Final = 256 * 1024 * 1024
 """A broker is reported as a problem if its disk has less free space than this."""
+DISK_FULL_MIN_S: Final = 4 * 3_600
+"""A broker is reported as a problem if its disk will be full within this time."""
+TROUBLE_MAX_S: Final = 60
+"""A processor is reported as a problem if it has been waiting out failures or stuck for this time."""
+LOST_STALL_MAX_S: Final = 60
+"""A group whose readers were killed or have failed is reported if records have waited for this time."""
+RUNNING_STALL_MAX_S: Final = 600
+"""A group that has readers is reported if it has made no progress in a partition for this time."""
+STOPPED_STALL_MAX_S: Final = 25 * 3_600
+"""A group whose readers have left is reported if records have waited for this time. A daily job stays below
+it.
+"""
 CERTIFICATE_MIN_MS: Final = 14 * 86_400_000
 """A broker's certificate is reported as a problem if it expires within this time."""
 IDLE_S_MAX: Final = 600
@@ -58,6 +78,13 @@ the brokers every two seconds, and Ray restarts its actor within a few seconds.
 _LISTED_NAMES_MAX: Final = 3
 """The maximum number of partitions or brokers that a message lists by name. The rest are only counted."""
 _CONCURRENT_GROUPS_MAX: Final = 16
+_ERROR_CHARS_MAX: Final = 200
+_STALL_MAX_S: Final[dict[str | None, int]] = {
+    LOST: LOST_STALL_MAX_S,
+    RUNNING: RUNNING_STALL_MAX_S,
+    STOPPED: STOPPED_STALL_MAX_S,
+}
+"""The limit for each value of ``GroupDescription.presence``. A processor that has finished has none."""
 
 Severity: TypeAlias = Literal["failing", "attention"]
 
@@ -67,8 +94,8 @@ class Problem(Description, frozen=True):
 
     kind: str
     """The category of the problem: "metadata", "power", "damaged", "unwritable", "disk", "missing", "room",
-    "lost", "drain", "behind", "placement",
-    "controller", "certificate", "archive", "lag", "queue" or "dead".
+    "filling", "lost", "drain", "behind", "placement", "controller", "certificate", "archive", "processor",
+    "stalled", "lag", "queue" or "dead".
     """
     severity: Severity
     """The severity is "failing" if something cannot be written or changed. It is "attention" if everything
@@ -105,6 +132,7 @@ def judge(
     groups: Iterable[GroupDescription] = (),
     lag_max: int = LAG_MAX,
     queues: Iterable[QueueDescription] = (),
+    dead_letters: Iterable[DeadLetterCount] | None = None,
 ) -> Health:
     """Evaluate the health of a cluster from its descriptions.
 
@@ -114,8 +142,11 @@ def judge(
         groups: The result of ``log.describe_group(name)`` for each group.
         lag_max: The largest lag of a group, in records, that is not reported as a problem.
         queues: The result of ``log.describe_queues()``.
+        dead_letters: The dead letters of all groups. The default is those that ``groups`` list.
     """
-    all_topics, queues = [*topics, *cluster.internal], list(queues)
+    all_topics, groups, queues = [*topics, *cluster.internal], list(groups), list(queues)
+    if dead_letters is None:
+        dead_letters = [each for group in groups for each in group.dead_letters or ()]
     found = [
         *_metadata(cluster),
         *_power_loss_problems(topics, cluster.name),
@@ -130,9 +161,10 @@ def judge(
         *_single_node_risks(cluster, all_topics),
         *certificates(cluster),
         *archive_problems(cluster),
+        *_processors(groups, cluster.name),
         *_lags(groups, lag_max, cluster.name),
-        *_queues(queues, cluster.name),
-        *_dead_letters(queues, cluster.name),
+        *_queues(queues, cluster.name, groups),
+        *_dead_letters(dead_letters, queues, cluster.name),
     ]
     found.sort(key=lambda problem: problem.severity != "failing")
     return Health(found, _summary(found, cluster, all_topics)) if found else Health(found)
@@ -351,6 +383,10 @@ def _disks(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> I
             if _is_low(broker.free_bytes):
                 what = f"the disk of broker {broker.id} is nearly full{room}"
                 yield Problem("room", "attention", what, _FREE_SPACE_ADVICE)
+            elif broker.disk_full_in_s is not None and broker.disk_full_in_s < DISK_FULL_MIN_S:
+                left = format_rounded_duration(broker.disk_full_in_s)
+                what = f"the disk of broker {broker.id} will be full in {left} at the current rate{room}"
+                yield Problem("filling", "attention", what, f"shorten a retention, {_FREE_SPACE_ADVICE}")
             continue
         stuck = led.get(broker.id, [])
         severity: Severity = "failing" if stuck else "attention"
@@ -613,8 +649,54 @@ def _lagging_replica_problems(
         )
 
 
+def _processors(groups: Iterable[GroupDescription], cluster: str) -> Iterator[Problem]:
+    """Report processors that are waiting or stuck, and groups that make no progress for another reason."""
+    for group in groups:
+        name, processor = visible(group.name), group.processor
+        inspect = shell_command("raftlog groups describe", group.name, cluster=_cluster_option(cluster))
+        if processor is not None and processor.state in (WAITING, STUCK) and processor.for_s >= TROUBLE_MAX_S:
+            since = format_rounded_duration(processor.for_s)
+            if processor.state == WAITING:
+                what = f"has been waiting out failures for {since}{_in_brackets(processor.error)}"
+                do = f"fix the cause, and the processor resumes by itself; see {inspect}"
+            else:
+                what = f"has been stuck in a call for {since}{_in_brackets(processor.record)}"
+                do = f"find out what the call is waiting for, or set time_limit; see {inspect}"
+            yield Problem("processor", "attention", f"the processor of group {name} {what}", do)
+        elif group.stalled_s >= _STALL_MAX_S.get(group.presence, math.inf):
+            cause, do = _cause_of_stall(group, cluster)
+            what = f"group {name} has left records unread for {format_rounded_duration(group.stalled_s)}"
+            yield Problem("stalled", "attention", f"{what}, {cause}", f"{do}; see {inspect}")
+
+
+def _cause_of_stall(group: GroupDescription, cluster: str) -> tuple[str, str]:
+    """Return a clause that says why a group is stalled, and the remedy."""
+    processor, option = group.processor, _cluster_option(cluster)
+    if group.presence == RUNNING:
+        return "although it is running", "check whether its consumers hang, or do not commit their offsets"
+    if group.protocol == QUEUE_PROTOCOL and group.offsets:
+        delete = shell_command(
+            "raftlog queues delete", group.offsets[0].topic, group=group.name, cluster=option
+        )
+    else:
+        delete = shell_command("raftlog groups delete", group.name, cluster=option)
+    do = f"start it again, or run {delete} if it is no longer needed"
+    if processor is not None and processor.state == FAILED:
+        return f"because its processor has failed{_in_brackets(processor.error)}", do
+    if group.presence == LOST:
+        return f"because its {'consumers' if processor is None else 'workers'} were killed or cut off", do
+    return "and is not running", do
+
+
+def _in_brackets(text: str | None) -> str:
+    """Format a user's text as a remark within one line, or return an empty string if there is none."""
+    if not text:
+        return ""
+    return f" ({visible(text[:_ERROR_CHARS_MAX])}{'…' if len(text) > _ERROR_CHARS_MAX else ''})"
+
+
 def _lags(groups: Iterable[GroupDescription], lag_max: int, cluster: str) -> Iterator[Problem]:
-    far = [group for group in groups if group.lag > lag_max]
+    far = [group for group in groups if group.lag > lag_max and group.protocol != QUEUE_PROTOCOL]
     if not far:
         return
     worst = max(far, key=lambda group: group.lag)
@@ -635,11 +717,19 @@ def _lags(groups: Iterable[GroupDescription], lag_max: int, cluster: str) -> Ite
     yield Problem("lag", "attention", what, do)
 
 
-def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Iterator[Problem]:
+def _queues(
+    queues: Iterable[QueueDescription], cluster: str = "default", groups: Iterable[GroupDescription] = ()
+) -> Iterator[Problem]:
     """Report queues that have waiting tasks but no workers, and queues that hold back new tasks.
 
     A queue holds back new tasks when too many old, unfinished tasks are scattered among the finished ones.
     """
+    # If a processor is known to have finished or died, the rules for groups say whether that is a problem.
+    explained = {
+        (group.offsets[0].topic, group.name)
+        for group in groups
+        if group.protocol == QUEUE_PROTOCOL and group.offsets and group.presence in (FINISHED, LOST)
+    }
     for each in queues:
         if each.group.endswith(DEAD_LETTER_GROUP_SUFFIX):
             # This group only tracks which dead letters an operator has retried or removed, so it needs no
@@ -656,7 +746,12 @@ def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Ite
                 f"queue {name} has too many gaps between finished tasks, so new tasks have to wait",
                 f"check why the oldest tasks do not finish: {inspect_command}",
             )
-        elif each.waiting and not each.workers and each.idle_s >= IDLE_S_MAX:
+        elif (
+            each.waiting
+            and not each.workers
+            and each.idle_s >= IDLE_S_MAX
+            and (each.topic, each.group) not in explained
+        ):
             delete = shell_command(
                 "raftlog queues delete", each.topic, group=each.group, cluster=_cluster_option(cluster)
             )
@@ -669,22 +764,38 @@ def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Ite
             )
 
 
-def _dead_letters(queues: Iterable[QueueDescription], cluster: str) -> Iterator[Problem]:
-    """Report topics that have dead letters (tasks that failed permanently).
-
-    Each topic is reported once, because all of its worker groups share one dead-letter topic.
-    """
-    for topic, count in {each.topic: each.dead for each in queues if each.dead}.items():
-        inspect_command = shell_command("raftlog dead-letters list", topic, cluster=_cluster_option(cluster))
+def _dead_letters(
+    counts: Iterable[DeadLetterCount], queues: Iterable[QueueDescription], cluster: str
+) -> Iterator[Problem]:
+    """Report dead letters, once for each pair of a source topic and a dead-letter topic."""
+    found: dict[tuple[str, str], Counter[str]] = {}
+    for each in counts:
+        found.setdefault((each.topic, each.dead_letter_topic), Counter())[each.group] += each.count
+    of_queues = {each.topic: each.dead for each in queues}
+    counted = {topic for topic, _ in found}
+    # Brokers of release 1.1 count only the dead letters of queues, and not by group.
+    for topic, count in of_queues.items():
+        if count and topic not in counted:
+            found[topic, name_with_suffix(topic, DEAD_LETTER_SUFFIX)] = Counter({"": count})
+    for (topic, letters), by_group in found.items():
+        inspect = list_dead_letters_command(topic, letters, cluster)
+        what = f"{'queue' if topic in of_queues else 'topic'} {visible(topic)} has "
+        what += _count(by_group.total(), "dead letter")
+        named = [visible(group) for group in by_group if group]
+        if named and "" not in by_group and named != [WORKERS]:
+            what += f" from group{'s' if len(named) > 1 else ''} {_format_names(named)}"
         yield Problem(
-            "dead",
-            "attention",
-            f"queue {visible(topic)} has {_count(count, 'dead letter')}",
-            f"{inspect_command} shows why they failed; then retry or remove them",
+            "dead", "attention", what, f"{inspect} shows why they failed; then retry or remove them"
         )
 
 
 # -- words ---------------------------------------------------------------------------------------------------
+
+
+def list_dead_letters_command(topic: str, dead_letter_topic: str, cluster: str) -> str:
+    """Return the command that lists a topic's dead letters, for a user to copy."""
+    source = None if dead_letter_topic == name_with_suffix(topic, DEAD_LETTER_SUFFIX) else dead_letter_topic
+    return shell_command("raftlog dead-letters list", topic, from_=source, cluster=_cluster_option(cluster))
 
 
 def _cluster_option(cluster: str) -> str | None:
@@ -757,7 +868,8 @@ def _format_names(names: Iterable[str]) -> str:
 def check(log: HasProcessClient, lag_max: int = LAG_MAX, timeout: float = 10.0) -> Health:
     """Fetch the descriptions of a cluster and evaluate its health. See :func:`raftlog.health`."""
     cluster, topics = look_at(log, timeout)
-    return judge(cluster, topics, groups_of(log, cluster, timeout), lag_max, queues_of(log, cluster, timeout))
+    groups, queues, dead_letters = readers_of(log, cluster, timeout)
+    return judge(cluster, topics, groups, lag_max, queues, dead_letters)
 
 
 def look_at(log: HasProcessClient, timeout: float) -> tuple[ClusterDescription, list[TopicDescription]]:
@@ -772,22 +884,40 @@ def look_at(log: HasProcessClient, timeout: float) -> tuple[ClusterDescription, 
     return client.io.call(Admin(client.cluster).survey(timeout))
 
 
-def groups_of(log: HasProcessClient, cluster: ClusterDescription, timeout: float) -> list[GroupDescription]:
-    """Describe the consumer groups of the cluster, given its current description.
+class Readers(NamedTuple):
+    """Everything that reads from a cluster, and the records that it has failed to process."""
 
-    A group is omitted if its coordinator does not respond in time. In that case the internal partition that
-    stores the group has no leader, which the health check reports separately.
+    groups: list[GroupDescription]
+    queues: list[QueueDescription]
+    dead_letters: list[DeadLetterCount]
+
+
+def readers_of(log: HasProcessClient, cluster: ClusterDescription, timeout: float) -> Readers:
+    """Describe the groups, queues and dead letters of the cluster, given its current description.
+
+    Whatever a broker does not report in time is omitted. The health check reports that broker separately.
     """
-    if any(each.leader is None for topic in cluster.internal for each in topic.partitions):
-        return []
     client = log._connected()
-    return client.io.call(_describe_groups(GroupAdmin(client.cluster), timeout))
+    groups: list[GroupDescription] = []
+    if _has_coordinators(cluster):
+        groups = client.io.call(_describe_groups(GroupAdmin(client.cluster), timeout))
+    return client.io.call(survey_readers(client.cluster, cluster, groups, timeout))
 
 
-def queues_of(log: HasProcessClient, cluster: ClusterDescription, timeout: float) -> list[QueueDescription]:
-    """Describe the task queues of the cluster, omitting those whose brokers do not respond in time."""
-    client = log._connected()
-    return client.io.call(QueueAdmin(client.cluster).survey(cluster, timeout))
+async def survey_readers(
+    client: ClusterClient, cluster: ClusterDescription, groups: list[GroupDescription], timeout: float
+) -> Readers:
+    """Describe the queues and dead letters of the cluster, and add the status of each of ``groups``."""
+    queues, letters = await asyncio.gather(
+        QueueAdmin(client).survey(cluster, timeout), count_dead_letters(client, timeout)
+    )
+    if _has_coordinators(cluster):
+        groups = await with_all_statuses(client, groups, queues, letters, timeout)
+    return Readers(groups, queues, letters.counts)
+
+
+def _has_coordinators(cluster: ClusterDescription) -> bool:
+    return all(each.leader is not None for topic in cluster.internal for each in topic.partitions)
 
 
 async def _describe_groups(groups: GroupAdmin, timeout: float) -> list[GroupDescription]:

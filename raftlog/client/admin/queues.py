@@ -9,6 +9,9 @@ import asyncio
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
+from msgspec.structs import replace
+
+from raftlog.client.admin.dead_letter_counts import count_dead_letters
 from raftlog.client.admin.display import Description
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.cluster.cluster_client import REQUEST_TIMEOUT_S
@@ -22,6 +25,8 @@ from raftlog.net.rpc_queues import (
     DescribeQueuesResponse,
     QueueRow,
 )
+from raftlog.record.task_records import DEAD_LETTER_SUFFIX
+from raftlog.util.names import name_with_suffix
 
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import ClusterDescription
@@ -78,10 +83,10 @@ class QueueDescription(Description, frozen=True):
     dead: int | None = None
     """The number of tasks that failed permanently and were neither retried nor removed.
 
-    These are the dead letters in ``<topic>.dead``, which all groups of the topic share. If there are many
-    megabytes of dead letters, the number is an estimate until their partition's leader has read them. The
-    value is None if that leader does not respond or runs an older release, or if the user is not allowed to
-    see the dead letters.
+    These are the dead letters of all groups of the topic, in ``<topic>.dead`` and in any topics that the
+    groups name with ``dead_letters``. If there are many megabytes of dead letters, the number is an estimate
+    until their partition's leader has read them. The value is None if that leader does not respond or runs an
+    older release, or if the user is not allowed to see the dead letters.
     """
     settings: dict[str, Any] | None = None
     """The settings that are stored with the queue, under their names in :meth:`raftlog.Log.queue`.
@@ -135,7 +140,38 @@ class QueueMethods(ClusterMethods):
             for row in answer.queues:
                 if row.topic_id in names:
                     found.setdefault((names[row.topic_id], row.group_id), {})[row.partition] = row
-        return [_describe(*name, list(found[name].values()), dead.get(name[0], {})) for name in sorted(found)]
+        queues = [
+            _describe(*name, list(found[name].values()), dead.get(name[0], {})) for name in sorted(found)
+        ]
+        return await self._with_custom_dead_letters(queues, timeout) if counts_dead else queues
+
+    async def _with_custom_dead_letters(
+        self, queues: list[QueueDescription], timeout: float
+    ) -> list[QueueDescription]:
+        """Add the dead letters in the topics that the queues' settings name instead of the default one."""
+        custom: dict[str, set[str]] = {}
+        for each in queues:
+            name = (each.settings or {}).get("dead_letters")
+            if name not in (None, name_with_suffix(each.topic, DEAD_LETTER_SUFFIX)):
+                custom.setdefault(each.topic, set()).add(name)
+        if not custom:
+            return queues
+        letters = await count_dead_letters(self._cluster, timeout)
+        uncounted = sorted(set[str]().union(*custom.values()) - set(letters.complete.values()))
+        # A dead-letter topic is only created with the first dead letter.
+        absent = (
+            (await self._cluster.metadata(uncounted, timeout=timeout)).unknown_topics if uncounted else []
+        )
+        unknown = set(uncounted) - set(absent)
+
+        def total(queue: QueueDescription) -> int | None:
+            names = custom[queue.topic]
+            if queue.dead is None or names & unknown:
+                return None
+            counts = (each for each in letters.counts if each.topic == queue.topic)
+            return queue.dead + sum(each.count for each in counts if each.dead_letter_topic in names)
+
+        return [replace(each, dead=total(each)) if each.topic in custom else each for each in queues]
 
     async def _ask_for_queues(
         self, broker_id: int, request: DescribeQueuesRequest, timeout: float

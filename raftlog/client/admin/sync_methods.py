@@ -249,7 +249,10 @@ class BlockingMethods(ABC):
         return self._call(self._admin().groups())
 
     def describe_group(self, group: str) -> GroupDescription:
-        """Describe a group's members, and its committed offset and lag in each partition.
+        """Describe a group's members, its committed offset and lag in each partition, and its dead letters.
+
+        For the group of ``log.process``, the result also says what the workers are doing. This includes
+        processors with ``order="none"`` or ``"key"``, although :meth:`groups` does not list them.
 
         Raises:
             UnknownGroup, ConnectionLost, RequestTimeout.

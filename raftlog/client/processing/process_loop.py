@@ -39,6 +39,7 @@ from raftlog.client.processing.output_check import FailedResult, OutputCheck
 from raftlog.client.processing.sending import MarkerPrompt, send_outputs
 from raftlog.client.processing.source import POLL_S, MakeSource, RejectedOutput
 from raftlog.client.processing.state.source import StateSource
+from raftlog.client.processing.status_reporter import reporting_status
 from raftlog.client.processing.work import Output, ProcessStats, Work
 from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.errors import (
@@ -148,6 +149,8 @@ class ProcessLoop:
                 same transactional id or a topic was deleted.
         """
         async with AsyncExitStack() as stack:
+            reporting = reporting_status(self._cluster, self._work, self.activity, self._stopping.is_set)
+            await stack.enter_async_context(reporting)
             stack.push_async_exit(self._close_function)
             await self._calls.caller.load()
             self.stats.workers = 1

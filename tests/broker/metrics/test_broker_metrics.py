@@ -11,6 +11,8 @@ import pytest
 from raftlog.broker.metrics.broker_metrics import BrokerSampler
 from raftlog.broker.queues import custom_task_ids
 from raftlog.net.rpc import BrokerStatusRequest, MetadataRequest, ProducePartition, ProduceRequest
+from raftlog.net.rpc_processors import ReportWorkerRequest
+from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 from raftlog.state.metadata_commands import SetDraining
 from raftlog.state.partition import PartitionState
 from raftlog.telemetry import catalogue as c
@@ -375,10 +377,10 @@ def test_dead_letters_are_counted_under_the_name_of_their_queue() -> None:
     with World(1) as world:
         world.create(f"{TOPIC}.dead")
         watched = Watched(world, 0)
-        assert watched.values(c.DEAD_LETTERS, refresh=True) == {(TOPIC,): 0}
+        assert watched.values(c.DEAD_LETTERS, refresh=True) == {(TOPIC, ""): 0}
         letters = ProducePartition(world.broker(0).image.topics[f"{TOPIC}.dead"].topic_id, 0)
         world.call(world.dial(0), ProduceRequest([letters]), (batch(b"a", b"b"),))
-        assert watched.values(c.DEAD_LETTERS, refresh=True) == {(TOPIC,): 2}
+        assert watched.values(c.DEAD_LETTERS, refresh=True) == {(TOPIC, ""): 2}
 
 
 def test_every_metric_of_the_catalogue_is_sampled_and_no_other() -> None:
@@ -388,12 +390,22 @@ def test_every_metric_of_the_catalogue_is_sampled_and_no_other() -> None:
         world.commit(0)
         Worker(world, world.leader(), "ann").take()
         world.create(f"{TOPIC}.dead")
+        report = ReportWorkerRequest(
+            GROUP, "w", ProcessorSetup((TOPIC,)), WorkerReport("waiting", error="OSError")
+        )
+        for broker_id in world.cluster.brokers:
+            world.call(world.dial(broker_id), report)
         found = {
             each.metric
             for broker_id in world.cluster.brokers
             for each in Watched(world, broker_id).samples(refresh=True)
         }
         assert found == set(BROKER_METRICS)
+
+
+def test_merged_ages_are_not_added_up() -> None:
+    samples = [Sample(c.GROUP_STALLED, (seconds,), ("lost", str(seconds))) for seconds in (10, 30, 20)]
+    assert c.limit_series(samples, 2) == [Sample(c.GROUP_STALLED, (30,), ("lost", "*"))]
 
 
 def test_a_broker_reports_its_totals_in_its_status() -> None:

@@ -55,6 +55,12 @@ from raftlog.net.rpc_cluster import (
     ImageRequest,
     ReportRequest,
 )
+from raftlog.net.rpc_processors import (
+    CountDeadLettersRequest,
+    GroupStatusRequest,
+    OldestUnreadRequest,
+    ReportWorkerRequest,
+)
 from raftlog.net.rpc_queues import (
     AlterQueueRequest,
     DescribeQueuesRequest,
@@ -95,6 +101,7 @@ from raftlog.net.rpc_transactions import (
 )
 from raftlog.record.schedule import Schedule
 from raftlog.record.volume import Volume
+from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 from raftlog.security.acls import Acl, AclFilter, Operation, Pattern, Permission, Resource
 from raftlog.security.users import Verifier
 from tests.broker.broker_kit import TOPIC, World, batch
@@ -195,6 +202,20 @@ STRATEGIES: dict[type[Any], st.SearchStrategy[Any]] = {
     DescribeGroupsRequest: st.builds(
         DescribeGroupsRequest, topic_ids, numbers, st.none() | st.lists(names, max_size=2)
     ),
+    ReportWorkerRequest: st.builds(
+        ReportWorkerRequest,
+        names,
+        names,
+        st.builds(ProcessorSetup, st.lists(names, max_size=2).map(tuple), st.booleans(), st.none() | names),
+        st.builds(WorkerReport, st.sampled_from(["working", "failed"]) | names, st.floats(), names, names),
+    ),
+    GroupStatusRequest: st.builds(
+        GroupStatusRequest, topic_ids, numbers, st.none() | st.lists(names, max_size=2)
+    ),
+    OldestUnreadRequest: st.builds(
+        OldestUnreadRequest, topic_ids, numbers, st.lists(numbers, max_size=2), st.lists(names, max_size=2)
+    ),
+    CountDeadLettersRequest: st.just(CountDeadLettersRequest()),
     DeleteGroupRequest: st.builds(DeleteGroupRequest, topic_ids, numbers, names),
     StageOffsetsRequest: st.builds(
         StageOffsetsRequest, topic_ids, numbers, names, names, epochs, producers, epochs, group_offsets

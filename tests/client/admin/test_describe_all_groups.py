@@ -31,13 +31,18 @@ def test_describing_all_groups_matches_describing_each_one() -> None:
             nothing_left: dict[Span, bool] = {}
             for _ in range(2):
                 found = describe_all(log, nothing_left)
-                assert found == [log.describe_group(name) for name in log.groups()]
+                assert found == [describe_one(log, name) for name in log.groups()]
                 assert list(nothing_left.values()) == [True]
             assert [(group.name, group.lag, group.doubt) for group in found] == [
                 ("has-members", 1, "not committed"),
                 ("reads-all", 1, ""),
                 ("reads-deleted", 0, ""),
             ]
+
+
+def describe_one(log: Log, name: str) -> GroupDescription:
+    client = log._connected()
+    return client.io.call(GroupAdmin(client.cluster).describe_group(name))
 
 
 def describe_all(log: Log, nothing_left: dict[Span, bool]) -> list[GroupDescription]:
@@ -59,7 +64,7 @@ def test_lag_counts_all_records_if_no_offset_is_committed() -> None:
         with log.consumer("orders", group="never") as consumer:
             assert consumer.poll(timeout=60)
             found = {group.name: group for group in describe_all(log, {})}
-            assert found == {name: log.describe_group(name) for name in log.groups()}
+            assert found == {name: describe_one(log, name) for name in log.groups()}
             assert {name: (group.lag, group.doubt) for name, group in found.items()} == {
                 "all": (0, ""),
                 "never": (20, "not committed"),

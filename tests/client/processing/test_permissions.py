@@ -95,3 +95,27 @@ def test_retrying_dead_letters(caplog: pytest.LogCaptureFixture) -> None:
             assert "cannot process retried dead letters" in caplog.text
             log.allow("pipeline", "read", "topic", "raftlog.retry.billing.", prefix=True)
             assert run(lambda record: record.value).records_out == 1
+
+
+def test_status_shows_an_error_message_only_to_users_who_may_read_the_source(cluster: LocalCluster) -> None:
+    with raftlog.connect(servers=cluster.servers, user="pipeline", password=PASSWORD) as log:
+        processing = log.process(
+            "orders",
+            "invoices",
+            "billing",
+            lambda record: b"%d" % int(record.value),
+            on_error="raise",
+            retries=0,
+        )
+        with pytest.raises(Exception, match="bad"):
+            processing.wait(120)
+        group = log.describe_group("billing")
+        assert (group.processor.state, group.dead_letters) == ("failed", [])
+        assert "bad" in group.processor.error
+    cluster.log.add_user("watcher", PASSWORD)
+    cluster.log.allow("watcher", "describe", "group", "billing")
+    with raftlog.connect(servers=cluster.servers, user="watcher", password=PASSWORD) as log:
+        hidden = log.describe_group("billing")
+    assert hidden.processor.error == group.processor.error.partition(":")[0]
+    assert hidden.dead_letters is None
+    assert "orders" not in repr(hidden)

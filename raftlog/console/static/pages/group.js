@@ -6,7 +6,7 @@ import { command, dialog, state, tell } from "../controls.js";
 import { h, update } from "../dom.js";
 import { amount, count, counted, duration, rate } from "../format.js";
 import { List, table } from "../table.js";
-import { SLOW } from "./groups.js";
+import { deadCount, processorState, SLOW } from "./groups.js";
 
 export function open(view) {
   const { name } = view.query;
@@ -15,26 +15,32 @@ export function open(view) {
   list.refresh = view.live(async () => {
     const group = await view.get("group", { name, ...list.query });
     const seen = group.summary;
+    const isQueue = group.protocol === "queue";
     view.show(
       h("nav", { class: "trail", "aria-label": "Breadcrumb" }, h("a", { href: "/groups" }, "Groups")),
       h(
         "header",
         {},
         h("h1", {}, name),
-        h("button", { type: "button", onclick: () => openReset(view, name, group), disabled: !group.topics.length }, "Reset offsets…"),
+        h("button", { type: "button", onclick: () => openReset(view, name, group), disabled: isQueue || !group.topics.length }, "Reset offsets…"),
       ),
       h(
         "section",
         { class: "facts", "aria-label": "Key figures" },
         fact(amount(seen.lag), "records behind"),
         fact(...trendFact(seen)),
-        fact(state(seen.state), `epoch ${count(group.epoch)}`),
-        fact(count(seen.members), seen.members === 1 ? "member" : "members"),
+        group.processor ? fact(processorState(group.processor.state), since(group.processor)) : fact(state(seen.state), `epoch ${count(group.epoch)}`),
+        !isQueue && fact(count(seen.members), seen.members === 1 ? "member" : "members"),
+        (group.processor || seen.dead > 0) && fact(deadCount(seen), seen.dead === 1 ? "dead letter" : "dead letters"),
       ),
+      group.processor && processorSection(group.processor),
+      seen.dead > 0 && h("section", {}, h("h2", {}, "Dead letters"), table({
+        columns: DEAD_LETTERS, rows: group.dead_letters, key: (each) => `${each.topic} ${each.dead_letter_topic}`, label: "Dead letters",
+      })),
       h("section", { class: "card" }, h("h2", {}, "Lag in records over the last hour"), chart({
         lines: [{ label: "lag", points: seen.history }], format: rate, label: "Lag", span: 3600,
       })),
-      h("section", {}, h("h2", {}, "Members"), table({
+      !isQueue && h("section", {}, h("h2", {}, "Members"), table({
         columns: MEMBERS, rows: group.members, key: (member) => member.id, label: "Members",
         empty: "The group has no members right now.",
       })),
@@ -55,6 +61,47 @@ function trendFact({ lag, trend, doubt }) {
   if (trend === null || Math.abs(trend) < SLOW) return ["not catching up", "trend"];
   return trend > 0 ? [`+${rate(trend)}/s`, "falling further behind"] : [duration(lag / -trend), "until caught up"];
 }
+
+// -- processor -----------------------------------------------------------------------------------------------
+
+const SINCE = { waiting: "for failures to end, for", stuck: "in a call for", lost: "last heard from" };
+
+/** Says since when a processor has been in its state, as the caption of that state. */
+function since({ state, for_s, workers }) {
+  return workers.length ? `${SINCE[state] ?? "for"} ${duration(for_s)}` : `${SINCE[state] ?? ""} ${duration(for_s)} ago`.trim();
+}
+
+const processorSection = ({ state, error, error_age_s, workers }) =>
+  h(
+    "section",
+    { "aria-label": "Processor" },
+    h("h2", {}, "Processor"),
+    error !== null && h(
+      "p",
+      { class: state === "waiting" || state === "failed" ? "last-error failure" : "last-error" },
+      h("strong", {}, `Last error, ${duration(error_age_s)} ago: `),
+      h("code", {}, error),
+    ),
+    table({ columns: WORKERS, rows: workers, key: (worker) => worker.name, label: "Workers", empty: "No worker is running." }),
+  );
+
+const WORKERS = [
+  { label: "Worker", cell: (worker) => h("code", { title: worker.name }, worker.name.slice(-8)) },
+  { label: "State", cell: (worker) => processorState(worker.state) },
+  { label: "For", right: true, cell: (worker) => duration(worker.for_s) },
+  { label: "Record", cell: (worker) => worker.record ?? "–" },
+  { label: "Process", wide: true, cell: (worker) => h("code", {}, worker.client_id) },
+];
+
+const topicLink = (topic) => h("a", { href: `/topics/${topic}` }, topic);
+
+const DEAD_LETTERS = [
+  { label: "From topic", cell: (each) => topicLink(each.topic) },
+  { label: "In topic", cell: (each) => topicLink(each.dead_letter_topic) },
+  { label: "Neither retried nor removed", right: true, cell: (each) => amount(each.count) },
+];
+
+// -- members and partitions ----------------------------------------------------------------------------------
 
 /** Shortens a member id to the first 8 characters of the UUID at its end. */
 const short = (id) => id.slice(-36).slice(0, 8);
@@ -89,6 +136,7 @@ const PARTITIONS = [
   { name: "topic", label: "Topic", sorts: true, cell: (each) => h("a", { href: `/topics/${each.topic}` }, each.topic) },
   { name: "partition", label: "Partition", sorts: true, cell: (each) => each.partition },
   { name: "lag", label: "Lag", right: true, sorts: true, cell: (each) => amount(each.lag) },
+  { label: "Oldest unread", right: true, wide: true, cell: (each) => (each.oldest_s === null ? "–" : duration(each.oldest_s)) },
   { label: "Last hour", wide: true, cell: (each) => spark(each.history, `Lag of partition ${each.partition} over the last hour`) },
   { name: "committed", label: "Committed", right: true, wide: true, sorts: true, cell: (each) => (each.committed === null ? h("span", { class: "muted" }, "not committed") : count(each.committed)) },
   { name: "end", label: "End", right: true, wide: true, sorts: true, cell: (each) => count(each.end) },

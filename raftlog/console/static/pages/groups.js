@@ -38,9 +38,18 @@ function trend({ lag, trend, doubt }) {
   return trend > 0 ? `falling behind by ${rate(trend)}/s` : `up to date in ${duration(lag / -trend)}`;
 }
 
+/** Shows the state of a processor or a worker. The colour differs from that of a task in the same state. */
+export const processorState = (name) => h("span", { class: "processor" }, state(name));
+
+/** Renders a group's number of dead letters. */
+export const deadCount = ({ dead }) =>
+  dead === null ? h("span", { title: "Unknown: the leader of the dead-letter topic did not report a count" }, "?") : h("span", { class: dead ? "bad" : null }, amount(dead));
+
 const COLUMNS = [
   { name: "name", label: "Group", sorts: true, cell: (group) => h("a", { href: groupLink(group.name), class: "name" }, group.name) },
   { name: "state", label: "State", wide: true, sorts: true, cell: (group) => state(group.state) },
+  { label: "Processor", cell: (group) => (group.processor ? processorState(group.processor) : "–") },
+  { name: "dead", label: "Dead", right: true, wide: true, sorts: true, cell: deadCount },
   { name: "members", label: "Members", right: true, wide: true, sorts: true, cell: (group) => count(group.members) },
   { name: "lag", label: "Lag", right: true, sorts: true, cell: (group) => amount(group.lag) },
   { name: "trend", label: "Trend", sorts: true, cell: (group) => h("span", { class: group.trend > SLOW && group.lag > FEW ? "warn" : "muted" }, trend(group)) },

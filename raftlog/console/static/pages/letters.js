@@ -12,16 +12,18 @@ import { queueHead } from "./queue.js";
 export function open(view) {
   const { topic, group = "workers" } = view.query;
   view.title(`Dead letters in ${topic}`);
+  let stored; // the dead-letter topic in the queue's settings, if there is one
+  const chosenSource = () => view.query.source || stored;
   const change = (action, verb) => (letter) => () => act(view, {
     action,
     title: letter === "all" ? `${verb} all dead letters of ${topic}?` : `${verb} dead letter ${letter}?`,
     does: letter === "all" ? `${verb} all` : verb,
-    wish: () => ({ topic, letter, source: view.query.source }),
+    wish: () => ({ topic, letter, source: chosenSource() }),
     done: refresh,
   });
   const [revive, remove] = [change("revive-letters", "Revive"), change("remove-letters", "Remove")];
   const show = (id) => {
-    const { source } = view.query;
+    const source = chosenSource();
     showDetails(view, {
       path: "dead-letter", query: { topic, id, source }, title: `Dead letter ${id}`, facts,
       shows: command("raftlog dead-letters show", [topic, id], source ? [["--from", source]] : []),
@@ -39,7 +41,7 @@ export function open(view) {
     { label: "", right: true, cell: (letter) => h("span", { class: "buttons" }, small("Revive", revive, letter), small("Remove", remove, letter)) },
   ];
   const from = () => h("label", { class: "source" }, "Dead-letter topic ", h("input", {
-    own: true, value: view.query.source ?? "", placeholder: `${topic}.dead`, autocapitalize: "off", spellcheck: "false",
+    own: true, value: view.query.source ?? "", placeholder: stored ?? `${topic}.dead`, autocapitalize: "off", spellcheck: "false",
     onchange: (event) => {
       view.setQuery({ source: event.target.value.trim(), after: null });
       refresh();
@@ -47,7 +49,9 @@ export function open(view) {
   }));
   const refresh = view.live(async () => {
     const { source, after } = view.query;
-    const [queue, found] = await Promise.all([view.get("queue", { topic, group, rows: 1 }), view.get("dead-letters", { topic, source, after })]);
+    const queue = await view.get("queue", { topic, group, rows: 1 });
+    stored = queue.dead_letter_topic ?? undefined;
+    const found = await view.get("dead-letters", { topic, source: chosenSource(), after });
     const disabled = !found.rows.length && !after;
     view.show(
       queueHead(queue.summary, "/dead-letters", isWhole(view, found) ? { letters: found.rows.length } : source ? { letters: null } : {}),

@@ -35,7 +35,7 @@ function numbers(seen) {
     fact(amount(seen.records), "records"),
     fact(bytes(seen.size_bytes), "stored per replica"),
     fact(amount(seen.groups), seen.groups === 1 ? "group" : "groups", "/groups"),
-    seen.dead !== null && fact(h("span", { class: seen.dead ? "bad" : null }, amount(seen.dead)), seen.dead === 1 ? "dead letter" : "dead letters", "/queues?sort=-dead"),
+    seen.dead !== null && fact(h("span", { class: seen.dead ? "bad" : null }, amount(seen.dead)), seen.dead === 1 ? "dead letter" : "dead letters", seen.dead_in_queues ? "/queues?sort=-dead" : "/groups?sort=-dead"),
   );
 }
 

@@ -1,0 +1,201 @@
+"""Keeps the latest reports of the workers of ``log.process``, and derives the state of each processor.
+
+Reports are kept only in memory. Workers send them to all replicas of their group's ``__groups`` partition, so
+the state of a processor survives a change of coordinator. A broker that restarts learns about running
+processors within seconds, but has forgotten those that ended.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftlog.errors import Busy, ConfigError
+from raftlog.net.rpc_processors import ProcessorRow, ReportWorkerRequest, WorkerRow
+from raftlog.record.worker_status import (
+    ENDED_STATES,
+    FAILED,
+    LOST,
+    REPORT_EXPIRY_S,
+    SOURCES_MAX,
+    STUCK,
+    TEXT_CHARS_MAX,
+    WAITING,
+    WORKING,
+    ProcessorSetup,
+    WorkerReport,
+)
+from raftlog.util.names import validate_topic_name
+
+GROUPS_MAX: Final = 2_000
+"""The number of processors that a broker remembers. Beyond that, it forgets the one that ended first."""
+WORKERS_MAX: Final = 1_000
+"""The number of running workers that a broker remembers for one group."""
+ALL_WORKERS_MAX: Final = 10_000
+"""The number of running workers that a broker remembers for all groups together."""
+_SHUTDOWN_S: Final = 60.0
+"""When one worker fails, its pool stops the others. A failure therefore explains the end of a processor even
+if other workers report for this much longer.
+"""
+_SEVERITY: Final = {STUCK: 2, WAITING: 1}
+
+
+class _Received(NamedTuple):
+    report: WorkerReport
+    at: float
+    client_id: str = ""
+
+    def as_of(self, now: float) -> WorkerReport:
+        return self.report.aged(now - self.at)
+
+
+class Processor:
+    """What a broker knows about the processor of one group. All times are on the event loop's clock."""
+
+    def __init__(self, setup: ProcessorSetup, now: float) -> None:
+        self.setup = setup
+        self.workers: dict[str, _Received] = {}
+        """The running workers, ordered from the oldest report to the newest."""
+        self.reported_at = now
+        self.started_at = now
+        """When the processor last went from having no workers to having one."""
+        self._ending = _Received(WorkerReport(LOST), now)
+        """How the last worker ended."""
+        self._failed_at = -math.inf
+        self._error: str | None = None
+        self._error_at = -math.inf
+
+    def add(self, request: ReportWorkerRequest, client_id: str, now: float) -> None:
+        """Record a worker's report."""
+        report, is_new = request.report, request.worker not in self.workers
+        if not self.workers:
+            self.started_at = now
+        self.workers.pop(request.worker, None)
+        self.setup, self.reported_at = request.setup, now
+        if report.error is not None and now - report.error_age_s >= self._error_at:
+            self._error, self._error_at = report.error, now - report.error_age_s
+        if report.state == FAILED:
+            self._failed_at = now
+        elif is_new:
+            self._failed_at = -math.inf  # the failed worker was replaced
+        if report.state in ENDED_STATES:
+            self._end(report.state, now)
+        else:
+            self.workers[request.worker] = _Received(report, now, client_id)
+
+    def expire(self, now: float) -> None:
+        """Remove the workers that have gone silent."""
+        while self.workers:
+            name, oldest = next(iter(self.workers.items()))
+            if now - oldest.at < REPORT_EXPIRY_S:
+                return
+            del self.workers[name]
+            if oldest.at >= self._ending.at:
+                self._end(LOST, oldest.at)
+
+    def _end(self, state: str, at: float) -> None:
+        self._ending = _Received(WorkerReport(FAILED if at - self._failed_at < _SHUTDOWN_S else state), at)
+
+    def describe(self, now: float) -> ProcessorRow:
+        """Describe the processor. Its state is that of the worker which is worst off."""
+        workers = [
+            WorkerRow(name, each.client_id, each.as_of(now)) for name, each in sorted(self.workers.items())
+        ]
+        summary = max(
+            (each.report for each in workers),
+            key=lambda report: (_SEVERITY.get(report.state, 0), report.for_s),
+            default=self._ending.as_of(now),
+        )
+        if summary.state == WORKING:
+            # The processor has been working only since the last of its workers resumed or started.
+            summary = replace(summary, for_s=min(each.report.for_s for each in workers))
+        error_age_s = 0.0 if self._error is None else now - self._error_at
+        return ProcessorRow(self.setup, replace(summary, error=self._error, error_age_s=error_age_s), workers)
+
+
+class WorkerReports:
+    """The processors that have reported to one broker, by group."""
+
+    def __init__(self) -> None:
+        self._processors: dict[str, Processor] = {}
+        self._worker_count = 0
+
+    def add(self, request: ReportWorkerRequest, client_id: str, now: float) -> None:
+        """Record a worker's report.
+
+        Raises:
+            ConfigError, InvalidTopic: The report is invalid.
+            Busy: The broker already remembers too many running workers.
+        """
+        _check(request)
+        processor = self.find(request.group_id, now)
+        is_known = processor is not None and request.worker in processor.workers
+        if not is_known and request.report.state not in ENDED_STATES:
+            self._check_room_for_worker(processor, now)
+        if processor is None:
+            self._make_room_for_group(now)
+            processor = self._processors[request.group_id] = Processor(request.setup, now)
+        self._worker_count -= len(processor.workers)
+        processor.add(request, client_id[:TEXT_CHARS_MAX], now)
+        self._worker_count += len(processor.workers)
+
+    def groups(self) -> Iterable[str]:
+        """Return the groups whose processors are known."""
+        return self._processors.keys()
+
+    def find(self, group: str, now: float) -> Processor | None:
+        """Return the group's processor, or None if none is known."""
+        processor = self._processors.get(group)
+        if processor is not None:
+            self._worker_count -= len(processor.workers)
+            processor.expire(now)
+            self._worker_count += len(processor.workers)
+        return processor
+
+    def forget(self, group: str) -> None:
+        """Forget the group's processor."""
+        if (processor := self._processors.pop(group, None)) is not None:
+            self._worker_count -= len(processor.workers)
+
+    def _expire_all(self, now: float) -> None:
+        for group in self._processors:
+            self.find(group, now)
+
+    def _check_room_for_worker(self, processor: Processor | None, now: float) -> None:
+        if self._worker_count >= ALL_WORKERS_MAX:
+            self._expire_all(now)
+        if self._worker_count >= ALL_WORKERS_MAX or (processor and len(processor.workers) >= WORKERS_MAX):
+            raise Busy(
+                f"a broker keeps the reports of at most {WORKERS_MAX} workers of a group, and of "
+                f"{ALL_WORKERS_MAX} workers in total"
+            )
+
+    def _make_room_for_group(self, now: float) -> None:
+        if len(self._processors) < GROUPS_MAX:
+            return
+        self._expire_all(now)
+        ended = [(each.reported_at, group) for group, each in self._processors.items() if not each.workers]
+        if not ended:
+            raise Busy(f"a broker keeps the reports of at most {GROUPS_MAX} running processors")
+        self.forget(min(ended)[1])
+
+
+def _check(request: ReportWorkerRequest) -> None:
+    setup, report = request.setup, request.report
+    texts = request.group_id, request.worker, report.state, report.record or "", report.error or ""
+    if (longest := max(map(len, texts))) > TEXT_CHARS_MAX:
+        raise ConfigError(
+            f"a string in a worker's report must have at most {TEXT_CHARS_MAX} characters, got {longest}"
+        )
+    if not (report.state.isascii() and report.state.isidentifier()):
+        raise ConfigError(f"a worker's state must be a single word, got {report.state!r}")
+    for seconds in report.for_s, report.error_age_s:
+        if not 0 <= seconds < 1e10:
+            raise ConfigError(f"a duration in a worker's report must be from 0 to 1e10 s, got {seconds}")
+    if len(setup.sources) > SOURCES_MAX:
+        raise ConfigError(f"a report can name at most {SOURCES_MAX} topics, got {len(setup.sources)}")
+    for name in (*setup.sources, *filter(None, [setup.dead_letters])):
+        validate_topic_name(name)

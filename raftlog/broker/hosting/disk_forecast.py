@@ -1,0 +1,46 @@
+"""Estimates the time until a broker's disk is full, from the recent history of its free space."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+SAMPLE_INTERVAL_S: Final = 10.0
+HISTORY_S: Final = 1_800.0
+RECENT_S: Final = 300.0
+"""The rate at which the disk fills is measured over this time."""
+_SPAN_MIN_S: Final = 60.0
+_SIGNIFICANT_SHARE: Final = 0.1
+"""The disk counts as filling only if, within HISTORY_S, it has lost this share of the space that is left.
+
+Free space falls all the time, even on a disk that never fills: retention and compaction return it in steps,
+and a restarted broker catches up in a burst.
+"""
+
+
+class DiskForecast:
+    """The history of one disk's free space."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, int]] = deque()
+
+    def is_due(self, now: float) -> bool:
+        """Return whether it is time for another sample."""
+        return not self._samples or now - self._samples[-1][0] >= SAMPLE_INTERVAL_S
+
+    def add(self, now: float, free_bytes: int) -> None:
+        """Record the space that is free, or that the broker can free by itself."""
+        self._samples.append((now, free_bytes))
+        while now - self._samples[0][0] > HISTORY_S:
+            self._samples.popleft()
+
+    def full_in_s(self) -> float | None:
+        """Return the seconds until the disk is full at the recent rate, or None if it is not filling."""
+        if not self._samples:
+            return None
+        now, free = self._samples[-1]
+        since, before = next(each for each in self._samples if now - each[0] <= RECENT_S)
+        is_significant = self._samples[0][1] - free >= _SIGNIFICANT_SHARE * free
+        if now - since < _SPAN_MIN_S or before <= free or not is_significant:
+            return None
+        return free * (now - since) / (before - free)

@@ -1,0 +1,264 @@
+"""Works out the status of the groups that a broker coordinates: what reads for them, and for how long their
+unread records have waited.
+
+A group is *stalled* in a partition for the shortest of three times:
+
+- the age of its oldest unread record, so that a quiet topic does not count;
+- the time since its offset last moved, so that a group which works through an old backlog does not count;
+- the time since its readers started or were lost, so that a nightly job does not count when it starts.
+
+Nothing runs in the background. The status is computed when a client or the metrics ask for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+from weakref import WeakKeyDictionary
+
+from raftlog.broker.coordinators.cluster_host import ClusterHost
+from raftlog.broker.coordinators.consumer_protocol import subscribed_topics
+from raftlog.broker.coordinators.group_replica import GroupReplica
+from raftlog.broker.coordinators.worker_reports import Processor, WorkerReports
+from raftlog.broker.hosting.dead_letter_topics import CustomDeadLetterTopics, dead_letter_topic_of
+from raftlog.broker.metadata.internal_topics import partition_of
+from raftlog.errors import RaftlogError
+from raftlog.net.rpc_processors import (
+    NO_QUEUE,
+    GroupStatusRow,
+    OldestUnread,
+    OldestUnreadRequest,
+    ProcessorRow,
+    UnreadRow,
+)
+from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
+from raftlog.record.worker_status import FAILED, FINISHED, LOST, RUNNING, STOPPED
+from raftlog.state.groups import GroupsState
+from raftlog.state.image import Topic
+from raftlog.state.metadata import MetadataState
+
+_TIMEOUT_S: Final = 1.5
+"""How long to wait for the leaders of the partitions."""
+_CONCURRENT_REQUESTS_MAX: Final = 64
+_RECHECK_S: Final = 600.0
+"""How long a known unread record is assumed to exist. Retention may delete it, but reading it every time
+would be costly, since it may be in the archive.
+"""
+_LAST_COMMIT_S: Final = 60.0
+"""If a group commits this long after its processor's last report, something else is reading for it now."""
+
+_Place: TypeAlias = tuple[bytes, int]
+
+
+@dataclass(slots=True)
+class _Position:
+    """What is known about one group's position in one partition. Times are on the event loop's clock."""
+
+    committed: int | None
+    """The group's offset, or None for a task queue."""
+    moved_at: float
+    search_from: int
+    """There are no unread records between ``committed`` and this offset."""
+    appended_at: float | None = None
+    """When the oldest unread record was appended, or None if no such record is known."""
+    checked_at: float = 0.0
+
+
+class GroupStatus:
+    """Describes the groups that one broker coordinates.
+
+    Attributes:
+        reports: The reports that workers have sent to this broker.
+    """
+
+    def __init__(self, host: ClusterHost, dead_letter_topics: CustomDeadLetterTopics) -> None:
+        self._host = host
+        self._dead_letter_topics = dead_letter_topics
+        self.reports: Final = WorkerReports()
+        self._known: WeakKeyDictionary[GroupReplica, dict[str, dict[_Place, _Position]]] = WeakKeyDictionary()
+        """The positions that were last computed, by coordinator and group."""
+
+    async def describe(self, replica: GroupReplica, wanted: Iterable[str] | None) -> list[GroupStatusRow]:
+        """Describe the ``wanted`` groups of a coordinator, or all its groups. Unknown groups are omitted.
+
+        Raises:
+            NotLeader: The replica is not the coordinator.
+        """
+        replica.check_leading()
+        names = self._names(replica, wanted)
+        positions = {name: self._positions(replica, name) for name in names}
+        await asyncio.gather(self._find_unread(positions), self._register_dead_letter_topics(names))
+        # The leaders may just have reported that a queue no longer exists.
+        return [self._row(replica, name, positions[name], _now()) for name in self._names(replica, names)]
+
+    def _names(self, replica: GroupReplica, wanted: Iterable[str] | None) -> list[str]:
+        machine, spec = replica.machine, replica.log.spec
+        topic = self._host.image.topic_by_id(spec.topic_id)
+        count = 1 if topic is None else len(topic.partitions)
+        names = [
+            name
+            for name in sorted({*machine.groups, *self.reports.groups()} if wanted is None else {*wanted})
+            if name in machine.groups or partition_of(name, count) == spec.partition
+        ]
+        for name in names:
+            self._forget_replaced_processor(replica, name)
+        names = [name for name in names if name in machine.groups or self.reports.find(name, _now())]
+        known = self._known.setdefault(replica, {})
+        for name in known.keys() - machine.groups.keys() - set(self.reports.groups()):
+            del known[name]
+        return names
+
+    def _forget_replaced_processor(self, replica: GroupReplica, name: str) -> None:
+        """Forget a processor that has ended, if its group, its queue or its topics were deleted, or if
+        other consumers have taken over.
+        """
+        now = _now()
+        processor = self.reports.find(name, now)
+        if processor is None or processor.workers:
+            return
+        commits = replica.machine.offsets.get(name, {}).values()
+        active_at = [now - (replica.leader_time_ms() - each.time_ms) / 1000 for each in commits]
+        if replica.machine.members(name) and (joined := replica.presence.get(name)) is not None:
+            active_at.append(joined.since_ms / 1000)
+        is_replaced = any(at > processor.reported_at + _LAST_COMMIT_S for at in active_at)
+        if processor.setup.is_queue:
+            positions = self._known.get(replica, {}).get(name, {}).values()
+            is_deleted = bool(positions) and all(
+                each.search_from == NO_QUEUE and each.checked_at > processor.reported_at for each in positions
+            )
+        else:
+            is_deleted = name not in replica.machine.groups
+        if is_replaced or is_deleted or not _existing(self._host.image, processor.setup.sources):
+            self.reports.forget(name)
+
+    def _topics(self, machine: GroupsState, name: str, processor: Processor | None) -> list[Topic]:
+        """Return the topics that a group reads now or, if nothing reads for it, has offsets in."""
+        image = self._host.image
+        if processor is not None:
+            return _existing(image, processor.setup.sources)
+        if not machine.members(name):
+            ids = sorted({topic_id for topic_id, _ in machine.offsets.get(name, ())})
+            return [topic for topic in map(image.topic_by_id, ids) if topic is not None]
+        classic = machine.classic.get(name)
+        if classic is None or not classic.members:
+            return _existing(image, machine.groups[name].topics)
+        subscriptions = (subscribed_topics(each.subscription) or () for each in classic.members.values())
+        return _existing(image, (topic for topics in subscriptions for topic in topics))
+
+    def _positions(self, replica: GroupReplica, name: str) -> dict[_Place, _Position]:
+        """Return the group's position in each partition, reusing what is known if it has not moved."""
+        if name.endswith(DEAD_LETTER_GROUP_SUFFIX):
+            return {}  # older releases used such a group to record which dead letters were retried
+        now = _now()
+        processor = self.reports.find(name, now)
+        offsets, before = replica.machine.offsets.get(name, {}), self._known[replica].get(name, {})
+        found: dict[_Place, _Position] = {}
+        for topic in self._topics(replica.machine, name, processor):
+            for place in ((topic.topic_id, index) for index in range(len(topic.partitions))):
+                if processor is not None and processor.setup.is_queue:
+                    current = _Position(None, float("-inf"), 0)
+                elif (commit := offsets.get(place)) is not None:
+                    moved_at = now - (replica.leader_time_ms() - commit.time_ms) / 1000
+                    current = _Position(commit.offset, moved_at, commit.offset)
+                elif processor is not None and processor.setup.starts_at_earliest:
+                    current = _Position(0, float("-inf"), 0)
+                else:
+                    continue  # consumers need not commit, so their position is unknown
+                # Keep the earlier time if the same offset was committed again, as Kafka's consumers do.
+                known = before.get(place)
+                found[place] = known if known and known.committed == current.committed else current
+        self._known[replica][name] = found
+        return found
+
+    async def _find_unread(self, positions: dict[str, dict[_Place, _Position]]) -> None:
+        """Update the positions from the partitions' leaders. If a leader does not respond, keep what is
+        known, so that an alert does not clear by mistake.
+        """
+        now = _now()
+        asked: dict[_Place, dict[str, _Position]] = {}
+        for name, of_group in positions.items():
+            for place, each in of_group.items():
+                if each.committed is None or each.appended_at is None or now - each.checked_at > _RECHECK_S:
+                    asked.setdefault(place, {})[name] = each
+        slots = asyncio.Semaphore(_CONCURRENT_REQUESTS_MAX)
+
+        async def ask(place: _Place) -> None:
+            consumers = [each for each in asked[place].values() if each.committed is not None]
+            queues = {name: each for name, each in asked[place].items() if each.committed is None}
+            request = OldestUnreadRequest(*place, [each.search_from for each in consumers], list(queues))
+            with suppress(RaftlogError):
+                async with slots:
+                    response = await self._host.router.send_to_leader(place, request, retry_for_s=_TIMEOUT_S)
+                for position, found in zip([*consumers, *queues.values()], response.found, strict=True):
+                    _update(position, found)
+
+        # The least recently checked partitions go first, in case there is not enough time for all.
+        order = sorted(asked, key=lambda place: min(each.checked_at for each in asked[place].values()))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_TIMEOUT_S):
+                await asyncio.gather(*map(ask, order))
+
+    async def _register_dead_letter_topics(self, names: Iterable[str]) -> None:
+        setups = [each.setup for name in names if (each := self.reports.find(name, _now()))]
+        await self._dead_letter_topics.register(
+            (source, setup.dead_letters) for setup in setups for source in setup.sources
+        )
+
+    def _row(
+        self, replica: GroupReplica, name: str, positions: dict[_Place, _Position], now: float
+    ) -> GroupStatusRow:
+        image, processor = self._host.image, self.reports.find(name, now)
+        described = None if processor is None else processor.describe(now)
+        if processor is None or described is None:
+            presence, since = _presence_of_consumers(replica, name)
+        else:
+            presence, since = _presence_of_processor(processor, described, now)
+        unread = []
+        for place, each in positions.items():
+            if each.appended_at is not None:
+                # A queue's oldest task says nothing about its progress, since workers finish tasks in any
+                # order. While they are running, only their own reports tell whether they are stuck.
+                is_busy_queue = each.committed is None and presence == RUNNING
+                stalled_s = 0.0 if is_busy_queue else now - max(each.appended_at, each.moved_at, since)
+                unread.append(UnreadRow(*place, now - each.appended_at, max(stalled_s, 0.0)))
+        if processor is not None and processor.setup.dead_letters is not None:
+            letters = [image.topics.get(processor.setup.dead_letters)]
+        else:
+            topics = self._topics(replica.machine, name, processor)
+            letters = [dead_letter_topic_of(image, topic) for topic in topics]
+        return GroupStatusRow(name, presence, described, unread, [each.topic_id for each in letters if each])
+
+
+def _presence_of_consumers(replica: GroupReplica, name: str) -> tuple[str, float]:
+    """Return whether a group without a processor has readers, and from when a stall can be counted."""
+    change = replica.presence.get(name)
+    if replica.machine.members(name):
+        return RUNNING, (replica.serving_since_ms if change is None else change.since_ms) / 1000
+    if change is not None and change.has_expired:
+        return LOST, change.since_ms / 1000
+    return STOPPED, float("-inf")
+
+
+def _presence_of_processor(processor: Processor, row: ProcessorRow, now: float) -> tuple[str, float]:
+    """Return whether a processor is running, and from when a stall can be counted."""
+    if row.workers:
+        return RUNNING, processor.started_at
+    presence = {FAILED: LOST, LOST: LOST, FINISHED: FINISHED}.get(row.summary.state, STOPPED)
+    return presence, now - row.summary.for_s
+
+
+def _update(position: _Position, found: OldestUnread) -> None:
+    now = _now()
+    position.search_from, position.checked_at = found.offset, now
+    position.appended_at = None if found.age_ms < 0 else now - found.age_ms / 1000
+
+
+def _existing(image: MetadataState, names: Iterable[str]) -> list[Topic]:
+    return [image.topics[name] for name in sorted({*names}) if name in image.topics]
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -1,0 +1,60 @@
+"""Finds the age of the oldest record that a group has not read in a partition.
+
+The age is measured in log time from when the record was appended. A record's own timestamp would not do,
+because a producer that replays history writes records that look years old.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.queues.task_finder import TaskFinder, batches_of
+from raftlog.net.rpc_processors import NO_QUEUE, OldestUnread, OldestUnreadRequest, OldestUnreadResponse
+from raftlog.record.frame import FrameHeader
+from raftlog.state.queues import QueueState
+
+_READS_MAX: Final = 32
+"""The number of batches to examine for one group. If all hold markers or aborted records, the coordinator's
+next request continues after them.
+"""
+
+
+async def find_oldest_unread(replica: PartitionReplica, request: OldestUnreadRequest) -> OldestUnreadResponse:
+    """Answer a coordinator's request.
+
+    Raises:
+        RaftlogError: The replica is not the leader, or its log cannot be read.
+    """
+    replica.check_leading()
+    found = [await _first_record(replica, QueueState(offset, keeps=False)) for offset in request.offsets]
+    for group in request.queues:
+        queue = replica.machine.queues.by_group.get(group)
+        if queue is None:
+            found.append(OldestUnread(NO_QUEUE, -1))
+        elif not any(replica.count_tasks(group)[:2]):  # tasks that are not due yet wait on purpose
+            found.append(OldestUnread(queue.start, -1))
+        else:
+            found.append(await _first_record(replica, queue))
+    return OldestUnreadResponse(found)
+
+
+async def _first_record(replica: PartitionReplica, queue: QueueState) -> OldestUnread:
+    """Find the first record that ``queue`` has not finished, skipping markers and aborted records."""
+    finder, offset = TaskFinder(replica, queue), max(queue.start, replica.first_offset)
+    for _ in range(_READS_MAX):
+        end = replica.machine.last_stable_offset
+        first = finder.first(offset, end)
+        if first is None:
+            return OldestUnread(max(offset, end), -1)
+        offset = first
+        frames = await replica.read(offset, 1)
+        scanned = finder.classify(frames, offset, end)
+        if scanned is None:
+            break
+        if scanned.tasks:
+            # A read of one byte returns a single batch.
+            buffer, at = next(iter(batches_of(frames)))
+            appended_ms = FrameHeader(buffer, at).leader_time_ms
+            return OldestUnread(offset, max(replica.leader_time_ms() - appended_ms, 0) if appended_ms else 0)
+    return OldestUnread(offset, -1)

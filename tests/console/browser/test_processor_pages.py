@@ -1,0 +1,50 @@
+"""Tests how the console shows a processor, in a real browser."""
+
+from __future__ import annotations
+
+import pytest
+
+pytest.importorskip("selenium", reason="Selenium is not installed: pip install selenium")
+
+from waiting import until
+
+import raftlog
+from raftlog.client.processing.process_loop import ProcessLoop
+from raftlog.record.worker_status import Activity
+from raftlog.testing import LocalCluster
+
+ERROR = 'OSError: <img src=x onerror="document.title=1"><b>the model server is down</b>'
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", ["partition", "none"])
+def test_a_waiting_processor_with_its_error_and_dead_letters(pages, monkeypatch, order):
+    monkeypatch.setattr(
+        ProcessLoop, "activity", lambda _: Activity("waiting", 150, "texts[0] offset 2", ERROR, 3)
+    )
+    with LocalCluster(brokers=1) as cluster:
+        log = cluster.log
+        log.create_topic("texts")
+        with log.producer() as producer:
+            producer.send_batch("texts", [b"1", b"bad", b"3"])
+        settings = {"order": order, "retries": 0, "dead_letters": "failures"}
+        log.create_topic("numbers")
+        processing = log.process(
+            "texts", "numbers", "embed", lambda record: b"%d" % int(record.value), **settings
+        )
+        until("there is a dead letter", lambda: processing.stats.dead_letters == 1)
+        with raftlog.console(log) as console:
+            pages.open(console, "/groups", "embed")
+            pages.wait_for("waiting", "main")
+            pages.open(console, "/group?name=embed", "texts[0] offset 2")
+            pages.wait_for(ERROR, "main")
+            pages.wait_for("has been waiting out failures", "#health")
+            pages.wait_for("failures", "table[aria-label='Dead letters']")
+            assert (
+                pages.driver.execute_script("return document.querySelector('body img[src=x], body b')")
+                is None
+            )
+            if order == "none":
+                pages.open(console, "/dead-letters?topic=texts&group=embed", "invalid literal")
+            pages.driver.get("about:blank")
+        processing.stop()
