@@ -60,6 +60,8 @@ nav:
       - docs/EXACTLY_ONCE.md
       - docs/MODELS.md
       - docs/STATE.md
+      - docs/JOINS.md
+      - docs/STATE_TOOLS.md
       - docs/QUEUES.md
   - Ray Data and Serve:
       - docs/PIPELINES.md

@@ -36,7 +36,7 @@ from raftlog.util.units import Size, Span, number_in, seconds_of
 if TYPE_CHECKING:
     from ray.data import Dataset
 
-    from raftlog import aio, config, errors, schemas, serde, serve, testing, windows
+    from raftlog import aio, config, errors, joins, schemas, serde, serve, testing, windows
     from raftlog.client.admin.descriptions import (
         BrokerDescription,
         ClusterDescription,
@@ -135,6 +135,7 @@ __all__ = [
     "console",
     "errors",
     "health",
+    "joins",
     "offsets_of",
     "parquet_files",
     "read_topic",
@@ -203,7 +204,7 @@ _MODULE_BY_NAME = {
     "WriteResult": "raftlog.data.write_result",
 }
 _SUBMODULES = frozenset(
-    {"schemas", "aio", "config", "console", "errors", "serde", "serve", "testing", "windows"}
+    {"schemas", "aio", "config", "console", "errors", "joins", "serde", "serve", "testing", "windows"}
 )
 
 

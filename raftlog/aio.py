@@ -43,6 +43,7 @@ from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.aio_table import Table
 from raftlog.client.processing.aio_processing import AioProcessing as Processing
 from raftlog.client.processing.arguments import describe_work, warn_if_actor_options
+from raftlog.client.processing.state_table import AioStateTable, StateFormat
 from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.client.producer.core import ProducerCore
 from raftlog.client.queue.aio_queue import Queue
@@ -235,6 +236,21 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         topic is unknown.
         """
         table = Table(self._connected(), validate_topic_name(topic), value_deserializer, key_serde)
+        self._loop_state().handles.append(table)
+        return table
+
+    def state(
+        self,
+        group: str,
+        *,
+        windows: bool = False,
+        serde: Serde[Any] | None = None,
+        key_serde: Serde[Any] | None = None,
+    ) -> Table:
+        """Open the committed state of a pipeline, like :meth:`raftlog.Log.state`. Use it in an
+        ``async with``, which waits until it is loaded.
+        """
+        table = AioStateTable(self._connected(), StateFormat(group, windows, serde, key_serde))
         self._loop_state().handles.append(table)
         return table
 

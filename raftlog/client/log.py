@@ -321,6 +321,41 @@ class Log(BlockingMethods):
         self._call(self._connected().cluster.topic(topic, timeout=CALL_TIMEOUT_S))
         return table
 
+    def state(
+        self,
+        group: str,
+        *,
+        windows: bool = False,
+        serde: Serde[Any] | None = None,
+        key_serde: Serde[Any] | None = None,
+    ) -> Table:
+        """Return a read-only mapping from each key of a pipeline to its committed state, which stays up to
+        date::
+
+            counts = log.state("count")
+            counts.get(b"7", 0)
+
+        The result is a table like those of :meth:`table`, so each process that uses it holds the pipeline's
+        whole state in memory. It shows all changes that a transaction made to a key, or none of them.
+
+        Args:
+            group: The ``group`` of a :meth:`process` call with state or windows.
+            windows: Pass True if the pipeline runs a window of ``raftlog.windows``. A key's value is then the
+                list of its open windows, each a dict with ``start``, ``end`` and ``value``.
+            serde: The ``serde`` of the pipeline's ``State`` or window, if it has one.
+            key_serde: As for :meth:`table`.
+
+        Raises:
+            UnknownTopic: No pipeline with state has run in this group yet.
+            ConfigError: An argument has the wrong type. The first use of the table also raises this error if
+                ``windows`` does not fit the pipeline, or if the pipeline runs a join of ``raftlog.joins``.
+        """
+        from raftlog.client.processing.state_table import StateFormat, StateTable
+
+        table = StateTable(self, StateFormat(group, windows, serde, key_serde))
+        self._call(self._connected().cluster.topic(table.topic, timeout=CALL_TIMEOUT_S))
+        return table
+
     def run(
         self, name: str, serde: Serde[ValueT] | None = None, *, retention_ms: Span | None = RETENTION_MS
     ) -> Run[ValueT]:

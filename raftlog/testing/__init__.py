@@ -1,8 +1,8 @@
 """Helpers for testing programs that use raftlog.
 
 ``LocalCluster`` runs a real cluster in the current process, without Ray. The pytest fixtures
-``raftlog_cluster`` and ``raftlog_log`` provide one to a test. The rest of raftlog does not import this
-package.
+``raftlog_cluster`` and ``raftlog_log`` provide one to a test. ``ProcessDriver`` runs a function with state,
+a window or a join without any cluster. The rest of raftlog does not import this package.
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from raftlog.testing.local_cluster import LocalCluster
+    from raftlog.testing.process_driver import ProcessDriver
 
-__all__ = ["LocalCluster"]
+__all__ = ["LocalCluster", "ProcessDriver"]
 
 
 def __getattr__(name: str) -> Any:
@@ -20,4 +21,8 @@ def __getattr__(name: str) -> Any:
         from raftlog.testing.local_cluster import LocalCluster
 
         return LocalCluster
+    if name == "ProcessDriver":
+        from raftlog.testing.process_driver import ProcessDriver
+
+        return ProcessDriver
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

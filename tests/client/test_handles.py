@@ -603,6 +603,7 @@ def test_only_blocking_methods_are_coroutines_in_the_asyncio_api() -> None:
         "bootstrap",
         "transaction",
         "table",
+        "state",
         "queue",
     }
     plain |= {"process", "member", "positions_for_commit", "transport", "run", "finished"}

@@ -39,7 +39,18 @@ from raftlog.telemetry import catalogue
 HERE = Path(__file__).parent
 MODULES = tuple(
     f"raftlog{each}"
-    for each in ("", ".aio", ".config", ".errors", ".schemas", ".serde", ".serve", ".testing", ".windows")
+    for each in (
+        "",
+        ".aio",
+        ".config",
+        ".errors",
+        ".joins",
+        ".schemas",
+        ".serde",
+        ".serve",
+        ".testing",
+        ".windows",
+    )
 )
 FIRST_PATHS = {
     "raftlog.client.log": (

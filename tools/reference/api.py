@@ -26,6 +26,7 @@ MODULES: Final = {
     "raftlog": _MAIN,
     "raftlog.schemas": _MAIN,
     "raftlog.windows": _MAIN,
+    "raftlog.joins": _MAIN,
     "raftlog.aio": "api-aio.md",
     "raftlog.serve": "api-serve.md",
     "raftlog.testing": "api-testing.md",
@@ -42,8 +43,9 @@ _INTRODUCTIONS: Final = {
     _MAIN: "This page describes the functions and classes of the `raftlog` package. [Settings](settings.md) "
     "and [errors](errors.md) have their own pages.",
     "api-serve.md": "This page describes `raftlog.serve`. To use it, install raftlog with the extra `serve`.",
-    "api-testing.md": "This page describes `raftlog.testing`, which runs a real cluster without Ray, and "
-    "raftlog's pytest fixtures. pytest finds the fixtures automatically once raftlog is installed.",
+    "api-testing.md": "This page describes `raftlog.testing`, which runs a real cluster without Ray, or a "
+    "function with state without a cluster, and raftlog's pytest fixtures. "
+    "pytest finds the fixtures automatically once raftlog is installed.",
     _TYPES: "The functions of the [API](api.md) return objects of these types. Do not create such objects "
     "yourself.",
 }

@@ -53,7 +53,7 @@ class Table(TableView):
         if self._closed:
             raise Closed(f"the table {self.topic!r} is closed")
         if self._follower is None:
-            self._follower = TableFollower(self._cluster, self.topic)
+            self._follower = TableFollower(self._cluster, self._format)
         await self._follower.load()
         return self._follower
 

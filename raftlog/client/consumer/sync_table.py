@@ -88,7 +88,7 @@ class Table(TableView):
         loaded = self._loaded
         if loaded is None or loaded.pid != os.getpid():
             client = self._log._connected()
-            loaded = client.io.call(_share(self._id, self._log, client, self.topic, self._user))
+            loaded = client.io.call(_share(self._id, self._log, client, self._format, self._user))
         return loaded
 
     def _load(self) -> _SharedRows:
@@ -173,13 +173,13 @@ class _SharedRows:
     Args:
         log: The Log whose connections are used.
         client: The Log's client in this process.
-        topic: The topic's name.
+        table_format: The format of the table.
     """
 
-    def __init__(self, log: HasProcessClient, client: ProcessClient, topic: str) -> None:
+    def __init__(self, log: HasProcessClient, client: ProcessClient, table_format: Format) -> None:
         self.pid = os.getpid()
         self.client = client
-        self.follower = TableFollower(client.cluster, topic)
+        self.follower = TableFollower(client.cluster, table_format)
         self.users: weakref.WeakSet[_UsageToken] = weakref.WeakSet()
         self._log = log  # keep the Log alive: it closes its connections when garbage-collected
         self._watch = client.cluster.spawn(self._close_when_unused())
@@ -200,12 +200,12 @@ class _SharedRows:
 
 
 async def _share(
-    table_id: str, log: HasProcessClient, client: ProcessClient, topic: str, user: _UsageToken
+    table_id: str, log: HasProcessClient, client: ProcessClient, table_format: Format, user: _UsageToken
 ) -> _SharedRows:
     """Register another user of a table's shared rows in this process, creating the rows if necessary."""
     found = _shared.get((os.getpid(), table_id))
     if found is None or found.follower.error is not None:
-        found = _shared[os.getpid(), table_id] = _SharedRows(log, client, topic)
+        found = _shared[os.getpid(), table_id] = _SharedRows(log, client, table_format)
     found.users.add(user)
     return found
 

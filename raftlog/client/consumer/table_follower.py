@@ -20,7 +20,7 @@ from raftlog.client.cluster.retry import BACKOFF, is_retriable
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.consumer.core import ConsumerCore
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, check_timeout
-from raftlog.client.consumer.table_view import Rows
+from raftlog.client.consumer.table_view import Format, Rows
 from raftlog.config import ConsumerConfig
 from raftlog.errors import (
     Closed,
@@ -31,7 +31,7 @@ from raftlog.errors import (
     RequestTimeout,
     UnknownTopic,
 )
-from raftlog.record.types import BatchRange, Record, RecordMetadata, TopicPartition
+from raftlog.record.types import BatchRange, RecordMetadata, TopicPartition
 
 log = logging.getLogger("raftlog.client")
 
@@ -56,7 +56,7 @@ class TableFollower:
 
     Args:
         cluster: The cluster client of that loop.
-        topic: The topic's name.
+        table_format: Names the topic, and says how its records become rows.
 
     Attributes:
         rows: The newest value of each key. The dict is replaced when the topic is reloaded.
@@ -64,12 +64,13 @@ class TableFollower:
         error: The reason why the follower stopped, or None while it is running.
     """
 
-    def __init__(self, cluster: ClusterClient, topic: str) -> None:
+    def __init__(self, cluster: ClusterClient, table_format: Format) -> None:
         self.rows: Rows = {}
         self.is_loaded = False
         self.error: RaftlogError | None = None
         self._cluster = cluster
-        self._topic = topic
+        self._format = table_format
+        self._topic = table_format.topic
         self._core: ConsumerCore | None = None
         """The consumer that feeds the visible rows. It is None while the topic is being loaded or
         reloaded.
@@ -80,7 +81,6 @@ class TableFollower:
         """Callbacks to call when a position advances."""
         self._taken = 0
         """The total number of records read so far."""
-        self._has_warned = False
         self._task = cluster.spawn(self._run())
 
     # -- reading ---------------------------------------------------------------------------------------------
@@ -111,7 +111,7 @@ class TableFollower:
         """Read the topic from its beginning, until it is deleted."""
         loop = asyncio.get_running_loop()
         core = ConsumerCore(self._cluster, _CONFIG, (self._topic,), loop, loop.call_soon, loop.time)
-        rows: Rows = {}
+        builder = self._format.new_builder()
         try:
             await core.start()
             core.seek_to_beginning(())
@@ -121,11 +121,12 @@ class TableFollower:
                 core.read_added()
                 taken = core.take(RECORDS_PER_STEP)
                 core.assignment.undo = None
-                self._apply(taken, rows)
+                builder.apply(taken)
+                self._taken += len(taken)
                 if self._core is None and refreshes_left and has_reached(core, ends):
                     ends, refreshes_left = await core.assignment.end_offsets(), refreshes_left - 1
-                if self._core is None and has_reached(core, ends):
-                    self.rows, self.is_loaded, self._core = rows, True, core
+                if self._core is None and has_reached(core, ends) and builder.is_consistent:
+                    self.rows, self.is_loaded, self._core = builder.rows, True, core
                 self._waiting.wake()
                 if taken:
                     await asyncio.sleep(0)
@@ -137,27 +138,6 @@ class TableFollower:
         finally:
             self._core = None
             await core.close()
-
-    def _apply(self, records: list[Record], rows: Rows) -> None:
-        for record in records:
-            key, value = record.key, record.value
-            if key is None:
-                self._warn_of_missing_key(record)
-            elif value is None:
-                rows.pop(key, None)
-            else:
-                rows[key] = value
-        self._taken += len(records)
-
-    def _warn_of_missing_key(self, record: Record) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "table %r ignores records without a key; the first is in partition %d at offset %d",
-                self._topic,
-                record.partition,
-                record.offset,
-            )
 
     async def close(self) -> None:
         """Stop following, and drop the rows."""

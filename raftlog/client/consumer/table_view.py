@@ -6,16 +6,55 @@ has a known size, and mutating a returned value does not change the table.
 
 from __future__ import annotations
 
+import logging
 import sys
 from abc import abstractmethod
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from typing import Any
 
 from raftlog.errors import ConfigError, DeserializationError
+from raftlog.record.types import Record
 from raftlog.serde import Deserializer, Serde, deserializer_of
 
-Rows = dict[bytes, bytes]
-"""The newest value of each key, both as raw bytes."""
+log = logging.getLogger("raftlog.client")
+
+Rows = dict[bytes, Any]
+"""The newest value of each key, not yet deserialized. A value is replaced but never changed."""
+
+
+class RowBuilder:
+    """Applies the records of a topic, from its beginning, to ``rows``."""
+
+    def __init__(self) -> None:
+        self.rows: Rows = {}
+        self._has_warned = False
+
+    @property
+    def is_consistent(self) -> bool:
+        """Whether the rows may be shown, provided that the topic has been read to its end."""
+        return True
+
+    def apply(self, records: list[Record]) -> None:
+        """Apply the next records."""
+        rows = self.rows
+        for record in records:
+            key, value = record.key, record.value
+            if key is None:
+                self._warn_of_missing_key(record)
+            elif value is None:
+                rows.pop(key, None)
+            else:
+                rows[key] = value
+
+    def _warn_of_missing_key(self, record: Record) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "table %r ignores records without a key; the first is in partition %d at offset %d",
+                record.topic,
+                record.partition,
+                record.offset,
+            )
 
 
 class Format:
@@ -41,6 +80,14 @@ class Format:
         self.given = value_deserializer, key_serde
         self._deserialize_value: Deserializer | None = deserializer_of(value_deserializer)
         self._key_serde = key_serde
+
+    def new_builder(self) -> RowBuilder:
+        """Return what turns the topic's records into rows."""
+        return RowBuilder()
+
+    def memory_of(self, value: Any) -> int:
+        """Return the bytes of memory that the value of a row takes."""
+        return sys.getsizeof(value)
 
     def encode_key(self, key: Any) -> bytes:
         """Serialize a key. Raise ConfigError if it is not bytes and there is no ``key_serde``."""
@@ -118,7 +165,8 @@ class TableView(Mapping[Any, Any]):
     def memory_usage(self) -> int:
         """Return the bytes of memory that the keys and values take in this process. This scans all rows."""
         rows = self._rows.copy()
-        return sys.getsizeof(rows) + sum(map(sys.getsizeof, rows)) + sum(map(sys.getsizeof, rows.values()))
+        of_values = sum(map(self._format.memory_of, rows.values()))
+        return sys.getsizeof(rows) + sum(map(sys.getsizeof, rows)) + of_values
 
 
 class Snapshot(TableView):

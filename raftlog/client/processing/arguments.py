@@ -205,26 +205,27 @@ def _check_function(fn: Any, config: ProcessConfig) -> None:
     if config.state is not None:
         expected, arguments = "a record and its state", [None, None]
         if (on_timer := config.state.on_timer) is not None:
-            _check_signature(
+            check_signature(
                 on_timer, arguments, {}, f"on_timer={on_timer!r} cannot be called with a key and its state"
             )
     args, kwargs = config.fn_constructor_args, config.fn_constructor_kwargs
     if is_callable_class(fn):
         problem = f"fn={fn!r} cannot be constructed from fn_constructor_args and fn_constructor_kwargs"
-        _check_signature(fn, args, kwargs, problem)
+        check_signature(fn, args, kwargs, problem)
         method = inspect.getattr_static(fn, "__call__")
         if inspect.isfunction(method):
-            _check_signature(method, [None, *arguments], {}, f"fn={fn!r} cannot be called with {expected}")
+            check_signature(method, [None, *arguments], {}, f"fn={fn!r} cannot be called with {expected}")
     elif args or kwargs:
         raise ConfigError(
             "fn_constructor_args and fn_constructor_kwargs require fn to be a class that defines __call__, "
             f"got {fn!r}"
         )
     else:
-        _check_signature(fn, arguments, {}, f"fn={fn!r} cannot be called with {expected}")
+        check_signature(fn, arguments, {}, f"fn={fn!r} cannot be called with {expected}")
 
 
-def _check_signature(function: Any, args: Sequence[Any], kwargs: Mapping[str, Any], problem: str) -> None:
+def check_signature(function: Any, args: Sequence[Any], kwargs: Mapping[str, Any], problem: str) -> None:
+    """Raise ConfigError, beginning with ``problem``, if the function does not accept these arguments."""
     try:
         signature = inspect.signature(function, follow_wrapped=False)
     except (TypeError, ValueError):  # some C functions have no inspectable signature

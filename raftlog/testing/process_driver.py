@@ -1,0 +1,224 @@
+"""Runs a function with state, a window or a join in a test, without brokers, threads or waiting."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Unpack, cast
+
+from raftlog.client.processing.arguments import describe_work
+from raftlog.client.processing.call_watch import CallWatch
+from raftlog.client.processing.caller import is_callable_class
+from raftlog.client.processing.item import Item
+from raftlog.client.processing.output import Converter
+from raftlog.client.processing.output_check import FailedResult, OutputCheck
+from raftlog.client.processing.state.call import StateCall
+from raftlog.client.processing.state.partition import PartitionState
+from raftlog.client.processing.state.step import Step
+from raftlog.client.processing.state.verdicts import Verdicts
+from raftlog.client.processing.state_table import StateFormat
+from raftlog.client.processing.work import Output
+from raftlog.client.producer.headers import check_headers
+from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
+from raftlog.client.settings import ProcessSettings
+from raftlog.errors import ConfigError, StateMismatch
+from raftlog.record.codec import check_timestamp
+from raftlog.record.rows import as_bytes
+from raftlog.record.types import Headers, Record
+from raftlog.stateful import FOREVER, span_ms
+from raftlog.util.units import Span
+from raftlog.windows import Window
+
+_GROUP: Final = "test"
+
+
+class ProcessDriver:
+    """Runs a function with state, a window or a join as a worker of ``log.process`` does, for one partition::
+
+        driver = ProcessDriver(first_of_the_day, state=raftlog.State())
+        assert len(driver.send(b"/home", key=b"7")) == 1
+        assert driver.send(b"/home", key=b"7") == []
+        driver.advance_clock("25h")
+        assert driver.state == {}
+
+    The driver uses the worker's engine, and stores state through the same serializer. Its clock moves only
+    when you move it. Where a worker would retry a call or write a dead letter, the driver raises the error.
+    It then skips that record or timer, as the worker would, and can still be used.
+
+    Args:
+        fn: As for :meth:`raftlog.Log.process`.
+        source: The name of the source topic, or for a join the names of all of them.
+        sink: The topic of the outputs that name none.
+        now_ms: The time at which the clock starts, in milliseconds since the epoch. The default is now.
+        settings: As for :meth:`raftlog.Log.process`, with ``state``, ``event_time`` or both. Settings for
+            retries, transactions and actors are checked, but have no effect.
+
+    Raises:
+        ConfigError: ``log.process`` would reject these arguments, or they have neither state nor event time.
+    """
+
+    def __init__(
+        self,
+        fn: Callable[..., Any],
+        source: str | Sequence[str] = "in",
+        sink: str = "out",
+        *,
+        now_ms: int | None = None,
+        **settings: Unpack[ProcessSettings],
+    ) -> None:
+        work = self._work = describe_work(source, sink, _GROUP, fn, None, settings)
+        config = work.config
+        if not config.is_stateful:
+            raise ConfigError("ProcessDriver needs state or event_time: call any other function directly")
+        self.outputs: Final[list[Record[bytes]]] = []
+        """All outputs so far, as a consumer would read them."""
+        self.late: Final[list[Record[bytes]]] = []
+        """All late records so far, as a consumer of ``<group>.late`` would read them."""
+        self._sink = sink
+        self._now_ms = time.time_ns() // 1_000_000 if now_ms is None else now_ms
+        if is_callable_class(fn):
+            fn = fn(*config.fn_constructor_args, **config.fn_constructor_kwargs)
+        serde = fn._serde if isinstance(fn, Window) else None if config.state is None else config.state.serde
+        self._format = StateFormat(_GROUP, isinstance(fn, Window), serde, None)
+        # With state, the engine checks outputs through its own argument, and never through the converter.
+        self._call = StateCall(work, fn, Converter(work, cast("OutputCheck", None)), _checked)
+        self._part = PartitionState.empty(0, work, self._call.operator)
+        self._part.follow_clock(self._now_ms)
+        self._read = Counter[str]()
+        self._written = Counter[str]()
+
+    @property
+    def now_ms(self) -> int:
+        """The time of the clock, in milliseconds since the epoch."""
+        return self._now_ms
+
+    @property
+    def watermark_ms(self) -> int:
+        """The watermark, as the function would find it in ``state.watermark_ms``."""
+        return self._part.watermark
+
+    @property
+    def state(self) -> dict[bytes, Any]:
+        """A copy of each key's value, or of its open windows, as :meth:`raftlog.Log.state` would show it."""
+        self._format.check_identity(self._call.operator.identity)
+        rows: dict[bytes, Any] = {}
+        self._format.apply(rows, self._part.store.entries.items())
+        return {key: self._format.decode_value(key, row) for key, row in rows.items()}
+
+    def send(
+        self,
+        value: bytes | None,
+        key: bytes | None = None,
+        *,
+        topic: str | None = None,
+        timestamp_ms: int | None = None,
+        headers: Headers = (),
+    ) -> list[Record[bytes]]:
+        """Process a record, and return the outputs of the record and of the timers that it makes due.
+
+        Args:
+            value: The value as the topic would hold it, before ``value_deserializer``.
+            key: The key. A record needs one to have state.
+            topic: The record's source topic. It is only needed if there are several.
+            timestamp_ms: The record's timestamp. The default is the time of the clock.
+            headers: Pairs of (str, bytes or None).
+
+        Raises:
+            ConfigError: ``topic`` is not one of the sources.
+            InvalidRecord: The record has no key or an invalid time, or a part of it is not bytes.
+            StateMismatch: The driver has been drained.
+        """
+        sources = self._work.source
+        if topic is None and len(sources) == 1:
+            topic = sources[0]
+        if topic is None or topic not in sources:
+            raise ConfigError(f"topic must be one of {list(sources)}, got {topic!r}")
+        if self._part.watermark == FOREVER:
+            raise StateMismatch("the driver has been drained", hint="create a new driver for further records")
+        (given,) = _checked([Output(value, key, topic, headers, None, timestamp_ms)])
+        self._part.input_of(topic).receive([self._record_of(given, self._read)], self._now_ms)
+        return self._run()
+
+    def advance_clock(self, span: Span) -> list[Record[bytes]]:
+        """Move the clock forward by a span such as "1h", and return the outputs of the timers that fire.
+
+        Without event time, the clock stops just after each timer, which therefore fires punctually. With
+        event time, the clock only matters for ``idle``.
+        """
+        end_ms, part, outputs = self._now_ms + span_ms(span, "span", 0), self._part, []
+        while True:
+            timer = part.store.first_timer(end_ms) if self._work.config.event_time is None else None
+            self._now_ms = end_ms if timer is None else max(self._now_ms, timer[0] + 1)
+            part.follow_clock(self._now_ms)
+            outputs += self._run()
+            if timer is None:
+                return outputs
+
+    def advance_watermark(self, to_ms: int) -> list[Record[bytes]]:
+        """Advance the watermark of every source to this event time, as newer records or an earlier stage
+        would, and return the outputs of the timers that fire.
+
+        Raises:
+            ConfigError: The driver has no ``event_time``.
+        """
+        self._require_event_time("advance_watermark")
+        for source in self._part.inputs:
+            source.watermark = max(source.watermark, to_ms)
+        self._part.follow_inputs()
+        return self._run()
+
+    def drain(self) -> list[Record[bytes]]:
+        """Close all windows and fire all timers, as ``until="drain"`` does, and return their outputs.
+
+        Raises:
+            ConfigError: The driver has no ``event_time``.
+        """
+        self._require_event_time("drain")
+        self._part.drain()
+        return self._run()
+
+    def _require_event_time(self, method: str) -> None:
+        if self._work.config.event_time is None:
+            raise ConfigError(f"{method} requires event_time: use advance_clock to fire timers")
+
+    def _run(self) -> list[Record[bytes]]:
+        """Process the waiting record and the due timers, return their outputs, and raise the first error."""
+        part, first, errors = self._part, len(self.outputs), list[BaseException]()
+        verdicts = Verdicts()
+        self._call.update_limits(self._now_ms, DEFAULT_MESSAGE_BYTES_MAX)
+        while part.has_work():
+            step = Step(self._call, verdicts, [part], lambda _item, error: errors.append(error))
+            step.run(CallWatch(0.0), sys.maxsize)
+            for item in step.items[part]:
+                kept = self.late if item.kind == "late" else self.outputs
+                kept.extend(self._record_of(each, self._written) for each in item.outputs)
+            if step.failure is not None:
+                error = step.failure.error
+                errors.append(error.error if isinstance(error, FailedResult) else error)
+                verdicts.add_final(Item(step.current.record, is_dead=True))
+            part.note_committed(part.progress())
+        if errors:
+            raise errors[0]
+        return self.outputs[first:]
+
+    def _record_of(self, output: Output, offsets: Counter[str]) -> Record[bytes]:
+        topic = output.topic or self._sink
+        offsets[topic] += 1
+        at = self._now_ms if output.timestamp_ms is None else output.timestamp_ms
+        return Record(
+            topic, output.partition or 0, offsets[topic] - 1, at, output.key, output.value, output.headers
+        )
+
+
+def _checked(outputs: list[Output]) -> list[Output]:
+    """Check outputs as a producer does, and give their parts the types that a consumer returns."""
+    for index, each in enumerate(outputs):
+        if each.timestamp_ms is not None:
+            check_timestamp(each.timestamp_ms)
+        value = None if each.value is None else as_bytes(each.value, "value")
+        key = None if each.key is None else as_bytes(each.key, "key")
+        headers = tuple(check_headers(each.headers or ()))
+        outputs[index] = Output(value, key, each.topic, headers, each.partition, each.timestamp_ms)
+    return outputs
