@@ -58,7 +58,8 @@ BUILD: dict[str, tuple[str, Callable[..., list[str]]]] = {
     "platformatic": ("npm", _npm),
     "franz_go": ("go", _go),
     **dict.fromkeys(
-        ("java", "java_versions", "kafka_programs", "flink", "spark", "debezium"), ("mvn", _maven)
+        ("java", "java_versions", "kafka_programs", "flink", "flink_event_time", "spark", "debezium"),
+        ("mvn", _maven),
     ),
 }
 """Client -> the tool that builds it, and how."""

@@ -19,7 +19,7 @@ TESTS_SECONDS: Final = 400
 SEEDS_PER_PIECE: Final = 25
 PLANTED_PARTS: Final = 12
 FUZZ_PARTS: Final = 3
-KAFKA_APPLICATIONS: Final = ("flink-1.20", "flink-2.2", "spark", "debezium", "quix")
+KAFKA_APPLICATIONS: Final = ("flink-1.20", "flink-2.2", "flink-event-time", "spark", "debezium", "quix")
 
 Estimates = Mapping[str, Mapping[str, float]]
 """Maps "unit" and "ray" to the estimated seconds of such tests in each file."""

@@ -20,6 +20,7 @@ import pytest
 TESTS = {
     "flink-1.20": "flink.py::TestFlink1",
     "flink-2.2": "flink.py::TestFlink2",
+    "flink-event-time": "flink_event_time.py",
     "spark": "spark.py",
     "debezium": "debezium.py",
     "quix": "quix.py",

@@ -1,0 +1,84 @@
+"""Flink and raftlog get the same out-of-order flights, and must have the same results and late records.
+
+``EventTime.java`` says how Flink is run. docs/JOINS.md lists the differences that are intended.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftlog import EventTime
+from raftlog.testing import LocalCluster
+from tests.event_time_cases import CASES, Case, results_in
+from tests.kafka.kafka_programs import Programs
+
+Results = Counter[tuple[Any, ...]]
+
+
+def run_flink(folder: Path) -> None:
+    """Run all cases in one JVM, and leave the results of each in a file."""
+    for name, case in CASES.items():
+        first = case.kind, case.lateness_ms, *case.spans_ms, case.how or ""
+        (folder / name).write_text(
+            "".join(f"{' '.join(map(str, each))}\n" for each in (first, *case.events()))
+        )
+    programs = Programs(folder, "flink_event_time", flink="2.2.1")
+    with programs.start("EventTime", *CASES, java_options=["-Xmx1g"]) as process:
+        assert process.wait() == 0, (folder / "EventTime.txt").read_text()
+
+
+@pytest.fixture(scope="module")
+def flink_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    run_flink(folder := tmp_path_factory.mktemp("flink"))
+    return folder
+
+
+def results_of_flink(path: Path, case: Case) -> Results:
+    rows = []
+    for kind, *words in map(str.split, path.read_text().splitlines()):
+        if kind == "window":
+            rows.append((kind, words[0], *map(int, words[1:4]), *sorted(map(int, words[4:]))))
+        else:
+            rows.append((kind, *(None if each == "null" else int(each) for each in words)))
+    if case.kind == "as_of":
+        # Flink 2.2 joins a late record with whichever version of the table it still has. FLINK-39719 makes
+        # later releases drop such a record, and raftlog sets it aside.
+        late = {row[2] for row in rows if row[0] == "late"}
+        rows = [row for row in rows if row[0] == "late" or row[1] not in late]
+    return Counter(rows)
+
+
+def results_of_raftlog(case: Case) -> Results:
+    with LocalCluster() as cluster:
+        log, sources = cluster.log, case.topics("in")
+        for topic in (*sources, "out"):
+            log.create_topic(topic, partitions=1)
+        with log.producer() as producer:
+            for event in case.events():
+                event.send(producer, sources)
+        time = EventTime(f"{case.lateness_ms}ms")
+        stats = log.process(sources, "out", "g", case.function(), until="drain", event_time=time).wait()
+        # The results of Flink's SQL joins have no timestamps.
+        found = results_in(log, "out", with_pair_times=(case.kind, case.how) == ("interval", "inner"))
+        with log.consumer("g.late") as consumer:
+            late = [
+                ("late", sources.index(dict(each.headers)["late.topic"].decode()), int(each.value))
+                for each in consumer.records(until="end")
+            ]
+        assert stats.late == len(late)
+        return found + Counter(late)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_results_and_late_records_equal_those_of_flink(name: str, flink_folder: Path) -> None:
+    expected = results_of_flink(flink_folder / f"{name}.out", CASES[name])
+    kinds = Counter(row[0] for row in expected.elements())
+    print(f"{name}: {len(CASES[name].events())} records, {dict(kinds)}")
+    assert len(kinds) == 2, "a case must have both results and late records"
+    found = results_of_raftlog(CASES[name])
+    missing, surplus = list(expected - found), list(found - expected)
+    assert (len(missing), len(surplus)) == (0, 0), f"missing: {missing[:5]}, surplus: {surplus[:5]}"
