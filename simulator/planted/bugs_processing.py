@@ -97,6 +97,16 @@ PROCESSING: Final = (
         batch_records=1,
     ),
     _in_state(
+        "a commit of state takes the member's identity after sending",
+        "state.source",
+        "stage(self._commit.member,",
+        "stage(self._owned._consumer.member,",
+        only_stalls_at="sending",
+        stalls=0.3,
+        workers=1,
+        batch_records=5,
+    ),
+    _in_state(
         "loading state stops at the last stable offset",
         "state.topic",
         "OffsetFinder(self._cluster, READ_UNCOMMITTED)",

@@ -4,6 +4,9 @@ The first stage joins two topics, counts each key's records in windows, and forw
 its calls raise after changing the state, and some have an output that is rejected. The second stage regroups
 the windows by their start, and adds them up. At the end all workers stop, the first stage's group loses
 its offsets, and a new worker drains it.
+
+Workers stall before and during their transactions. In one kind of stall, sending blocks while the heartbeats
+continue, and a visiting worker takes some of the partitions, processes them, and hands them back.
 """
 
 from __future__ import annotations
@@ -11,13 +14,20 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
 from raftlog import aio, windows
-from raftlog.client.processing.work import Output
-from raftlog.errors import RaftlogError, UnknownGroup
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.processing.arguments import describe_work
+from raftlog.client.processing.calls import Calls
+from raftlog.client.processing.item import Item
+from raftlog.client.processing.source import RejectedOutput
+from raftlog.client.processing.work import Output, Work
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.client.queue.state_retries import RetryingStateSource
+from raftlog.errors import RaftlogError, TransactionAborted, UnknownGroup
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, EventTime, KeyState, State
 from simulator.environment.sim_cluster import broker_name
@@ -36,6 +46,13 @@ KEYS: Final = 4
 """The number of keys in use at a time. They change as the run proceeds, so that old keys are deleted."""
 STALL_S: Final = 2.5
 """Longer than a session, and shorter than a transaction may take."""
+VISIT_S: Final = 2.2
+"""Long enough for a visitor to receive partitions from a worker that does not poll, and to commit."""
+RETURN_S: Final = 1.0
+"""Long enough for the partitions to return. With the visit, this is shorter than a transaction may take."""
+ABORTED_SHARE: Final = 0.15
+"""The share of transactions that fail, so that the worker must roll its state back."""
+VISITOR: Final = "processor visitor"
 
 _COUNT: Final = windows.tumbling(
     f"{WINDOW_MS}ms", lambda count, _: count + 1, 0, key=lambda _key, start, _end: b"%d" % start
@@ -50,6 +67,21 @@ def _count(record: Record, state: KeyState) -> Output | None:
     if int(record.value) % RAISES_EVERY == 0:
         raise ValueError("a bad record")
     return Output(b"", topic="missing") if int(record.value) % REJECTED_EVERY == 0 else None
+
+
+class _BlockingSource(RetryingStateSource):
+    """Awaits ``block`` after the outputs of a transaction are sent, as if the producer's buffer were full."""
+
+    def __init__(
+        self, block: Callable[[], Awaitable[None]], cluster: ClusterClient, work: Work, calls: Calls
+    ) -> None:
+        super().__init__(cluster, work, calls)
+        self._block = block
+
+    async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> RejectedOutput | None:
+        if done:
+            await self._block()
+        return await super().send_results(producer, done)
 
 
 class StatefulProcessors(Processors):
@@ -116,6 +148,24 @@ class StatefulProcessors(Processors):
         if pauses or self.profile.only_stalls_at == "sent":
             loop.resume(node)
 
+    async def _disturb_sending(self) -> None:
+        """Sometimes fail the transaction, or block it until another worker has joined the group and left."""
+        only, is_free = self.profile.only_stalls_at, self._stalled is None or self._stalled.done()
+        if only is None and self.random.random() < ABORTED_SHARE:
+            raise TransactionAborted("the simulator has failed a send")
+        if only not in (None, "sending") or not is_free or self._feeder.done():
+            return
+        if self.random.random() < self.profile.stalls:
+            self.counts["visits during a transaction"] += 1
+            self._stalled = self.cluster.loop.run_as(VISITOR, self._visit())
+            await asyncio.sleep(VISIT_S + RETURN_S)
+
+    async def _visit(self) -> None:
+        async with self.log(VISITOR) as log:
+            processing = self._first_stage(log, VISITOR)
+            await asyncio.sleep(VISIT_S)
+            await self.despite_errors(processing.stop())
+
     async def _create(self) -> None:
         async with self.log("admin") as log:
             for topic in (*INPUTS, MIDDLE, TOTALS, DEAD):
@@ -150,18 +200,25 @@ class StatefulProcessors(Processors):
         log = self.log(node)
         await asyncio.gather(self._run_stage(log, node, FIRST), self._run_stage(log, node, SECOND))
 
-    async def _run_stage(self, log: aio.Log, node: str, group: str) -> None:
-        settings = self.settings(f"{node}-{group}") | ({} if self.profile.trouble else {"retries": 0})
+    def _settings_of(self, node: str, group: str) -> dict[str, Any]:
+        return self.settings(f"{node}-{group}") | ({} if self.profile.trouble else {"retries": 0})
+
+    def _first_stage(self, log: aio.Log, node: str) -> aio.Processing:
         count = partial(self._count_with_service, node)
+        settings = self._settings_of(node, FIRST) | {
+            "event_time": EventTime(f"{LATENESS_MS}ms", idle=self.profile.idle, forward=True),
+            "state": State(_COUNT.state.on_timer),
+            "on_step": None if node == VISITOR else partial(self._perhaps_stall, node),
+        }
+        work = describe_work(INPUTS, MIDDLE, FIRST, count, self._until, settings)
+        return aio.Processing(log._connected(), work, count, partial(_BlockingSource, self._disturb_sending))
+
+    async def _run_stage(self, log: aio.Log, node: str, group: str) -> None:
         while True:
             if group == FIRST:
-                time = EventTime(f"{LATENESS_MS}ms", idle=self.profile.idle, forward=True)
-                state = State(_COUNT.state.on_timer)
-                settings["on_step"] = partial(self._perhaps_stall, node)
-                processing = log.process(
-                    INPUTS, MIDDLE, group, count, 1, self._until, state=state, event_time=time, **settings
-                )
+                processing = self._first_stage(log, node)
             else:
+                settings = self._settings_of(node, group)
                 processing = log.process(
                     MIDDLE, TOTALS, group, _TOTAL, event_time=EventTime("upstream"), **settings
                 )

@@ -22,6 +22,7 @@ from raftlog.client.processing.state.verdicts import Verdicts, call_id
 from raftlog.client.processing.trials import Trials
 from raftlog.config import FAILURES_MAX
 from raftlog.record.types import Record
+from raftlog.stateful import FOREVER
 
 
 class StateFailures:
@@ -89,8 +90,9 @@ class StateFailures:
         return sorted(self._parts.values(), key=lambda part: part.index != failed.partition)
 
     def _later_timers(self, failed: Record) -> Iterator[tuple[Hashable, Item[Any]]]:
+        is_fixed = self._call.operator.has_fixed_timers
         for part in self._nearest_first(failed):
-            for at, address in part.store.timers(part.watermark):
+            for at, address in part.store.timers(FOREVER if is_fixed else part.watermark):
                 record = self._call.timer_record(part, at, address)
                 if (identity := call_id(record)) != call_id(failed) and identity not in self._trials.current:
                     yield identity, Item(self._call.with_value(part, record), kind="timer")

@@ -127,6 +127,8 @@ class Operator(ABC):
     """Whether a record advances the watermark, and fires timers, before its own call and not after it."""
     timers_have_outputs = True
     """Whether the forwarded watermark must wait for timers."""
+    has_fixed_timers = False
+    """Whether a timer does the same at any watermark, so that one which is not yet due can be a witness."""
     converts_main_entries = False
     """Whether :meth:`convert` must be called for a key with a main entry, once the format is the new one."""
 

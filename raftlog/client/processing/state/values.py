@@ -30,7 +30,6 @@ _ONLY_STRINGS: Final = frozenset({str})
 _MAPPINGS: Final[dict[type, str]] = {Counter: "Counter", OrderedDict: "OrderedDict"}
 _encode_json: Final = serdes.json.serialize
 _decode_json: Final = msgspec.json.decode
-_DEPTH_MAX: Final = 20
 
 
 class NeedsNewFormat(Exception):
@@ -52,8 +51,13 @@ def encode(value: Any, version: int) -> bytes:
         ValueError: the value contains NaN or infinity.
         NeedsNewFormat: only the new format can restore the value.
     """
-    if type(value) in _SCALARS or _is_json(value):
-        return _encode_json(value)
+    try:
+        data = _encode_json(value)  # this comes first, because it rejects a value that contains itself
+    except TypeError:
+        pass
+    else:
+        if _is_json(value):
+            return data
     found: list[str] = []
     tree = _to_tree(value, found, is_hashed=False)
     # In the old format, mappings become dicts as they did in release 1.1, because those still compare equal.
@@ -74,7 +78,8 @@ def serde_for(serde: serdes.Serde[Any], version: int = NEW_FORMAT) -> serdes.Ser
 
 def as_json(value: Any) -> bytes:
     """Encode a value for an output. Sets are sorted, because their order differs between processes."""
-    return _encode_json(value if _is_json(value) else _with_sorted_sets(value))
+    data = _encode_json(value)
+    return data if _is_json(value) else _encode_json(_with_sorted_sets(value))
 
 
 def _with_sorted_sets(value: Any) -> Any:
@@ -96,9 +101,7 @@ def _sorted(items: Iterable[Any]) -> list[Any]:
 def _is_json(value: Any) -> bool:
     """Return True if a value consists only of JSON's types and tuples. One pass checks a level of nesting."""
     level = [value]
-    for _ in range(_DEPTH_MAX):  # a value that contains itself has no last level
-        if _SCALARS.issuperset(map(type, level)):
-            return True
+    while level:
         below: list[Any] = []
         for each in level:
             if (kind := type(each)) is dict:
@@ -112,7 +115,7 @@ def _is_json(value: Any) -> bool:
             elif kind not in _SCALARS:
                 return False
         level = below
-    return False
+    return True
 
 
 def _zoned(moment: datetime | time) -> list[Any]:
@@ -212,16 +215,16 @@ def _converted(value: Any, *, is_hashed: bool) -> Any:
 
 
 def _fields_of(model: Any) -> Any:
-    """Return a model's fields as JSON would hold them, but leave the types that this module restores."""
-    kept = (bytes, bytearray, datetime, time, date, timedelta, Decimal, UUID)
-    fields = msgspec.to_builtins(
-        model, builtin_types=kept, enc_hook=lambda each: _converted(each, is_hashed=False)
-    )
-    if isinstance(fields, dict):  # to_builtins has turned sets into lists
-        for name in fields:
-            if isinstance(own := getattr(model, name, None), set | frozenset | dict | list):
-                fields[name] = own
-    return fields
+    """Return a model in the shape that it has in JSON, but with the original values of its fields."""
+    shape = msgspec.to_builtins(model, enc_hook=lambda each: _converted(each, is_hashed=False))
+    names = getattr(model, "__struct_fields__", ())
+    if isinstance(shape, list):  # a Struct with array_like, which may begin with its tag
+        tag = shape[: model.__struct_config__.tag is not None]
+        return tag + [getattr(model, name) for name in names[: len(shape) - len(tag)]]
+    attributes = dict(zip(getattr(model, "__struct_encode_fields__", ()), names, strict=True)) or {
+        name: name for name in shape if not isinstance(model, msgspec.Struct)
+    }
+    return {name: getattr(model, attributes[name]) if name in attributes else shape[name] for name in shape}
 
 
 def _from_tree(tree: Any) -> Any:
