@@ -49,6 +49,7 @@ if TYPE_CHECKING:
         TopicDescription,
         WorkerDescription,
     )
+    from raftlog.client.admin.event_time import EventTimeDescription, WatermarkDescription
     from raftlog.client.admin.health import Health, Problem
     from raftlog.client.admin.queues import QueueDescription, QueuePartitionDescription
     from raftlog.client.admin.schedules import ScheduleDescription
@@ -91,6 +92,7 @@ __all__ = [
     "DeadLetterCount",
     "Delivery",
     "EventTime",
+    "EventTimeDescription",
     "GroupDescription",
     "GroupOffsetDescription",
     "Health",
@@ -126,6 +128,7 @@ __all__ = [
     "TopicPartition",
     "Transaction",
     "TransactionDescription",
+    "WatermarkDescription",
     "WorkerDescription",
     "WriteResult",
     "__version__",
@@ -165,6 +168,7 @@ _MODULE_BY_NAME = {
     "DeadLetterCount": "raftlog.client.admin.descriptions",
     "Delivery": "raftlog.client.producer.delivery",
     "EventTime": "raftlog.stateful",
+    "EventTimeDescription": "raftlog.client.admin.event_time",
     "GroupDescription": "raftlog.client.admin.descriptions",
     "GroupOffsetDescription": "raftlog.client.admin.descriptions",
     "Health": "raftlog.client.admin.health",
@@ -200,6 +204,7 @@ _MODULE_BY_NAME = {
     "TopicPartition": "raftlog.record.types",
     "Transaction": "raftlog.client.producer.sync_producer",
     "TransactionDescription": "raftlog.client.admin.transactions",
+    "WatermarkDescription": "raftlog.client.admin.event_time",
     "WorkerDescription": "raftlog.client.admin.descriptions",
     "WriteResult": "raftlog.data.write_result",
 }

@@ -113,6 +113,14 @@ def _print_group(group: GroupDescription, cluster: str = "default") -> None:
             rows.add_row(worker.name[-8:], worker.client_id, worker.state, since, worker.record or "-")
         out.print(rows, markup=False)
         out.print()
+    if group.processor is not None and (times := group.processor.event_time) and times.watermarks:
+        rows = Table("partition", "watermark", "waiting for", right=frozenset({"partition"}))
+        for part in times.watermarks:
+            missing = "drained" if part.is_drained else "none yet"
+            watermark = missing if part.watermark_ms is None else say_time(part.watermark_ms)
+            rows.add_row(str(part.partition), watermark, part.waiting_for or "-")
+        out.print(rows, markup=False)
+        out.print()
     if group.members:
         rows = Table(
             *("member", "client", "host", "state", "partitions"),
@@ -172,6 +180,9 @@ def _status_lines(group: GroupDescription, cluster: str) -> Iterator[str]:
         yield f"processor: {state}" + (f", at {processor.record}" if processor.record else "")
         if processor.error is not None:
             yield f"last error, {format_rounded_duration(processor.error_age_s or 0)} ago: {processor.error}"
+        if (times := processor.event_time) is not None:
+            recent = f"{times.recent_late:,} of {times.recent_records:,} in the last five minutes"
+            yield f"late records: {times.late:,} ({recent})"
         if not group.dead_letters:
             yield f"dead letters: {'unknown' if group.dead_letters is None else 'none'}"
     for each in group.dead_letters or ():

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftlog.net.rpc import Empty, Request, Struct
+from raftlog.record.time_status import TimeStatus
 from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 
 
@@ -23,6 +24,8 @@ class ReportWorkerRequest(Request[Empty], frozen=True):
     """A name that is unique among the group's running workers."""
     setup: ProcessorSetup
     report: WorkerReport
+    time: TimeStatus | None = None
+    """The value is None for a worker without event time."""
 
     api = 140
     response = Empty
@@ -40,6 +43,7 @@ class ProcessorRow(Struct, frozen=True):
     """The status of the processor as a whole. Its error is the latest one of any present or past worker."""
     workers: list[WorkerRow]
     """The workers that are running."""
+    time: TimeStatus | None = None
 
 
 class UnreadRow(Struct, frozen=True):

@@ -237,6 +237,21 @@ PROCESSOR_ERROR = Metric(
     ("error", "group"),
     is_additive=False,
 )
+WATERMARK = Metric(
+    "raftlog_processor_watermark_seconds",
+    Kind.GAUGE,
+    "The watermark of a partition of a processor with event time, in seconds since the epoch. It is 0 or "
+    "missing until the partition has a watermark, and after a drain.",
+    ("group", "partition"),
+    is_additive=False,
+)
+RECENT_RECORDS = Metric(
+    "raftlog_processor_recent_records",
+    Kind.GAUGE,
+    "Records that a processor with event time has read in about the last five minutes, by timing: on_time "
+    "or late.",
+    ("timing", "group"),
+)
 QUEUE_TASKS = Metric(
     "raftlog_queue_tasks",
     Kind.GAUGE,
@@ -340,6 +355,7 @@ BROKER_METRICS: Final = (
     *(ARCHIVE_AGE, ARCHIVE_CUT_KNOWN, ARCHIVE_HOLD, ARCHIVE_MISSING, ARCHIVE_REWRITTEN, DEAD_LETTERS),
     QUEUE_FORGETTING_IDS,
     *(OLDEST_UNREAD, GROUP_STALLED, PROCESSOR_STATE, PROCESSOR_WORKERS, PROCESSOR_ERROR, DISK_FULL),
+    *(WATERMARK, RECENT_RECORDS),
 )
 CLUSTER_METRICS: Final = (OFFLINE, PARTITIONS, BROKERS, MOVES, OBSERVATION_AGE)
 

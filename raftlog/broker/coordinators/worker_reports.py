@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from raftlog.broker.coordinators.time_reports import TimeReports, check_time_status
 from raftlog.errors import Busy, ConfigError
 from raftlog.net.rpc_processors import ProcessorRow, ReportWorkerRequest, WorkerRow
 from raftlog.record.worker_status import (
@@ -67,6 +68,7 @@ class Processor:
         self._failed_at = -math.inf
         self._error: str | None = None
         self._error_at = -math.inf
+        self._times: TimeReports | None = None
 
     def add(self, request: ReportWorkerRequest, client_id: str, now: float) -> None:
         """Record a worker's report."""
@@ -75,6 +77,11 @@ class Processor:
             self.started_at = now
         self.workers.pop(request.worker, None)
         self.setup, self.reported_at = request.setup, now
+        if request.time is None:
+            self._times = None
+        else:
+            self._times = self._times or TimeReports()
+            self._times.add(request.worker, request.time, now)
         if report.error is not None and now - report.error_age_s >= self._error_at:
             self._error, self._error_at = report.error, now - report.error_age_s
         if report.state == FAILED:
@@ -113,7 +120,9 @@ class Processor:
             # The processor has been working only since the last of its workers resumed or started.
             summary = replace(summary, for_s=min(each.report.for_s for each in workers))
         error_age_s = 0.0 if self._error is None else now - self._error_at
-        return ProcessorRow(self.setup, replace(summary, error=self._error, error_age_s=error_age_s), workers)
+        summary = replace(summary, error=self._error, error_age_s=error_age_s)
+        time = None if self._times is None else self._times.describe(now)
+        return ProcessorRow(self.setup, summary, workers, time)
 
 
 class WorkerReports:
@@ -195,6 +204,8 @@ def _check(request: ReportWorkerRequest) -> None:
     for seconds in report.for_s, report.error_age_s:
         if not 0 <= seconds < 1e10:
             raise ConfigError(f"a duration in a worker's report must be from 0 to 1e10 s, got {seconds}")
+    if request.time is not None:
+        check_time_status(request.time)
     if len(setup.sources) > SOURCES_MAX:
         raise ConfigError(f"a report can name at most {SOURCES_MAX} topics, got {len(setup.sources)}")
     for name in (*setup.sources, *filter(None, [setup.dead_letters])):

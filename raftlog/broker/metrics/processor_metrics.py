@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from raftlog.net.rpc_processors import GroupStatusRow
 from raftlog.record.worker_status import error_type_of
 from raftlog.state.metadata import MetadataState
+from raftlog.stateful import FOREVER
 from raftlog.telemetry import catalogue as c
 from raftlog.telemetry.catalogue import Sample
 
@@ -33,3 +34,9 @@ def status_samples(row: GroupStatusRow, image: MetadataState) -> Iterator[Sample
         # Export only the type. A message may quote a record, metrics are not protected by ACLs, and Ray keeps
         # a series for every value that a tag has ever had.
         yield Sample(c.PROCESSOR_ERROR, (summary.error_age_s,), (error_type_of(summary.error), group))
+    if (time := row.processor.time) is not None:
+        yield Sample(c.RECENT_RECORDS, (time.recent_late,), ("late", group))
+        yield Sample(c.RECENT_RECORDS, (time.recent_records - time.recent_late,), ("on_time", group))
+        for part in time.partitions:
+            if part.watermark is not None and part.watermark < FOREVER:
+                yield Sample(c.WATERMARK, (part.watermark / 1000,), (group, str(part.partition)))

@@ -490,7 +490,9 @@ def _filter_processor(user: UserAccess, row: processors.ProcessorRow) -> process
         dead_letters=letters if letters is not None and user.sees_topic(letters) else None,
     )
     workers = [replace(each, report=shown(each.report)) for each in row.workers]
-    return processors.ProcessorRow(setup, shown(row.summary), workers)
+    # A watermark reveals a record's time, and may be waiting for a topic of another stage.
+    time = row.time if may_read or row.time is None else replace(row.time, partitions=[])
+    return processors.ProcessorRow(setup, shown(row.summary), workers, time)
 
 
 def _filter_dead_letter_counts(

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from raftlog.client.admin.display import Description
+from raftlog.client.admin.event_time import EventTimeDescription
 from raftlog.client.admin.replicas import ReplicaDescription, describe_replicas
 from raftlog.client.cluster.leaderless import METADATA
 from raftlog.net.rpc import BrokerRow, BrokerStatusResponse, GroupOffset, GroupRow, ReplicaRow, TopicRow
@@ -249,6 +250,8 @@ class ProcessorDescription(Description, frozen=True):
     """How many seconds ago that error occurred."""
     workers: list[WorkerDescription]
     """The workers that are running."""
+    event_time: EventTimeDescription | None = None
+    """The watermarks and the late records, or None if the processor does not use event time."""
 
 
 class DeadLetterCount(Description, frozen=True):

@@ -18,6 +18,7 @@ from raftlog.client.admin.descriptions import (
     ProcessorDescription,
     WorkerDescription,
 )
+from raftlog.client.admin.event_time import describe_event_time
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
@@ -150,7 +151,8 @@ def _describe_processor(row: ProcessorRow) -> ProcessorDescription:
         WorkerDescription(name=each.worker, client_id=each.client_id, **_fields_of(each.report))
         for each in row.workers
     ]
-    return ProcessorDescription(workers=workers, **_fields_of(row.summary))
+    time = None if row.time is None else describe_event_time(row.time)
+    return ProcessorDescription(workers=workers, event_time=time, **_fields_of(row.summary))
 
 
 def _fields_of(report: WorkerReport) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from raftlog.client.admin.descriptions import (
     TopicDescription,
 )
 from raftlog.client.admin.display import Description
+from raftlog.client.admin.event_time import has_many_late_records
 from raftlog.client.admin.group_status import with_all_statuses
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.queues import WORKERS, QueueAdmin, QueueDescription
@@ -95,7 +96,7 @@ class Problem(Description, frozen=True):
     kind: str
     """The category of the problem: "metadata", "power", "damaged", "unwritable", "disk", "missing", "room",
     "filling", "lost", "drain", "behind", "placement", "controller", "certificate", "archive", "processor",
-    "stalled", "lag", "queue" or "dead".
+    "stalled", "late", "lag", "queue" or "dead".
     """
     severity: Severity
     """The severity is "failing" if something cannot be written or changed. It is "attention" if everything
@@ -162,6 +163,7 @@ def judge(
         *certificates(cluster),
         *archive_problems(cluster),
         *_processors(groups, cluster.name),
+        *_late_records(groups, cluster.name),
         *_lags(groups, lag_max, cluster.name),
         *_queues(queues, cluster.name, groups),
         *_dead_letters(dead_letters, queues, cluster.name),
@@ -667,6 +669,21 @@ def _processors(groups: Iterable[GroupDescription], cluster: str) -> Iterator[Pr
             cause, do = _cause_of_stall(group, cluster)
             what = f"group {name} has left records unread for {format_rounded_duration(group.stalled_s)}"
             yield Problem("stalled", "attention", f"{what}, {cause}", f"{do}; see {inspect}")
+
+
+def _late_records(groups: Iterable[GroupDescription], cluster: str) -> Iterator[Problem]:
+    for group in groups:
+        time = None if group.processor is None else group.processor.event_time
+        if time is not None and has_many_late_records(time):
+            inspect = shell_command("raftlog groups describe", group.name, cluster=_cluster_option(cluster))
+            yield Problem(
+                "late",
+                "attention",
+                f"{time.recent_late:,} of the last {time.recent_records:,} records of group "
+                f"{visible(group.name)} were late",
+                "raise the pipeline's lateness, or look for a producer whose clock is wrong; "
+                f"{inspect} shows the watermarks",
+            )
 
 
 def _cause_of_stall(group: GroupDescription, cluster: str) -> tuple[str, str]:

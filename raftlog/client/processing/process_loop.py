@@ -52,6 +52,7 @@ from raftlog.errors import (
     TransactionAborted,
     UnknownTopic,
 )
+from raftlog.record.time_status import TimeStatus
 from raftlog.record.worker_status import Activity
 
 log = logging.getLogger("raftlog.client")
@@ -132,6 +133,11 @@ class ProcessLoop:
         self._update_status(now)
         return self._report.activity(now)
 
+    def _time_status(self) -> TimeStatus | None:
+        if isinstance(self._source, StateSource) and self._config.event_time is not None:
+            return self._source.report.status(asyncio.get_running_loop().time())
+        return None
+
     def _update_status(self, now: float) -> None:
         if self._calls.update_status(now):
             return
@@ -149,7 +155,9 @@ class ProcessLoop:
                 same transactional id or a topic was deleted.
         """
         async with AsyncExitStack() as stack:
-            reporting = reporting_status(self._cluster, self._work, self.activity, self._stopping.is_set)
+            reporting = reporting_status(
+                self._cluster, self._work, self.activity, self._stopping.is_set, self._time_status
+            )
             await stack.enter_async_context(reporting)
             stack.push_async_exit(self._close_function)
             await self._calls.caller.load()

@@ -19,6 +19,7 @@ from raftlog.client.processing.work import Work
 from raftlog.errors import IncompatibleVersion, PermissionDenied, RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc_processors import ReportWorkerRequest
+from raftlog.record.time_status import TimeStatus
 from raftlog.record.worker_status import (
     FAILED,
     FINISHED,
@@ -44,15 +45,20 @@ _DENIED_PAUSE_S: Final = 300.0
 
 @asynccontextmanager
 async def reporting_status(
-    cluster: ClusterClient, work: Work, activity: Callable[[], Activity], is_stopping: Callable[[], bool]
+    cluster: ClusterClient,
+    work: Work,
+    activity: Callable[[], Activity],
+    is_stopping: Callable[[], bool],
+    event_time: Callable[[], TimeStatus | None],
 ) -> AsyncIterator[None]:
     """Report the worker's activity while the block runs, and then report how the block has ended.
 
     Args:
         activity: Returns what the worker is doing.
         is_stopping: Returns whether the worker was told to stop.
+        event_time: Returns the worker's watermarks and late records, or None if it has no event time.
     """
-    reporter = _Reporter(cluster, work, activity)
+    reporter = _Reporter(cluster, work, activity, event_time)
     try:
         yield
     except Exception as error:
@@ -67,7 +73,14 @@ async def reporting_status(
 class _Reporter:
     """Sends one worker's reports to every broker that could become the coordinator of its group."""
 
-    def __init__(self, cluster: ClusterClient, work: Work, activity: Callable[[], Activity]) -> None:
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        work: Work,
+        activity: Callable[[], Activity],
+        event_time: Callable[[], TimeStatus | None],
+    ) -> None:
+        self._event_time = event_time
         self._cluster = cluster
         self._work = work
         self._activity = activity
@@ -144,7 +157,9 @@ class _Reporter:
         clock, work = asyncio.get_running_loop().time, self._work
         if clock() < self._paused_until.get(broker_id, 0.0):
             return
-        request = ReportWorkerRequest(work.group, work.name[-TEXT_CHARS_MAX:], self._setup, report)
+        request = ReportWorkerRequest(
+            work.group, work.name[-TEXT_CHARS_MAX:], self._setup, report, self._event_time()
+        )
         with suppress(RaftlogError):  # the next report follows within seconds
             connection = await self._cluster.connections.to(broker_id)
             if self._outdated.get(broker_id) is connection:

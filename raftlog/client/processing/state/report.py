@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import deque
 from collections.abc import Collection, Sequence
 from typing import Final
 
 from raftlog.client.processing.item import Item, place_of
 from raftlog.client.processing.state.partition import PartitionState
 from raftlog.client.processing.work import Work
+from raftlog.record.time_status import PARTITIONS_MAX, RECENT_S, PartitionTime, TimeStatus
 from raftlog.record.types import Record
-from raftlog.stateful import FOREVER
+from raftlog.stateful import FOREVER, NEVER
 
 log = logging.getLogger("raftlog.client")
 
@@ -20,6 +22,7 @@ STALLED_S: Final = 60.0
 LATE_WARNING_S: Final = 60.0
 """The shortest time between two warnings about late records."""
 _NAMED_MAX: Final = 5
+_BUCKET_S: Final = 10.0
 
 
 def some_of(names: Sequence[str]) -> str:
@@ -29,12 +32,17 @@ def some_of(names: Sequence[str]) -> str:
 
 
 class TimeReport:
-    """Reports on the event time of one worker. Its methods run on the event loop, between steps."""
+    """Reports on the event time of one worker. Its methods run on the event loop."""
 
     def __init__(self, work: Work) -> None:
         self.waiting_for: Final[dict[int, str]] = {}
         """For each partition whose watermark is stalled, the partition that holds it back."""
+        self.watermarks: Final[dict[int, int | None]] = {}
+        """The watermark of each partition, as it was between two steps."""
         self._work = work
+        self._late_total = 0
+        self._recent: deque[list[int]] = deque(maxlen=int(RECENT_S / _BUCKET_S) + 1)
+        """The number of each recent period of ``_BUCKET_S`` seconds, its records and its late records."""
         self._advanced: dict[int, tuple[int, float]] = {}
         """The watermark of each partition, and since when it has had that value."""
         self._named: set[str] = set()
@@ -44,6 +52,25 @@ class TimeReport:
         self._last_late: Item[Record] | None = None
         self._late_warned_at = -math.inf
 
+    def note_watermarks(self, parts: Collection[PartitionState]) -> None:
+        """Note the watermarks of the worker's partitions. No step may be running."""
+        self.watermarks.clear()
+        self.watermarks.update(
+            {part.index: None if part.watermark == NEVER else part.watermark for part in parts}
+        )
+
+    def status(self, now: float) -> TimeStatus:
+        """Return what the worker reports to the brokers."""
+        partitions = [
+            PartitionTime(index, watermark, self.waiting_for.get(index))
+            for index, watermark in self.watermarks.items()
+            if index < PARTITIONS_MAX
+        ]
+        recent = [each for each in self._recent if now - each[0] * _BUCKET_S < RECENT_S]
+        return TimeStatus(
+            partitions, self._late_total, sum(each[1] for each in recent), sum(each[2] for each in recent)
+        )
+
     # -- late records ----------------------------------------------------------------------------------------
 
     def note_committed(self, items: Sequence[Item[Record]], now: float) -> None:
@@ -51,6 +78,11 @@ class TimeReport:
         if late := [item for item in items if item.kind == "late" and not item.is_dead]:
             self._late_count += len(late)
             self._last_late = late[-1]
+        if not self._recent or self._recent[-1][0] != now // _BUCKET_S:
+            self._recent.append([int(now // _BUCKET_S), 0, 0])
+        self._recent[-1][1] += len(late) + [item.kind for item in items].count("record")
+        self._recent[-1][2] += len(late)
+        self._late_total += len(late)
         if now >= self._late_warned_at + LATE_WARNING_S:
             self.warn_of_late_records(now)
 

@@ -32,7 +32,6 @@ from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import RaftlogError, TransactionAborted
 from raftlog.record.types import Record, TopicPartition
-from raftlog.stateful import NEVER
 
 STEP_S: Final = 1.0
 """A step ends after this long, so that the results of a slow function are committed."""
@@ -57,8 +56,6 @@ class StateSource:
         self.stats = ProcessStats()
         """Receives the watermarks. The loop replaces this with its own counters."""
         self.report: Final = TimeReport(work)
-        self.watermarks: Final[dict[int, int | None]] = {}
-        """With event time, the watermark of each partition that this worker owns, between two steps."""
         self._cluster = cluster
         self._work = work
         self._calls = calls
@@ -89,7 +86,6 @@ class StateSource:
 
     def _on_revoked(self, index: int) -> None:
         self._failures.give_up(index)
-        self.watermarks.pop(index, None)
         if self._step is not None:
             self._step.is_cut_short = True
 
@@ -144,10 +140,9 @@ class StateSource:
 
     def _report_time(self, committed: Sequence[Item[Record]], now: float) -> None:
         self.report.note_committed(committed, now)
-        for index, part in self._parts.items():
-            self.watermarks[index] = None if part.watermark == NEVER else part.watermark
+        self.report.note_watermarks(self._parts.values())
         # Other threads may be reading the dict, so it is replaced.
-        self.stats.watermarks = self.stats.watermarks | self.watermarks
+        self.stats.watermarks = self.stats.watermarks | self.report.watermarks
 
     def _has_room_for_trials(self) -> bool:
         waiting = [each.waiting for part in self._parts.values() for each in part.inputs]

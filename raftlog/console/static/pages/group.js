@@ -4,7 +4,7 @@ import { onlyReads } from "../action.js";
 import { chart, spark } from "../chart.js";
 import { command, dialog, state, tell } from "../controls.js";
 import { h, update } from "../dom.js";
-import { amount, count, counted, duration, rate } from "../format.js";
+import { amount, count, counted, duration, rate, time } from "../format.js";
 import { List, table } from "../table.js";
 import { deadCount, processorState, SLOW } from "./groups.js";
 
@@ -34,6 +34,7 @@ export function open(view) {
         (group.processor || seen.dead > 0) && fact(deadCount(seen), seen.dead === 1 ? "dead letter" : "dead letters"),
       ),
       group.processor && processorSection(group.processor),
+      group.processor?.event_time && eventTimeSection(group.processor.event_time),
       seen.dead > 0 && h("section", {}, h("h2", {}, "Dead letters"), table({
         columns: DEAD_LETTERS, rows: group.dead_letters, key: (each) => `${each.topic} ${each.dead_letter_topic}`, label: "Dead letters",
       })),
@@ -91,6 +92,24 @@ const WORKERS = [
   { label: "For", right: true, cell: (worker) => duration(worker.for_s) },
   { label: "Record", cell: (worker) => worker.record ?? "–" },
   { label: "Process", wide: true, cell: (worker) => h("code", {}, worker.client_id) },
+];
+
+const eventTimeSection = ({ watermarks, late, recent_records, recent_late }) =>
+  h(
+    "section",
+    { "aria-label": "Event time" },
+    h("h2", {}, "Event time"),
+    h("p", {}, `${counted(late, "late record")}. In the last five minutes, ${amount(recent_late)} of ${counted(recent_records, "record")} came too late.`),
+    table({ columns: WATERMARKS, rows: watermarks, key: (each) => each.partition, label: "Watermarks", empty: "No watermarks to show." }),
+  );
+
+/** A watermark is derived from users' timestamps, so it may lie outside the range of a Date. */
+const watermark = (ms) => (Math.abs(ms) < 8.64e15 ? time(ms / 1000) : `@${ms}`);
+
+const WATERMARKS = [
+  { label: "Partition", cell: (each) => each.partition },
+  { label: "Watermark", cell: (each) => (each.is_drained ? "drained" : each.watermark_ms === null ? "none yet" : watermark(each.watermark_ms)) },
+  { label: "Waiting for", cell: (each) => each.waiting_for ?? "–" },
 ];
 
 const topicLink = (topic) => h("a", { href: `/topics/${topic}` }, topic);

@@ -1,0 +1,58 @@
+"""Combines what the workers of one processor report about event time."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftlog.errors import ConfigError
+from raftlog.record.time_status import PARTITIONS_MAX, RECENT_S, PartitionTime, TimeStatus
+from raftlog.record.worker_status import REPORT_EXPIRY_S
+
+_WORKERS_MAX: Final = 1_000
+_NAME_CHARS_MAX: Final = 300
+
+
+class TimeReports:
+    """Keeps each partition's watermark, also after its worker has ended, and counts late records."""
+
+    def __init__(self) -> None:
+        self._partitions: dict[int, tuple[PartitionTime, float]] = {}
+        self._counts: dict[str, tuple[TimeStatus, float]] = {}
+        """The counts of each worker that has reported recently, from the oldest report to the newest."""
+        self._late = 0
+
+    def add(self, worker: str, status: TimeStatus, now: float) -> None:
+        """Record a worker's report."""
+        for each in status.partitions:
+            name = each.waiting_for and each.waiting_for[:_NAME_CHARS_MAX]
+            self._partitions[each.partition] = replace(each, waiting_for=name), now
+        before = self._counts.pop(worker)[0].late if worker in self._counts else 0
+        # A lower count comes from a new worker with the same name.
+        self._late += status.late - (before if before <= status.late else 0)
+        self._counts[worker] = replace(status, partitions=[]), now
+        for name, (_, at) in list(self._counts.items()):
+            if now - at < RECENT_S and len(self._counts) <= _WORKERS_MAX:
+                break
+            del self._counts[name]
+
+    def describe(self, now: float) -> TimeStatus:
+        """Return the status of the whole processor."""
+        partitions = [
+            each if now - at < REPORT_EXPIRY_S else replace(each, waiting_for=None)
+            for _, (each, at) in sorted(self._partitions.items())
+        ]
+        recent = [each for each, at in self._counts.values() if now - at < RECENT_S]
+        records, late = sum(each.recent_records for each in recent), sum(each.recent_late for each in recent)
+        return TimeStatus(partitions, self._late, records, late)
+
+
+def check_time_status(status: TimeStatus) -> None:
+    """Raise ConfigError if a report's numbers are out of range."""
+    if not all(0 <= each.partition < PARTITIONS_MAX for each in status.partitions):
+        raise ConfigError(f"the partitions in a worker's report must be from 0 to {PARTITIONS_MAX - 1}")
+    if not (0 <= status.recent_late <= status.recent_records < 2**48 and 0 <= status.late < 2**48):
+        raise ConfigError(
+            f"a worker's report has invalid counts of records: {replace(status, partitions=[])}"
+        )

@@ -1,0 +1,57 @@
+"""Describes the watermarks and the late records of a processor."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftlog.client.admin.display import Description
+from raftlog.record.time_status import TimeStatus
+from raftlog.stateful import FOREVER
+
+LATE_SHARE_MAX: Final = 0.1
+LATE_RECORDS_MIN: Final = 10
+
+
+class WatermarkDescription(Description, frozen=True):
+    """Describes the watermark of one partition of a processor with event time."""
+
+    partition: int
+    watermark_ms: int | None
+    """Milliseconds since the epoch, or None if the partition has no watermark yet or was drained."""
+    is_drained: bool
+    waiting_for: str | None
+    """If the watermark has not advanced for a minute although something waits for it, the partition that
+    holds it back, such as "clicks[2]".
+    """
+
+
+class EventTimeDescription(Description, frozen=True):
+    """Describes the watermarks and the late records of a processor with event time."""
+
+    watermarks: list[WatermarkDescription]
+    """The list is empty for a user who may not read the source topics."""
+    late: int
+    """The number of late records that workers have reported since the brokers were started."""
+    recent_records: int
+    """The number of records that were processed in about the last five minutes."""
+    recent_late: int
+    """How many of those records were late."""
+
+
+def describe_event_time(status: TimeStatus) -> EventTimeDescription:
+    """Convert what a broker has reported."""
+    watermarks = [
+        WatermarkDescription(
+            each.partition,
+            None if each.watermark == FOREVER else each.watermark,
+            each.watermark == FOREVER,
+            each.waiting_for,
+        )
+        for each in status.partitions
+    ]
+    return EventTimeDescription(watermarks, status.late, status.recent_records, status.recent_late)
+
+
+def has_many_late_records(time: EventTimeDescription) -> bool:
+    """Return whether so many recent records were late that the health check reports it."""
+    return time.recent_late >= max(LATE_RECORDS_MIN, LATE_SHARE_MAX * time.recent_records)

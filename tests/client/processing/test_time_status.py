@@ -1,0 +1,78 @@
+"""What ``describe_group``, the health check and the metrics say about watermarks and late records."""
+
+import pytest
+
+from raftlog import EventTime
+from raftlog.broker.coordinators.time_reports import TimeReports, check_time_status
+from raftlog.cli.groups import _print_group
+from raftlog.errors import ConfigError
+from raftlog.record.time_status import RECENT_S, PartitionTime, TimeStatus
+from raftlog.telemetry import catalogue
+from tests.client.group_kit import GROUP, TOPIC
+from tests.client.processing.test_state import COUNT, ON_TIME, write
+from tests.client.processing.test_status import World
+
+
+@pytest.fixture
+def world():
+    with World() as world:
+        yield world
+
+
+def send(world, *times):
+    world.run(write(world.admin, TOPIC, [(b"k", b"", each) for each in times], partition=0))
+
+
+@pytest.mark.parametrize(("on_time", "late", "kinds"), [(1, 9, []), (200, 20, []), (100, 20, ["late"])])
+def test_watermarks_and_late_records_are_shown(world, capsys, on_time, late, kinds):
+    send(world, *[5000] * on_time, *[0] * late)
+    world.process_all(COUNT, event_time=ON_TIME)
+    time = world.group().processor.event_time
+    assert [(each.partition, each.watermark_ms) for each in time.watermarks] == [(0, 5000), (1, None)]
+    assert (time.late, time.recent_late, time.recent_records) == (late, late, on_time + late)
+    assert world.kinds() == kinds
+    assert world.metric(catalogue.WATERMARK) == {(GROUP, "0"): 5.0}
+    assert world.metric(catalogue.RECENT_RECORDS) == {("late", GROUP): late, ("on_time", GROUP): on_time}
+    _print_group(world.group())
+    printed = capsys.readouterr().out
+    assert "1970-01-01T00:00:05.000+00:00" in printed
+    assert f"late records: {late} ({late} of {on_time + late} in the last five minutes)" in printed
+
+
+def test_a_drain_is_shown(world):
+    world.run(world.start(COUNT, until="drain", event_time=ON_TIME).wait(), "driver")
+    assert [
+        (each.watermark_ms, each.is_drained) for each in world.group().processor.event_time.watermarks
+    ] == [(None, True)] * 2
+    assert world.metric(catalogue.WATERMARK) == {}
+
+
+@pytest.mark.slow
+def test_a_stall_is_named_and_old_late_records_stop_counting(world):
+    send(world, 5000, *[0] * 20)
+    world.start(COUNT, event_time=EventTime(0))
+    world.loop.run_for(70)
+    assert [each.waiting_for for each in world.group().processor.event_time.watermarks] == [
+        f"{TOPIC}[0]",
+        None,
+    ]
+    assert world.kinds() == ["late"]
+    world.loop.run_for(RECENT_S - 60)
+    assert (world.kinds(), world.group().processor.event_time.late) == ([], 20)
+
+
+def test_the_reports_of_workers_are_combined():
+    reports = TimeReports()
+    reports.add("a", TimeStatus([PartitionTime(0, 1, "in[0]"), PartitionTime(1, 1)], 2, 10, 2), 0.0)
+    reports.add("a", TimeStatus([PartitionTime(0, 1, "in[0]")], 3, 11, 3), 5.0)
+    reports.add("b", TimeStatus([PartitionTime(1, 7)], 1, 4, 1), 6.0)
+    assert reports.describe(7.0) == TimeStatus([PartitionTime(0, 1, "in[0]"), PartitionTime(1, 7)], 4, 15, 4)
+    assert reports.describe(6.0 + RECENT_S) == TimeStatus([PartitionTime(0, 1), PartitionTime(1, 7)], 4, 0, 0)
+
+
+@pytest.mark.parametrize(
+    "status", [TimeStatus([PartitionTime(10**6, 0)]), TimeStatus([], -1), TimeStatus([], 0, 1, 2)]
+)
+def test_invalid_reports_are_rejected(status):
+    with pytest.raises(ConfigError):
+        check_time_status(status)
