@@ -5,16 +5,14 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from raftlog.client.processing.state.layout import address_of, timer_of, value_of
+from raftlog.client.processing.state.partition import PartitionState
 from raftlog.client.processing.work import Output, Work
 from raftlog.errors import RecordTooLarge
 from raftlog.record.types import Record
 from raftlog.stateful import KeyState, State
-
-if TYPE_CHECKING:
-    from raftlog.client.processing.state.partition import PartitionState
 
 LATE: Final = object()
 """What :meth:`Operator.on_record` returns for a record that comes too late."""

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import Final, NamedTuple
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple, Protocol
 
 from raftlog.client.processing.item import TIMER_OFFSET
 from raftlog.client.processing.state.inputs import Input, combined
 from raftlog.client.processing.state.layout import NEW_FORMAT, InputProgress, Progress
-from raftlog.client.processing.state.operator import Operator
 from raftlog.client.processing.state.store import Store
 from raftlog.client.processing.work import Work
 from raftlog.record.types import Record, TopicPartition
 from raftlog.stateful import FOREVER, NEVER
+
+
+class OperatorTraits(Protocol):
+    """The parts of an :class:`~.operator.Operator` that a partition needs."""
+
+    is_ordered: bool
+    output_delay_ms: int
+    timers_have_outputs: bool
+
+    def identity_for(self, sources: Sequence[str]) -> str: ...
 
 
 class TimerRecord(Record[bytes], frozen=True, gc=False):
@@ -32,7 +41,9 @@ class Promise(NamedTuple):
 class PartitionState:
     """The state of partition ``index``, as loaded into ``store`` and ``saved``."""
 
-    def __init__(self, index: int, work: Work, operator: Operator, store: Store, saved: Progress) -> None:
+    def __init__(
+        self, index: int, work: Work, operator: OperatorTraits, store: Store, saved: Progress
+    ) -> None:
         self.index: Final = index
         self.store: Final = store
         self.inputs: Final = [Input(TopicPartition(name, index), saved.inputs[name]) for name in work.source]
@@ -56,7 +67,7 @@ class PartitionState:
         self._event_time = work.config.event_time
 
     @classmethod
-    def empty(cls, index: int, work: Work, operator: Operator) -> PartitionState:
+    def empty(cls, index: int, work: Work, operator: OperatorTraits) -> PartitionState:
         """Return a partition in the new format that has had no records."""
         inputs = {name: InputProgress("", 0) for name in work.source}
         saved = Progress(NEW_FORMAT, index + 1, NEVER, inputs, operator.identity_for(work.source))
