@@ -16,6 +16,7 @@ from raftlog.client.extension import (
     UNKNOWN_TERM,
     UNKNOWN_TOPIC_GRACE_S,
     Aborted,
+    ArchivedVolumesRequest,
     ClusterClient,
     FetchPartition,
     FetchRequest,
@@ -29,7 +30,15 @@ from raftlog.client.extension import (
 )
 from raftlog.data.archived import read_archived, read_newest, read_without_brokers
 from raftlog.data.spans import Span
-from raftlog.errors import CorruptBatch, NotLeader, RequestTimeout, UnknownReplica, UnknownTopic, from_wire
+from raftlog.errors import (
+    CorruptBatch,
+    NotLeader,
+    OffsetOutOfRange,
+    RequestTimeout,
+    UnknownReplica,
+    UnknownTopic,
+    from_wire,
+)
 from raftlog.record.arrow import np, pa
 from raftlog.record.batch import BatchHeader
 from raftlog.record.columns import SCHEMA, decode_columns
@@ -207,12 +216,36 @@ def read_span(log: Log | None, span: Span, columns: Sequence[str], isolation: st
 
     Raises:
         UnknownTopic: The topic was deleted after the span was resolved.
+        OffsetOutOfRange: Compaction may have removed keys from the span.
         Also the errors of :func:`fetch`, :func:`batches_of` and
         :func:`~raftlog.data.archived.read_without_brokers`.
     """
     tables = _group_by_offset if span.table_offsets else _group_by_size
+    missing = span.end - span.start
     for batches in tables(_read_batches(log, span, isolation), span):
+        missing -= sum(each.num_rows for each in batches)
         yield _table(batches, columns)
+    # Drivers of older releases send spans without ``snapshot_end``.
+    if log is not None and missing and getattr(span, "snapshot_end", 0):
+        runtime = client_of(log)
+        runtime.io.call(_check_not_overtaken(runtime.cluster, span))
+
+
+async def _check_not_overtaken(cluster: ClusterClient, span: Span) -> None:
+    """Raise OffsetOutOfRange if compaction has passed the end of the Dataset.
+
+    Compaction may then have removed a key's record in favour of a newer one that the Dataset does not read.
+    """
+    view, end = await _partition_of(cluster, span), span.snapshot_end
+    request = ArchivedVolumesRequest(span.topic_id, span.partition, span.start, span.start)
+    response, _ = await cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
+    if response.volumes_end > end:
+        raise OffsetOutOfRange(
+            f"the Dataset may lack keys: it ends at offset {end} of {view}, but compaction has since "
+            f"reached offset {response.volumes_end}, and removes the records that newer ones replace",
+            hint="call read_topic again; if this happens again, set the topic's min_compaction_lag_ms above "
+            "the time that the job takes",
+        )
 
 
 def _group_by_size(batches: Iterator[pa.RecordBatch], span: Span) -> Iterator[list[pa.RecordBatch]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from math import ceil
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -255,6 +256,12 @@ def read_topic(
     spans = find_spans(log, names, start, end, group, checked)
     spans = runtime.io.call(attach_archived_volumes(runtime.cluster, spans))
     sized = runtime.io.call(estimate_sizes(runtime.cluster, spans, checked))
+    # A group's next read gets the newer record of a key, and an explicit end asks only for what is left.
+    if group is None and end == "latest":
+        ends = offsets_of_spans(sized)
+        sized = [
+            replace(each, snapshot_end=ends[each.name]) if each.table_offsets else each for each in sized
+        ]
     typed = None if typing is None else typing.of(log, sized, checked)
     return dataset_of(TopicDatasource(log.bootstrap, sized, wanted, checked, typed, group), options)
 

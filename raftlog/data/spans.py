@@ -63,6 +63,10 @@ class Span:
 
     A partition skips a large range of offsets (a gap) after data loss.
     """
+    snapshot_end: int = 0
+    """If the Dataset must have every key of a compacted partition, the offset at which the whole Dataset ends
+    in that partition. Otherwise the value is 0.
+    """
 
     @property
     def name(self) -> TopicPartition:

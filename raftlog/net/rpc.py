@@ -244,6 +244,10 @@ class ArchivedVolumesResponse(Struct, frozen=True):
     archive: str = ""
     """The URL of the cluster's folder in its archive, or an empty string if the cluster has no archive."""
     volumes: tuple[Volume, ...] = ()
+    volumes_end: int = 0
+    """The offset up to which the partition's records are in volumes, archived or not. In a compacted topic,
+    compaction has reached at most this offset. Brokers of older releases leave the value at 0.
+    """
 
 
 class ArchivedVolumesRequest(Request[ArchivedVolumesResponse], frozen=True):

@@ -375,11 +375,15 @@ class RequestDispatcher:
             self._broker.archive,
         )
         replica.check_readable(request.start)
+        # A leader reads from its new volumes before they are committed, and a new leader may lack some.
+        end = max(
+            [replica.log.volumes.end_offset, *(each.end_offset for each in replica.machine.volumes[-1:])]
+        )
         if archive is None:
-            reply.ok(rpc.ArchivedVolumesResponse())
+            reply.ok(rpc.ArchivedVolumesResponse(volumes_end=end))
         else:
             volumes = replica.find_volumes(request.start, request.end)
-            reply.ok(rpc.ArchivedVolumesResponse(archive.bucket.url, volumes))
+            reply.ok(rpc.ArchivedVolumesResponse(archive.bucket.url, volumes, end))
 
     # -- metadata --------------------------------------------------------------------------------------------
 
