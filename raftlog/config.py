@@ -878,7 +878,9 @@ class BrokerConfig(Settings):
     keeps two or three segments.
     """
     offsets_retention_ms: Annotated[int, Field(ge=1000)] = 7 * DAY_MS
-    """The committed offsets of a group without members are removed when they are this old."""
+    """The committed offsets of a group without members are removed when they are this old. The groups of
+    ``log.process`` and of Ray Data pipelines keep their offsets for as long as the topic exists.
+    """
     transaction_timeout_ms_max: Annotated[int, Field(ge=1000)] = 15 * 60_000
     """The longest transaction timeout that a producer may request."""
     transactional_id_expiry_ms: Annotated[int, Field(ge=1000)] = 7 * DAY_MS

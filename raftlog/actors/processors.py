@@ -20,9 +20,8 @@ import ray
 from ray.exceptions import ActorUnavailableError, RayActorError, RayTaskError, RuntimeEnvSetupError
 
 from raftlog.actors.options import Actor, processor_options
-from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.processing.caller import Caller, NeedsMainThread
-from raftlog.client.processing.meter import Backlog, measure_backlog, showing_progress
+from raftlog.client.processing.meter import Backlog, measure_backlog, renew_offsets, showing_progress
 from raftlog.client.processing.outcome import STOP_S, Processing, outcome
 from raftlog.client.processing.supervisor import LoadFailed, Report, Supervisor, WorkerLost
 from raftlog.client.processing.sync_processing import ThreadProcessing
@@ -248,7 +247,7 @@ class ActorProcessing(Processing):
 
     async def _recommit(self, backlog: Backlog) -> None:
         client = self._log._connected()
-        committing = GroupAdmin(client.cluster).commit_offsets(self._work.group, backlog.offsets)
+        committing = renew_offsets(client.cluster, self._work.group, backlog)
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(committing, client.io.loop))
 
     def _call_soon(self, callback: Callable[[], object]) -> None:

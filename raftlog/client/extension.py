@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftlog.client import connect
 from raftlog.client.admin.groups import EmptyGroupCommitter, check_topics
+from raftlog.client.admin.kept_offsets import keep_offsets
 from raftlog.client.cluster.cluster_client import (
     UNKNOWN_TOPIC_GRACE_S,
     Bootstrap,
@@ -88,7 +89,8 @@ __all__ = [  # noqa: RUF022 - by subject
     "AssignedPartition", "Aborted", "end_of", "is_hidden", "unreadable", "ISOLATIONS", "READ_COMMITTED",
     "READ_UNCOMMITTED",
     # writing
-    "send_encoded", "send_offsets", "identity_of", "wait_for_markers", "Identity", "too_large",
+    "send_encoded", "send_offsets", "keep_group",
+    "identity_of", "wait_for_markers", "Identity", "too_large",
     "RECORD_OVERHEAD", "DeadLetterTopics", "plain_dead_letter", "dead_letter_topic_for",
     # queues
     "TaskId", "WorkThreads", "DELAY_MAX_S", "RUNNING", "FLUSH_GRACE_S", "DeadLetter", "LetterOutcome",
@@ -119,11 +121,18 @@ def send_encoded(producer: Producer, topic: str, partition: int | None, batch: b
 
 
 def send_offsets(log: Log, producer: Producer, group: str, offsets: Mapping[Any, int]) -> None:
-    """Add offset commits to the producer's open transaction, for a group that has no members."""
+    """Add offset commits to the producer's open transaction, for a pipeline's group, which has no members."""
     client = client_of(log)
     client.io.call(check_topics(client.cluster, offsets, LOOKUP_TIMEOUT_S))
     positions = {name: (offset, UNKNOWN_TERM) for name, offset in offsets.items()}
     client.io.call(producer._manager.send_offsets(EmptyGroupCommitter(client.cluster, group), positions))
+    keep_group(log, group)
+
+
+def keep_group(log: Log, group: str) -> None:
+    """Exempt the offsets of a pipeline's group from expiry."""
+    client = client_of(log)
+    client.io.call(keep_offsets(client.cluster, group))
 
 
 def identity_of(producer: Producer) -> Identity:

@@ -14,11 +14,11 @@ import logging
 import os
 import threading
 import uuid
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 from raftlog.client.admin.groups import GroupAdmin
-from raftlog.client.extension import LOOKUP_TIMEOUT_S, PartitionName, client_of
+from raftlog.client.extension import LOOKUP_TIMEOUT_S, PartitionName, client_of, keep_group
 from raftlog.errors import UnstableOffsets
 
 if TYPE_CHECKING:
@@ -47,6 +47,19 @@ def committed_offsets(log: Log, group: str, places: Sequence[PartitionName]) -> 
 
 def committed_rows(log: Log, group: str, places: Sequence[PartitionName]) -> dict[PartitionName, GroupOffset]:
     """Return the same offsets as :func:`committed_offsets`, together with their metadata."""
+    rows = _stable_rows(log, group, places)
+    if rows:  # release 1.1 may have left the group behind, and this run may have nothing to commit
+        keep_group(log, group)
+    return rows
+
+
+def commit_offsets(log: Log, group: str, offsets: Mapping[Any, Any]) -> None:
+    """Commit the offsets of a pipeline's group, and exempt them from expiry."""
+    log.commit_offsets(group, offsets)
+    keep_group(log, group)
+
+
+def _stable_rows(log: Log, group: str, places: Sequence[PartitionName]) -> dict[PartitionName, GroupOffset]:
     client = client_of(log)
     groups = GroupAdmin(client.cluster)
     try:

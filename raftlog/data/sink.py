@@ -51,7 +51,7 @@ from raftlog.client.extension import (
     wait_for_markers,
 )
 from raftlog.data.encoding import ANY_PARTITION, Layout, encode, encode_table
-from raftlog.data.groups import committed_offsets, own_transactional_id, transactional_id
+from raftlog.data.groups import commit_offsets, committed_offsets, own_transactional_id, transactional_id
 from raftlog.data.lineage import keep_nans_through_numpy, origin_of
 from raftlog.data.ray_internals import limited_reads, using_private_api
 from raftlog.data.read_note import note_of
@@ -150,7 +150,7 @@ def write_topic(
         with all_or_nothing(ds.context):
             ds.write_datasink(TopicDatasink(log.bootstrap, layout))
         if commit is not None:
-            log.commit_offsets(*commit)
+            commit_offsets(log, *commit)
     elif semantics == "exactly-once":
         blocks, size = _encode_dataset(ds, layout)
         if blocks or commit is not None:

@@ -26,6 +26,7 @@ import ray.data
 from raftlog.client.extension import ISOLATIONS, LOOKUP_TIMEOUT_S, client_of, connect
 from raftlog.data.archive_spans import attach_archived_volumes
 from raftlog.data.group_tables import GroupProgress, OpenBatch, nearest_table_ahead, read_group_tables
+from raftlog.data.groups import commit_offsets
 from raftlog.data.planning import estimate_sizes, find_spans
 from raftlog.data.reading import wait_for_records
 from raftlog.data.sink import check_group_position
@@ -145,7 +146,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
                 name: replace(followed.get(name, GroupProgress(offset)), offset=offset).to_commit()
                 for name, offset in positions.items()
             }
-            self._log.commit_offsets(self._group, moved)
+            commit_offsets(self._log, self._group, moved)
 
     # -- the next batch --------------------------------------------------------------------------------------
 

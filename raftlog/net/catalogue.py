@@ -42,6 +42,7 @@ REQUESTS: Final[dict[int, type[rpc.Request[Any]]]] = {
         rpc_processors.GroupStatusRequest,
         rpc_processors.OldestUnreadRequest,
         rpc_processors.CountDeadLettersRequest,
+        rpc.KeepOffsetsRequest,
         rpc_repair.LogFramesRequest,
         rpc_repair.SnapshotBytesRequest,
         rpc_repair.VolumesRequest,

@@ -843,6 +843,20 @@ class DeleteOffsetsRequest(Request[Empty], frozen=True):
     response = Empty
 
 
+class KeepOffsetsRequest(Request[Empty], frozen=True):
+    """Exempts a group's committed offsets from expiry, for as long as their topics and the group exist.
+
+    A missing group is created. The request needs feature level 9.
+    """
+
+    topic_id: bytes
+    partition: int
+    group_id: str
+
+    api = 47
+    response = Empty
+
+
 class OneWay(Protocol):
     """A message that gets no response. Its class must be listed in ``catalogue.ONE_WAY``."""
 

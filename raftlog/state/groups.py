@@ -21,6 +21,9 @@ the group is *mixed*: the coordinator also assigns the partitions of the classic
 A transaction's offsets stay in ``pending`` until its marker (:class:`EndOffsets`) commits or drops them.
 Ended transactions are remembered, so that requests that arrive after the marker have no effect. If a producer
 keeps its epoch across transactions, they are numbered consecutively within the epoch.
+
+The groups of raftlog's own processors and pipelines are in ``kept``. Their offsets do not expire while their
+topics exist.
 """
 
 from __future__ import annotations
@@ -58,6 +61,8 @@ These need feature level 2, so snapshots below that level have version 1.
 """
 _MIXED_SNAPSHOT_VERSION: Final = 3
 """The snapshot version that adds groups with members of both protocols, which need feature level 4."""
+_KEPT_SNAPSHOT_VERSION: Final = 4
+"""The snapshot version that adds groups whose offsets are kept, which need feature level 9."""
 
 Assignment: TypeAlias = dict[bytes, tuple[int, ...]]
 """Maps topic ids to partition numbers, both sorted and without empty tuples. Never modified in place."""
@@ -417,6 +422,19 @@ class BecomeClassicGroup(PutClassicGroup, frozen=True):
     needs_level = 4
 
 
+class KeepOffsets(CommandStruct, frozen=True):
+    """Exempt a group's offsets from expiry while their topics exist. Creates the group if it does not exist.
+
+    The exemption ends when the group is deleted.
+    """
+
+    type = 11
+    needs_level = 9
+    group_id: str
+    metadata_version: int
+    """The leader's metadata version. A topic that is absent from older metadata may not have been deleted."""
+
+
 Command: TypeAlias = (
     ChangeGroup
     | PutOffsets
@@ -428,6 +446,7 @@ Command: TypeAlias = (
     | PutClassicGroup
     | ChangeStaticMember
     | ChangeMixedGroup
+    | KeepOffsets
 )
 
 CODEC: Final[CommandCodec[Command]] = CommandCodec(
@@ -445,6 +464,7 @@ CODEC: Final[CommandCodec[Command]] = CommandCodec(
     BecomeClassicGroup,
     ChangeStaticMember,
     ChangeMixedGroup,
+    KeepOffsets,
 )
 
 
@@ -471,6 +491,10 @@ class _MixedSnapshot(_ClassicSnapshot, frozen=True):
     classic_members: tuple[tuple[str, dict[str, Protocols]], ...] = ()
 
 
+class _KeptSnapshot(_MixedSnapshot, frozen=True):
+    kept: tuple[tuple[str, int], ...] = ()
+
+
 class GroupsState:
     """The consumer groups of one ``__groups`` partition, as of the entry at ``applied_index``.
 
@@ -495,6 +519,7 @@ class GroupsState:
         "ended",
         "epoch_floor",
         "groups",
+        "kept",
         "offsets",
         "pending",
         "static",
@@ -513,6 +538,10 @@ class GroupsState:
         self.static: dict[str, dict[str, StaticMember]] = {}
         self.classic_members: dict[str, dict[str, Protocols]] = {}
         self.offsets: dict[str, dict[Key, Offset]] = {}
+        self.kept: dict[str, int] = {}
+        """The groups whose offsets are exempt from expiry, each with the metadata version of its latest
+        :class:`KeepOffsets`.
+        """
         self.pending: dict[int, Pending] = {}
         self.ended: dict[int, Ended] = {}
 
@@ -680,6 +709,9 @@ class GroupsState:
             return self._remove(command)
         elif isinstance(command, DeleteGroup):
             self._delete(command.group_id)
+        elif isinstance(command, KeepOffsets):
+            self._ensure_group(command.group_id, entry.leader_time_ms)
+            self.kept[command.group_id] = command.metadata_version
         else:
             return self._expire(command.before_ms)
         return None
@@ -805,6 +837,7 @@ class GroupsState:
         self.epoch_floor = max(self.epoch_floor, self.groups.pop(group_id).epoch)
         self.classic.pop(group_id, None)
         self.offsets.pop(group_id, None)
+        self.kept.pop(group_id, None)
 
     def _expire(self, before_ms: int) -> int:
         expired: list[int] = []
@@ -856,6 +889,7 @@ class GroupsState:
             )
             assert all(classic_members.values()), classic_members
         assert self.offsets.keys() <= self.groups.keys()
+        assert self.kept.keys() <= self.groups.keys()
         assert all(self.offsets.values()), "groups without offsets are not in the dict"
         for producer_id, pending in self.pending.items():
             ended = self.ended.get(producer_id)
@@ -874,6 +908,7 @@ class GroupsState:
         copied.static = self.static.copy()
         copied.classic_members = self.classic_members.copy()
         copied.offsets = {group_id: offsets.copy() for group_id, offsets in self.offsets.items()}
+        copied.kept = self.kept.copy()
         copied.pending = self.pending.copy()
         copied.ended = self.ended.copy()
         return copied
@@ -897,11 +932,14 @@ class GroupsState:
         numbers = tuple(
             (producer_id, each.number) for producer_id, each in self.pending.items() if each.number
         )
-        if self.classic or self.static or self.classic_members or numbers:
+        if self.classic or self.static or self.classic_members or numbers or self.kept:
             state |= {"classic": list(self.classic.items()), "static": list(self.static.items())}
             state["numbers"] = numbers
-            if self.classic_members:
-                classic_members = tuple(self.classic_members.items())
+            classic_members = tuple(self.classic_members.items())
+            if self.kept:
+                state |= {"classic_members": classic_members, "kept": tuple(self.kept.items())}
+                return msgspec.msgpack.encode(_KeptSnapshot(_KEPT_SNAPSHOT_VERSION, **state))
+            if classic_members:
                 return msgspec.msgpack.encode(
                     _MixedSnapshot(_MIXED_SNAPSHOT_VERSION, **state, classic_members=classic_members)
                 )
@@ -918,6 +956,7 @@ class GroupsState:
         newer = {
             _CLASSIC_SNAPSHOT_VERSION: _ClassicSnapshot,
             _MIXED_SNAPSHOT_VERSION: _MixedSnapshot,
+            _KEPT_SNAPSHOT_VERSION: _KeptSnapshot,
         }
         state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, newer)
         restored = cls()
@@ -928,6 +967,8 @@ class GroupsState:
             restored.classic, restored.static = dict(state.classic), dict(state.static)
         if isinstance(state, _MixedSnapshot):
             restored.classic_members = dict(state.classic_members)
+        if isinstance(state, _KeptSnapshot):
+            restored.kept = dict(state.kept)
         restored.offsets = {
             group_id: {(topic_id, partition): offset for topic_id, partition, offset in offsets}
             for group_id, offsets in state.offsets

@@ -80,7 +80,8 @@ FEATURE_LEVEL_MAX: Final = 9
 Level 2 adds changeable topic settings and classic groups. Level 3 adds users, ACLs and quotas. Level 4 lets a
 group switch protocols while it has members. Level 5 adds archives, and level 6 task queues. Level 7 adds
 schedules and moving the archive. Level 8 stores a queue's settings, and labels its results. Level 9 lets the
-workers of ``log.process`` write format 2 of keyed state.
+workers of ``log.process`` write format 2 of keyed state, and exempts the offsets of processors and pipelines
+from expiry.
 """
 PRODUCER_ID_BLOCK_MAX: Final = 1_000_000
 GROUPS_WITH_SETTINGS_MAX: Final = 10_000

@@ -98,6 +98,9 @@ class Expiry:
         elif isinstance(command, groups.EndOffsets):
             for group_id in self._staged.pop(command.producer_id, ()):
                 used[group_id] = row.created
+        elif isinstance(command, groups.KeepOffsets):
+            # Only the creation of a group counts as a use.
+            used.setdefault(command.group_id, row.created)
         else:
             used[command.group_id] = row.created
             if isinstance(command, groups.StageOffsets):

@@ -210,6 +210,9 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
             shows=lambda answer: bool(answer.counted),
         )
     ],
+    rpc.KeepOffsetsRequest: [
+        Row(lambda ids: rpc.KeepOffsetsRequest(ids.groups, 0, GROUP), (on_group(READ),))
+    ],
     rpc.DeleteGroupRequest: [
         Row(lambda ids: rpc.DeleteGroupRequest(ids.groups, 0, GROUP), (on_group(DELETE),))
     ],

@@ -31,6 +31,7 @@ from raftlog.state.groups import (
     EndOffsets,
     ExpireProducers,
     GroupsState,
+    KeepOffsets,
     Key,
     Member,
     NewOffset,
@@ -40,6 +41,7 @@ from raftlog.state.groups import (
     StageNumberedOffsets,
     StageOffsets,
 )
+from raftlog.state.metadata import MetadataState
 from raftlog.state.transactions import Identity
 from raftlog.util.names import ID_LENGTH_MAX
 
@@ -253,7 +255,29 @@ def subscribed_topic_ids(staged: GroupsState, group_id: str, find: FindTopic) ->
     return found
 
 
-def expire(staged: GroupsState, before_ms: int, producers_before_ms: int) -> tuple[Command, ...]:
+def keep(staged: GroupsState, group_id: str, metadata_version: int) -> Decision[Empty]:
+    """Exempt a group's offsets from expiry. A repeated request is logged only if the metadata has changed.
+
+    Raises:
+        ConfigError: The group's id is invalid.
+    """
+    check_id("group", group_id)
+    is_current = staged.kept.get(group_id, -1) >= metadata_version
+    return Decision(() if is_current else (KeepOffsets(group_id, metadata_version),), EMPTY)
+
+
+def _is_kept(staged: GroupsState, group_id: str, topic_id: bytes, image: MetadataState) -> bool:
+    """Return whether the group's offsets in this topic are exempt from expiry."""
+    if group_id not in staged.kept:
+        return False
+    # A broker whose metadata is behind must not mistake a topic that it has not seen yet for a deleted one.
+    is_behind = image.applied_index < max(staged.kept[group_id], staged.groups[group_id].topics_version)
+    return is_behind or image.topic_by_id(topic_id) is not None
+
+
+def expire(
+    staged: GroupsState, before_ms: int, producers_before_ms: int, image: MetadataState
+) -> tuple[Command, ...]:
     """Return the commands that delete expired offsets, groups and transactions. Call this periodically.
 
     An offset that is older than ``before_ms`` expires in two cases:
@@ -262,6 +286,8 @@ def expire(staged: GroupsState, before_ms: int, producers_before_ms: int) -> tup
     - Its group has members, but none of them subscribes to the topic. This rule does not apply to groups that
       use the classic protocol.
 
+    Neither rule applies to a group in ``staged.kept``, unless the offset's topic has been deleted.
+
     Offsets that an open transaction is about to replace are kept, because the group must still exist when the
     transaction ends (https://github.com/redpanda-data/redpanda/issues/31483). A group without members or
     offsets is deleted too.
@@ -269,6 +295,7 @@ def expire(staged: GroupsState, before_ms: int, producers_before_ms: int) -> tup
     Args:
         before_ms: The log time before which offsets count as old.
         producers_before_ms: The log time before which ended transactions are forgotten.
+        image: The broker's metadata, which says which topics exist.
     """
     commands: list[Command] = []
     held = {key for pending in staged.pending.values() for key in pending.offsets}
@@ -283,7 +310,10 @@ def expire(staged: GroupsState, before_ms: int, producers_before_ms: int) -> tup
         old = tuple(
             key
             for key, each in offsets.items()
-            if each.time_ms <= before_ms and key[0] not in read and (name, *key) not in held
+            if each.time_ms <= before_ms
+            and key[0] not in read
+            and (name, *key) not in held
+            and not _is_kept(staged, name, key[0], image)
         )
         if not group.members and len(old) == len(offsets) and name not in held_groups:
             commands.append(DeleteGroup(name))

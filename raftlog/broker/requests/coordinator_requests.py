@@ -48,6 +48,7 @@ class CoordinatorRequests:
             rpc.DeleteGroupRequest: self._reply_when_committed(GroupReplica, GroupReplica.delete),
             rpc.StageOffsetsRequest: self._reply_when_committed(GroupReplica, GroupReplica.stage),
             rpc.DeleteOffsetsRequest: self._reply_when_committed(GroupReplica, GroupReplica.delete_offsets),
+            rpc.KeepOffsetsRequest: self._reply_when_committed(GroupReplica, GroupReplica.keep_offsets),
             txn.InitTransactionsRequest: self._reply_when_committed(
                 TransactionReplica, TransactionReplica.init
             ),

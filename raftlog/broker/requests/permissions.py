@@ -676,6 +676,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     rpc.OffsetCommitRequest: Needs(group(READ), topics(READ, "offsets"), _check_partitions_exist),
     rpc.OffsetFetchRequest: Needs(group(DESCRIBE), topics(DESCRIBE, "partitions"), show=_filter_offsets),
     rpc.DescribeGroupsRequest: Needs(named(DESCRIBE, Resource.GROUP, "groups"), show=_filter_groups),
+    rpc.KeepOffsetsRequest: Needs(group(READ)),
     rpc.DeleteGroupRequest: Needs(group(DELETE)),
     rpc.DeleteOffsetsRequest: Needs(group(DELETE), topics(READ, "partitions")),
     # Requests that show what groups and processors are doing.

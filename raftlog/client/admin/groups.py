@@ -28,6 +28,7 @@ from raftlog.client.admin.descriptions import (
     partitions_of_group,
 )
 from raftlog.client.admin.group_status import queue_topic_of, status_of, with_all_statuses, with_status
+from raftlog.client.admin.kept_offsets import keep_offsets
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
@@ -271,6 +272,8 @@ class GroupMethods(ClusterMethods):
         is_first = suggestions is not None and isinstance(group, str) and suggestions.is_first_use(group)
         is_new = is_first and await self._is_missing(group, timeout)
         await self._commit(group, offsets, timeout)
+        if hasattr(offsets, "topic_ids"):  # the offsets of a Ray Dataset, so the group belongs to a pipeline
+            await keep_offsets(self._cluster, group)
         if is_new and (remark := await self._similar_name_hint(group)):
             log.warning("creating the new group %r%s", group, remark)
 

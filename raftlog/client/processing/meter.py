@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.kept_offsets import keep_offsets
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, Offset, OffsetFinder, PartitionName
@@ -70,6 +71,12 @@ async def _measure_sources(cluster: ClusterClient, work: Work) -> Backlog:
             if row.committed is not None
         },
     )
+
+
+async def renew_offsets(cluster: ClusterClient, group: str, backlog: Backlog) -> None:
+    """Keep the offsets of a pool without workers from expiring. Below feature level 9, commit them again."""
+    if not await keep_offsets(cluster, group):
+        await GroupAdmin(cluster).commit_offsets(group, backlog.offsets)
 
 
 class Meter:

@@ -26,6 +26,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import Any, Final, TypeAlias
 
+from raftlog.client.admin.kept_offsets import start_keeping_offsets
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
@@ -222,6 +223,8 @@ class ProcessLoop:
             await self._source.open(stack)
             stack.callback(self._calls.close)
             stack.callback(self._marker_prompt.close)
+            if self._config.order == "partition":  # the position of a queue never expires
+                await start_keeping_offsets(cluster, work.group, stack)
             self._has_begun = True
             await self._process(producer)
 

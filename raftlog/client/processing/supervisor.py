@@ -29,7 +29,7 @@ LOADING_GRACE_S: Final = 2.0
 """How long a dismissed worker may take to finish loading, so that its model can be closed."""
 UNPLACED_WARNING_S: Final = 20.0
 RECOMMIT_S: Final = 3600.0
-"""How often the offsets of a group without workers are committed again, so that they do not expire."""
+"""How often the offsets of a group without workers are renewed. They could expire below feature level 9."""
 
 
 class LoadFailed(Exception):
@@ -101,7 +101,7 @@ class Supervisor:
         workers: the minimum and the maximum.
         launch: requests a worker for the slot with this number, without waiting for it.
         measure: starts measuring the group's backlog.
-        recommit: commits the offsets of a backlog again.
+        recommit: keeps the offsets of a backlog from expiring.
     """
 
     def __init__(

@@ -33,6 +33,7 @@ from raftlog.data.group_tables import (
     read_group_tables,
     tables_written_from_read,
 )
+from raftlog.data.groups import commit_offsets
 from raftlog.data.planning import find_spans
 from raftlog.data.read_note import ReadNote, note_of
 from raftlog.data.sink import check_commit
@@ -448,7 +449,7 @@ def _topic_id(log: Log, topic: str) -> bytes:
 def _try_commit_offsets(log: Log, group: str, offsets: Mapping[Any, tuple[int, str]]) -> None:
     """Commit the group's offsets, so that its lag is visible. A failure is only logged."""
     try:
-        log.commit_offsets(group, offsets)
+        commit_offsets(log, group, offsets)
     except RaftlogError as error:
         logger.warning(
             "cannot commit the offsets of group %r, which lags behind its table for now: %s", group, error

@@ -30,6 +30,7 @@ from raftlog.net.rpc import (
 )
 from raftlog.record.control import Marker
 from raftlog.state.groups import Command, DeleteGroup, ExpireProducers, Key, RemoveOffsets
+from raftlog.state.metadata import MetadataState
 from raftlog.util.names import ID_LENGTH_MAX
 from tests.broker.coordinators.group_world import GROUP, SESSION_MS, Consumer, World, topic_id
 
@@ -78,7 +79,7 @@ def fetched(world: World, keys: Iterable[Key] | None = None, group: str = GROUP)
 
 def expire(world: World) -> tuple[Command, ...]:
     before_ms = world.now_ms - RETENTION_MS
-    commands = group_offsets.expire(world.staged, before_ms, before_ms)
+    commands = group_offsets.expire(world.staged, before_ms, before_ms, MetadataState())
     world.log(*commands)
     world.commit()
     return commands

@@ -28,6 +28,7 @@ from raftlog.net.rpc import (
     GroupOffset,
     InitProducerRequest,
     JoinRequest,
+    KeepOffsetsRequest,
     ListOffsetsRequest,
     MetadataCommandRequest,
     MetadataRequest,
@@ -216,6 +217,7 @@ STRATEGIES: dict[type[Any], st.SearchStrategy[Any]] = {
         OldestUnreadRequest, topic_ids, numbers, st.lists(numbers, max_size=2), st.lists(names, max_size=2)
     ),
     CountDeadLettersRequest: st.just(CountDeadLettersRequest()),
+    KeepOffsetsRequest: st.builds(KeepOffsetsRequest, topic_ids, numbers, names),
     DeleteGroupRequest: st.builds(DeleteGroupRequest, topic_ids, numbers, names),
     StageOffsetsRequest: st.builds(
         StageOffsetsRequest, topic_ids, numbers, names, names, epochs, producers, epochs, group_offsets

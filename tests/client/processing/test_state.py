@@ -520,15 +520,14 @@ def test_one_worker_to_four_and_back_and_a_restart_of_all_brokers() -> None:
 
 @pytest.mark.slow
 def test_a_standstill_that_outlasts_the_offsets() -> None:
-    """The seven days for which offsets and transactional ids are kept are shortened to seven seconds."""
+    """The transactional id expires, and the offsets are gone, as they would be below feature level 9."""
     config = raftlog.config.BrokerConfig(offsets_retention_ms=7000, transactional_id_expiry_ms=7000)
     with StateWorld(config=config) as world:
         world.add("aa")
         world.count(transactional_id="worker")
-        for _ in range(100):
-            world.loop.run_for(8.0)
-            if not world.ask(lambda log: log.groups()):
-                break
+        world.loop.run_for(120.0)
+        (group,) = world.ask(lambda log: log.groups())
+        world.ask(lambda log: log.delete_group(group))
         assert not world.ask(lambda log: log.groups())
         world.add("a")
         world.count(transactional_id="worker")
