@@ -233,6 +233,14 @@ def alter(
         list[str] | None,
         typer.Option("--reset", metavar="KEY", help="Reset this setting to its default. Repeatable."),
     ] = None,
+    force: Annotated[
+        bool,
+        flag_option(
+            "--force",
+            help="Add partitions even to a compacted topic, a queue's results topic or the source of a "
+            "pipeline with state, although this makes results wrong or stops the pipeline.",
+        ),
+    ] = False,
 ) -> None:
     """Add partitions to a topic, or change its replication factor or settings. The topic can stay in use."""
     factor = None if replication_factor is None else _parse_replication_factor(replication_factor)
@@ -258,7 +266,7 @@ def alter(
                     f"topic {topic!r} has {there} partitions, and that number cannot be reduced"
                 )
             if partitions > there:
-                log.add_partitions(topic, partitions - there, allow_key_reorder)
+                log.add_partitions(topic, partitions - there, allow_key_reorder, force=force)
             console().print(f"topic {topic} has {partitions} partitions")
         if factor is not None:
             log.set_replication(topic, factor)

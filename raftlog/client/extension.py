@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from raftlog.client import connect
 from raftlog.client.admin.groups import EmptyGroupCommitter, check_topics
 from raftlog.client.admin.kept_offsets import keep_offsets
+from raftlog.client.admin.partition_hazards import find_hazard
 from raftlog.client.cluster.cluster_client import (
     UNKNOWN_TOPIC_GRACE_S,
     Bootstrap,
@@ -89,7 +90,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "AssignedPartition", "Aborted", "end_of", "is_hidden", "unreadable", "ISOLATIONS", "READ_COMMITTED",
     "READ_UNCOMMITTED",
     # writing
-    "send_encoded", "send_offsets", "keep_group",
+    "send_encoded", "send_offsets", "keep_group", "find_hazard",
     "identity_of", "wait_for_markers", "Identity", "too_large",
     "RECORD_OVERHEAD", "DeadLetterTopics", "plain_dead_letter", "dead_letter_topic_for",
     # queues

@@ -206,7 +206,8 @@ class _TopicByName:
 
 async def create_partitions(session: Session, request: Any) -> Any:
     """Add partitions to topics. As in Kafka, no confirmation is needed even though keys may move to other
-    partitions.
+    partitions. Compacted topics can grow too: Kafka Streams and Kafka Connect manage their own topics, and
+    the request has no field with which a client could insist.
     """
     time_left = _countdown(request)
 

@@ -88,3 +88,12 @@ def test_the_plan_is_a_table(run: Run) -> None:
     assert "1 partitions would change, 5MB" in shown
     assert json.loads(ok(run("rebalance", "--dry-run", "--json")))[0]["to"] == [0, 1, 3]
     assert "nothing to move" in ok(run("rebalance"))
+
+
+def test_more_partitions_for_a_compacted_topic_must_be_forced(run: Run) -> None:
+    ok(run("topics", "create", "keyed", "--config", "cleanup_policy=compact"))
+    ok(run("produce", "keyed", "--json", input='{"key": "k", "value": "v"}\n'))
+    command = "topics", "alter", "keyed", "--partitions", "2", "--allow-key-reorder"
+    refused = run(*command)
+    assert (refused.exit_code, "--force" in refused.stderr) == (1, True)
+    assert "2 partitions" in ok(run(*command, "--force"))

@@ -456,3 +456,14 @@ def test_a_path_that_only_begins_like_a_plan_does_not_write(cluster, browser: Br
     for path in ("/api/plan/../do/create-topic", "/api/plan/..%2Fdo%2Fcreate-topic"):
         assert 400 <= browser.ask(f"{path}?seal={seal}", "POST", body)[0] < 500
     assert "intruded" not in cluster.log.topics()
+
+
+def test_more_partitions_for_a_compacted_topic_must_be_forced(cluster, writer: Browser) -> None:
+    cluster.log.create_topic("prices", config={"cleanup_policy": "compact"})
+    with cluster.log.producer() as producer:
+        producer.send("prices", b"12", key=b"tea")
+    body = {"topic": "prices", "partitions": "2"}
+    assert "Force more partitions" in writer.ask("/api/plan/alter-topic", "POST", body)[2]["message"]
+    plan = writer.plan("alter-topic", **body, force=True)
+    assert (plan["asks"], "--force" in plan["command"]) == ("prices", True)
+    assert "deleted keys" in plan["warnings"][0]

@@ -102,14 +102,22 @@ class BlockingMethods(ABC):
         self._call(self._admin().delete_topic(name, timeout))
 
     def add_partitions(
-        self, name: str, n: int, allow_key_reorder: bool = False, timeout: float = CALL_TIMEOUT_S
+        self,
+        name: str,
+        n: int,
+        allow_key_reorder: bool = False,
+        timeout: float = CALL_TIMEOUT_S,
+        *,
+        force: bool = False,
     ) -> int:
         """Add partitions to a topic. The topic stays available for reads and writes.
 
         Afterwards, most keys map to different partitions. Existing records are not moved, so they are not
         ordered relative to later records with the same key. Producers start using the new partitions within a
-        few seconds. Consumers read them too, unless they were created with ``assign``. In a compacted topic
-        or a :meth:`table`, old values and deleted keys may reappear, because the old records remain.
+        few seconds. Consumers read them too, unless they were created with ``assign``.
+
+        The change is rejected for a compacted topic that has records, for the source of a pipeline with
+        state, and for a queue's results topic if results would be lost.
 
         Args:
             name: The topic's name.
@@ -117,6 +125,8 @@ class BlockingMethods(ABC):
             allow_key_reorder: Confirms that records with the same key may be reordered, or that no record has
                 a key.
             timeout: The timeout in seconds.
+            force: Add the partitions even to such a topic. Old values and deleted keys may then reappear, the
+                pipeline stops, or the results can no longer be found.
 
         Returns:
             The topic's new number of partitions. All of them have leaders.
@@ -125,7 +135,7 @@ class BlockingMethods(ABC):
             UnknownTopic, InvalidTopic, ConfigError: Nothing was changed.
             ConnectionLost, RequestTimeout: The partitions may have been added.
         """
-        return self._call(self._admin().add_partitions(name, n, allow_key_reorder, timeout))
+        return self._call(self._admin().add_partitions(name, n, allow_key_reorder, timeout, force=force))
 
     def set_replication(
         self, name: str, replication_factor: int | str, timeout: float = CALL_TIMEOUT_S

@@ -26,6 +26,7 @@ from raftlog.client.admin.descriptions import (
     nodes_without_brokers,
 )
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
+from raftlog.client.admin.partition_hazards import find_hazard
 from raftlog.client.cluster.arguments import is_offset
 from raftlog.client.cluster.cluster_client import raise_if_denied
 from raftlog.client.cluster.metadata_cache import PartitionView
@@ -239,14 +240,22 @@ class TopicMethods(ClusterMethods):
         self._cluster.topic_deleted(name, version)
 
     async def add_partitions(
-        self, name: str, n: int, allow_key_reorder: bool = False, timeout: float = CALL_TIMEOUT_S
+        self,
+        name: str,
+        n: int,
+        allow_key_reorder: bool = False,
+        timeout: float = CALL_TIMEOUT_S,
+        *,
+        force: bool = False,
     ) -> int:
         """Add partitions to a topic. The topic stays available for reads and writes.
 
         Afterwards, most keys map to different partitions. Existing records are not moved, so they are not
         ordered relative to later records with the same key. Producers start using the new partitions within a
-        few seconds. Consumers read them too, unless they were created with ``assign``. In a compacted topic
-        or a :meth:`table`, old values and deleted keys may reappear, because the old records remain.
+        few seconds. Consumers read them too, unless they were created with ``assign``.
+
+        The change is rejected for a compacted topic that has records, for the source of a pipeline with
+        state, and for a queue's results topic if results would be lost.
 
         Args:
             name: The topic's name.
@@ -254,6 +263,8 @@ class TopicMethods(ClusterMethods):
             allow_key_reorder: Confirms that records with the same key may be reordered, or that no record has
                 a key.
             timeout: The timeout in seconds.
+            force: Add the partitions even to such a topic. Old values and deleted keys may then reappear, the
+                pipeline stops, or the results can no longer be found.
 
         Returns:
             The topic's new number of partitions. All of them have leaders.
@@ -262,7 +273,9 @@ class TopicMethods(ClusterMethods):
             UnknownTopic, InvalidTopic, ConfigError: Nothing was changed.
             ConnectionLost, RequestTimeout: The partitions may have been added.
         """
-        return await self._alter(name, timeout, more_partitions=n, allow_key_reorder=allow_key_reorder)
+        return await self._alter(
+            name, timeout, more_partitions=n, allow_key_reorder=allow_key_reorder, force=force
+        )
 
     async def set_replication(
         self, name: str, replication_factor: int | str, timeout: float = CALL_TIMEOUT_S
@@ -289,6 +302,7 @@ class TopicMethods(ClusterMethods):
         more_partitions: int | None = None,
         replication_factor: int | str | None = None,
         allow_key_reorder: bool = False,
+        force: bool = False,
     ) -> int:
         """Add partitions or change the replication factor, and return the topic's number of partitions."""
         check_timeout(timeout)
@@ -301,6 +315,8 @@ class TopicMethods(ClusterMethods):
                 )
             topic = await self._cluster.topic(validate_topic_name(name), timeout=timeout)
             await self._cluster.metadata([name], timeout=timeout)
+            if not force and (hazard := await find_hazard(self._cluster, name, timeout)) is not None:
+                raise hazard.error(name)
             # Send the new total number of partitions, so that a retry does not add them twice.
             count = len(topic.partitions) + more_partitions
         request = AlterTopicRequest(validate_topic_name(name), count, factor, allow_key_reorder)

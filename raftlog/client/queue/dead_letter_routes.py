@@ -126,7 +126,7 @@ class DeadLetterRoutes:
             config = {"max_message_bytes": BATCH_BYTES_LIMIT}
             await Admin(cluster).create_topic(name, count, replicas, config, True, CALL_TIMEOUT_S)
         if (missing := count - len((await current_topic(cluster, name)).partitions)) > 0:
-            await Admin(cluster).add_partitions(name, missing, allow_key_reorder=True)
+            await Admin(cluster).add_partitions(name, missing, allow_key_reorder=True, force=True)
         for view in (await current_topic(cluster, name)).partitions:
             await QueuePartition(cluster, view, group).open(keeps=True)
         return count

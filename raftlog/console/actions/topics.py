@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from raftlog.client.extension import LOOKUP_TIMEOUT_S, cluster_of, find_hazard
 from raftlog.config import TopicConfig
 from raftlog.console.actions.action import Action, Plan, format_count
 from raftlog.console.listing import parse_number
@@ -81,6 +82,9 @@ class CreateTopic(_TopicForm, frozen=True):
 class AlterTopic(_TopicForm, frozen=True):
     """Changes a topic's settings, partition count or replication factor, like ``raftlog topics alter``."""
 
+    force: bool = False
+    """Whether to add partitions even if that makes results wrong."""
+
     async def plan(self, site: Site) -> Plan:
         if not (self.settings or self.partition_count or self.replication_factor):
             raise ConfigError("no changes have been entered yet")
@@ -93,6 +97,14 @@ class AlterTopic(_TopicForm, frozen=True):
         grows = self.partition_count is not None and self.partition_count > current_count
         before, after = self._configs(found)
         losses = list(_data_loss_warnings(before, after))
+        hazard = await find_hazard(cluster_of(site.log), self.topic, LOOKUP_TIMEOUT_S) if grows else None
+        if hazard is not None:
+            if not self.force:
+                raise ConfigError(
+                    f"cannot add partitions to topic {self.topic!r}: {hazard.consequence}. Instead, "
+                    f'{hazard.remedy}. To add the partitions anyway, select "Force more partitions"'
+                )
+            losses.append(hazard.consequence)
         warnings = [*losses, *([_KEY_REORDER_WARNING] if grows else [])]
         if after.doubt and after.doubt != before.doubt:
             warnings.append(after.doubt)
@@ -104,6 +116,7 @@ class AlterTopic(_TopicForm, frozen=True):
             *self.options(),
             *(("--reset", name) for name in self.settings if name not in self.explicit_settings),
             ("--allow-key-reorder", grows),
+            ("--force", grows and self.force),
         ]
         return Plan(
             site.shell.command("raftlog topics alter", [self.topic], options),
@@ -130,7 +143,7 @@ class AlterTopic(_TopicForm, frozen=True):
             if self.partition_count is not None:
                 more = self.partition_count - len((await log.describe_topic(self.topic)).partitions)
                 if more:
-                    await log.add_partitions(self.topic, more, allow_key_reorder=True)
+                    await log.add_partitions(self.topic, more, allow_key_reorder=True, force=self.force)
                 done.append(f"has {format_count(self.partition_count, 'partition')}")
             if self.replication_factor is not None:
                 await log.set_replication(self.topic, self.replication_factor)

@@ -1,6 +1,6 @@
 // The dialogs that create, change and delete a topic.
 
-import { act, choice, field, row, text } from "./action.js";
+import { act, check, choice, field, row, text } from "./action.js";
 import { tell } from "./controls.js";
 import { h } from "./dom.js";
 
@@ -70,9 +70,10 @@ export function alterTopic(view, { summary, settings: all }, done) {
         field("Partitions", text("partitions", { inputmode: "numeric", value: summary.partitions }), "can only be increased"),
         field("Replicas", text("replicas", { value: summary.replicas }), "a number, or auto"),
       ),
+      check("force", "Force more partitions, even if results become wrong"),
       settingFields(settings),
     ],
-    wish: (values) => ({ topic: summary.name, partitions: other(values, "partitions"), replicas: other(values, "replicas"), settings: changed(settings, values) }),
+    wish: (values) => ({ topic: summary.name, partitions: other(values, "partitions"), replicas: other(values, "replicas"), force: values.force, settings: changed(settings, values) }),
   });
 }
 

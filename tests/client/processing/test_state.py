@@ -483,7 +483,7 @@ def test_a_source_that_gains_partitions(world: StateWorld) -> None:
     async def grow_while_running(log: aio.Log) -> None:
         processing = log.process("in", "out", "g", count, state=State())
         await asyncio.sleep(2.0)
-        await log.add_partitions("in", 3, allow_key_reorder=True)
+        await log.add_partitions("in", 3, allow_key_reorder=True, force=True)
         with pytest.raises(StateMismatch):
             await processing.wait(10.0)
 

@@ -9,12 +9,12 @@ from typing import Any, Final
 from raftlog.client.processing.state import values
 from raftlog.client.processing.state.layout import KEY_PREFIX, MAIN, NEW_FORMAT, OLD_FORMAT
 from raftlog.client.processing.state.operator import LATE, Operator, Scope
+from raftlog.record.state_records import NO_STATE as NO_STATE
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, NEVER, KeyState, State
 
 FUNCTION: Final = "function"
 """The identity of a user's function with state. raftlog cannot tell one such function from another."""
-NO_STATE: Final = "function without state"
 
 
 class PlainFunction(Operator):

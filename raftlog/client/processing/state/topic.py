@@ -151,7 +151,7 @@ class StateTopic:
         if count < self.partitions and self._work.config.state is None:  # no key depends on its partition
             self._check_sources()
             await Admin(self._cluster).add_partitions(
-                self.name, self.partitions - count, allow_key_reorder=True
+                self.name, self.partitions - count, allow_key_reorder=True, force=True
             )
             await self._cluster.metadata([self.name], timeout=LOOKUP_TIMEOUT_S)
         elif count < self.partitions:

@@ -1,0 +1,140 @@
+"""Finds out whether adding partitions to a topic would make results wrong.
+
+The check runs in the client, so it also works with brokers of older releases. Brokers do not enforce it,
+because workers of release 1.1 extend their own state topics, and Kafka's clients have no way to insist.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.queues import QueueAdmin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.client.consumer.offsets import OffsetFinder
+from raftlog.errors import ConfigError, PermissionDenied, UnknownGroup, UnknownTopic
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, TopicRow
+from raftlog.record.batch import BatchHeader
+from raftlog.record.codec import decode_batch
+from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
+from raftlog.record.state_records import NO_STATE, PROGRESS_KEY, STATE_SUFFIX
+from raftlog.record.task_records import RESULTS_SUFFIX
+from raftlog.util.names import name_with_suffix
+
+_TAIL_OFFSETS: Final = 64
+"""How many of a partition's last offsets are searched for a progress record, which ends every transaction."""
+_GUIDE: Final = "see *Add partitions to a topic* in docs/CHANGE.md"
+
+
+class Hazard(NamedTuple):
+    """What would go wrong if a topic got more partitions, and what to do instead."""
+
+    consequence: str
+    remedy: str
+
+    def error(self, topic: str) -> ConfigError:
+        """Build the error that rejects the change."""
+        return ConfigError(
+            f"cannot add partitions to topic {topic!r}: {self.consequence}",
+            hint=f"{self.remedy} ({_GUIDE}). To add the partitions anyway, pass force=True (--force)",
+        )
+
+
+class _Progress(msgspec.Struct):
+    """The fields of a pipeline's progress record that say what it reads."""
+
+    inputs: dict[str, dict[str, object]]
+    identity: str | None = None
+
+
+async def find_hazard(cluster: ClusterClient, name: str, timeout: float) -> Hazard | None:
+    """Return what adding partitions to this topic would break, or None if nothing is known to break.
+
+    Queues and pipelines that the user may not see are not considered.
+    """
+    topics = {row.name: row for row in (await cluster.metadata(None, timeout=timeout)).topics}
+    topic = topics.get(name)
+    if topic is None or topic.internal:
+        return None  # the brokers reject the change, and say why
+    if _is_compacted(topic) and await _has_records(cluster, name, timeout):
+        return Hazard(
+            "it is compacted, and most keys would move away from the partitions that hold their records, so "
+            "old values and deleted keys would reappear",
+            "create a new topic with more partitions, and copy the records to it by key",
+        )
+    for other in topics.values():
+        # A result is in the partition of its task, modulo the number of partitions of the results topic.
+        if (
+            name_with_suffix(other.name, RESULTS_SUFFIX) == name
+            and len(other.partitions) > len(topic.partitions)
+            and await _has_records(cluster, name, timeout)
+            and await QueueAdmin(cluster).describe_queues(other.name)
+        ):
+            return Hazard(
+                f"it holds the results of the queue {other.name!r}, which could no longer find all of them",
+                "stop the queue's workers, and add the partitions once the results have expired or were "
+                "deleted with `raftlog topics delete-records`",
+            )
+    states = [row.name for row in topics.values() if row.name.endswith(STATE_SUFFIX) and _is_compacted(row)]
+    reads = await asyncio.gather(*(_holds_state_of(cluster, each, topic, timeout) for each in states))
+    if found := sorted(each for each, is_reader in zip(states, reads, strict=True) if is_reader):
+        return Hazard(
+            f"a pipeline with state reads it, and would stop, because most keys would move away from their "
+            f"state in {', '.join(map(repr, found))}",
+            "copy the records by key to a new topic with more partitions, and process that topic with a new "
+            "group; or delete the state topic if its pipeline is no longer used",
+        )
+    return None
+
+
+def _is_compacted(topic: TopicRow) -> bool:
+    return "compact" in topic.config.get("cleanup_policy", "")
+
+
+async def _has_records(cluster: ClusterClient, name: str, timeout: float) -> bool:
+    views = (await cluster.topic(name, timeout=timeout)).partitions
+    finder = OffsetFinder(cluster, READ_UNCOMMITTED, timeout)
+    return await finder.find_each(views, OFFSET_EARLIEST) != await finder.find_each(views, OFFSET_LATEST)
+
+
+async def _holds_state_of(cluster: ClusterClient, name: str, source: TopicRow, timeout: float) -> bool:
+    """Return whether the topic ``name`` holds the keyed state of a pipeline that reads ``source``."""
+    try:
+        for view in (await cluster.topic(name, timeout=timeout)).partitions:
+            if (progress := await _recent_progress(cluster, view, timeout)) is not None:
+                topic_id = progress.inputs.get(source.name, {}).get("topic_id")
+                return topic_id == source.topic_id.hex() and progress.identity != NO_STATE
+    except PermissionDenied:  # the user may still be allowed to see what the group reads
+        with suppress(PermissionDenied, UnknownGroup):
+            group = await GroupAdmin(cluster).describe_group(name.removesuffix(STATE_SUFFIX))
+            return any(each.topic == source.name for each in group.offsets)
+    except UnknownTopic:
+        pass
+    return False
+
+
+async def _recent_progress(cluster: ClusterClient, view: PartitionView, timeout: float) -> _Progress | None:
+    """Return the last progress record near the end of a partition, or None if there is none."""
+    finder, found = OffsetFinder(cluster, timeout=timeout), None
+    end = await finder.find(view, OFFSET_LATEST)
+    offset = max(await finder.find(view, OFFSET_EARLIEST), end - _TAIL_OFFSETS)
+    while offset < end:
+        frames, before = (await finder.read_at(view, offset))[0], offset
+        for frame, at in iter_frames(frames):
+            if frame.kind == FrameKind.BATCH:
+                batch = frames[at + FRAME_HEADER_BYTES : at + frame.length]
+                header = BatchHeader.parse(batch)
+                offset = max(offset, header.next_offset)
+                for record in () if header.is_control else decode_batch(batch, view.topic, view.index):
+                    found = record.value if record.key == PROGRESS_KEY else found
+        if offset == before:
+            break
+    try:
+        return msgspec.json.decode(found or b"", type=_Progress)
+    except msgspec.DecodeError:  # the partition is unused, or the topic only has a similar name
+        return None
