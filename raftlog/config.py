@@ -330,9 +330,8 @@ class TopicConfig(Settings):
     flush: Literal["commit", "interval", "archive"] = "commit"
     """When a record is acknowledged. With "commit", it is acknowledged once a majority of the replicas has
     synced it to disk. With "interval", it is acknowledged once a majority has written it, and synced within
-    ``flush_interval_ms``. A killed process then loses nothing, but a power failure may lose records. A Kafka
-    client selects "interval" by creating a topic with a ``flush.ms`` of at most 60000 and no
-    ``flush.messages``. "archive" is like "commit", but also waits until the record is in the archive.
+    ``flush_interval_ms``. A killed process then loses nothing, but a power failure may lose records.
+    "archive" is like "commit", but also waits until the record is in the archive.
     """
     flush_interval_ms: Annotated[int, Field(ge=0, le=2**63 - 1)] = 1000
     """With ``flush="interval"``, records are synced within this time, which must be at most 60,000. With

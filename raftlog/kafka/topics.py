@@ -15,7 +15,6 @@ from kio.schema.errors import ErrorCode
 
 from raftlog.broker.metadata.internal_topics import check_reserved
 from raftlog.broker.metadata.metadata_service import TOPIC_PARTITIONS_MAX, check_topic
-from raftlog.config import FLUSH_INTERVAL_MS_MAX
 from raftlog.errors import (
     ConfigError,
     PermissionDenied,
@@ -31,7 +30,6 @@ from raftlog.kafka.partitions import find_replica, find_topic_id, partition_erro
 from raftlog.kafka.permissions import creation_denial, name_of, topic_denial, topic_denials
 from raftlog.kafka.session import Session
 from raftlog.kafka.settings import new_topic_config_rows
-from raftlog.kafka_settings import NEVER
 from raftlog.net.rpc import CreateTopicRequest, DeleteTopicRequest
 from raftlog.net.rpc_cluster import AlterTopicRequest, DeleteRecordsRequest
 from raftlog.security.acls import Operation, Resource
@@ -93,9 +91,7 @@ async def create_topics(session: Session, request: Any) -> Any:
                 name=wanted.name,
                 partitions=session.config.num_partitions if partitions == _DEFAULT else partitions,
                 replication_factor=_AUTO_REPLICATION if replicas == _DEFAULT else replicas,
-                config=_with_flush(
-                    {each.name: each.value for each in wanted.configs if each.value is not None}
-                ),
+                config={each.name: each.value for each in wanted.configs if each.value is not None},
                 assignment=chosen,
             ),
             time_left,
@@ -104,20 +100,6 @@ async def create_topics(session: Session, request: Any) -> Any:
 
     rows = await serve_each(request.topics, lambda each: {"name": each.name}, create)
     return response_to(request, topics=rows)
-
-
-def _with_flush(config: dict[str, str]) -> dict[str, str]:
-    """Derive raftlog's ``flush`` mode from Kafka's flush settings.
-
-    A client that sets only ``flush.ms`` wants records to be acknowledged first and synced within that time,
-    so it gets "interval". A client that sets a number for ``flush.messages``, or sets neither, gets raftlog's
-    default mode, which is more durable.
-    """
-    interval = config.get("flush.ms", "")
-    others = {name: value for name, value in config.items() if (name, value) != ("flush.messages", NEVER)}
-    if "flush" in config or "flush.messages" in others or not interval.isdecimal():
-        return config
-    return others | {"flush": "interval"} if 0 < int(interval) <= FLUSH_INTERVAL_MS_MAX else config
 
 
 def _check_placement(session: Session, assignment: Sequence[tuple[int, ...]]) -> str:

@@ -323,8 +323,9 @@ def test_topic_pagination_continues_after_a_deleted_topic(cluster: LocalCluster,
     ("settings", "flush", "messages"),
     [
         ({}, "commit", "1"),
-        ({"flush.ms": "1000"}, "interval", NEVER),
-        ({"flush.ms": "1000", "flush.messages": NEVER}, "interval", NEVER),
+        ({"flush.ms": "1000"}, "commit", "1"),
+        ({"flush.ms": "1000", "flush.messages": NEVER}, "commit", NEVER),
+        ({"flush.ms": "1000", "flush": "interval"}, "interval", NEVER),
         ({"flush.ms": "1000", "flush.messages": "1"}, "commit", "1"),
         ({"flush.messages": "1"}, "commit", "1"),
         ({"flush.ms": NEVER}, "commit", "1"),
@@ -333,7 +334,7 @@ def test_topic_pagination_continues_after_a_deleted_topic(cluster: LocalCluster,
     ],
     ids=str,
 )
-def test_kafkas_settings_choose_when_records_are_synced(
+def test_only_the_setting_flush_lets_records_be_acknowledged_before_they_are_synced(
     cluster: LocalCluster, client: Client, settings: dict[str, str], flush: str, messages: str
 ) -> None:
     name = f"t-{uuid.uuid4().hex}"
