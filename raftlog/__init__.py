@@ -509,6 +509,7 @@ def write_topic(
     null_timestamp: Literal["now", "none"] = "now",
     schema: Schema | None = None,
     key_schema: KeySchema | None = None,
+    partitioner: Literal["murmur2_random", "consistent_random"] = "murmur2_random",
 ) -> WriteResult:
     """Run a Dataset and write each of its rows to a topic as a record.
 
@@ -546,6 +547,8 @@ def write_topic(
             fields, as :func:`read_topic` returns them. With "json", they are encoded from all columns except
             those that other arguments name and the ``record_columns`` of the read.
         key_schema: the schema with which to encode the ``key`` column, as in :func:`read_topic`.
+        partitioner: how a key chooses its partition, as in a producer. Pass "consistent_random" for a topic
+            that librdkafka or confluent-kafka writes with its default rule.
 
     Raises:
         StaleOffsets: the group's offsets have changed since the Dataset was read. Nothing was written.
@@ -568,6 +571,7 @@ def write_topic(
         schema=schema,
         key=key,
         key_schema=key_schema,
+        partitioner=partitioner,
         partition=partition,
         headers=headers,
         timestamp=timestamp,

@@ -34,6 +34,7 @@ from raftlog.environment import LogFormat, LogLevel, Transport, default_data_dir
 from raftlog.errors import ConfigError
 from raftlog.kafka_settings import is_compacted
 from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.partitioner import PartitionerName
 from raftlog.record.types import TopicPartition
 from raftlog.serde import Deserializer, Serializer, deserializer_of, serializer_of
 from raftlog.stateful import EventTime, State
@@ -507,6 +508,11 @@ class ProducerConfig(Settings):
     """The coordinator aborts a transaction that stays open for longer than this. The producer then gets
     TransactionTimedOut, and can begin the next transaction.
     """
+    partitioner: PartitionerName = "murmur2_random"
+    """How a key chooses its partition. All producers of a topic must use the same rule. "murmur2_random" is
+    the rule of Kafka's Java client and kafka-python. "consistent_random" is the default of librdkafka and
+    confluent-kafka, which hash keys with CRC-32.
+    """
 
     @classmethod
     def _translate(cls, values: dict[str, Any]) -> dict[str, Any]:
@@ -629,7 +635,8 @@ class ConsumerConfig(Settings):
         is_on = str(values.get("enable_auto_commit")).lower() in ("true", "t", "yes", "y", "on", "1")
         if not is_on or "auto_commit" in values or values.get("semantics") == "at-most-once":
             return values
-        if values.get("group") is not None and values.get("semantics") != "exactly-once":  # else it is invalid
+        # In the other cases the settings are rejected, and a warning would only distract from the error.
+        if values.get("group") is not None and values.get("semantics") != "exactly-once":
             _warn_of_enable_auto_commit()
         return values | {"enable_auto_commit": False, "auto_commit": True}
 
@@ -643,9 +650,7 @@ class ConsumerConfig(Settings):
                 "committing offsets (auto_commit, enable_auto_commit, at-most-once) needs a group"
             )
         if self.enable_auto_commit and self.auto_commit:
-            raise ConfigError(
-                "auto_commit and enable_auto_commit cannot both be set: pass only auto_commit"
-            )
+            raise ConfigError("auto_commit and enable_auto_commit cannot both be set: pass only auto_commit")
         for name in ("on_assigned", "on_revoked", "on_lost"):
             if self.group is None and getattr(self, name) is not None:
                 raise ConfigError(

@@ -53,8 +53,7 @@ PRODUCER: Final = _CLIENT | {
     "compression.zstd.level": _NO_SETTING,
     "enable.idempotence": "producers with acks='all' are always idempotent",
     "max.request.size": "the limit is the topic's max_message_bytes",
-    "partitioner": "the partitioner is the same as Kafka's; pass partition= to send to override it",
-    "partitioner.class": "the partitioner is the same as Kafka's; pass partition= to send to override it",
+    "partitioner.class": "choose a rule with partitioner=, or pass partition= to send",
     "retries": "sending is retried until delivery_timeout_ms expires",
 }
 

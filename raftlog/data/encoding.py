@@ -23,7 +23,7 @@ from raftlog.record.arrow_headers import headers_of, timestamps_of
 from raftlog.record.arrow_rows import ArrowRows, as_column
 from raftlog.record.batch import BATCH_HEADER_BYTES, compression_named
 from raftlog.record.codec import NO_TIMESTAMP
-from raftlog.record.partitioner import DefaultPartitioner
+from raftlog.record.partitioner import DefaultPartitioner, PartitionerName
 from raftlog.record.rows import Rows
 from raftlog.schemas.value_schema import ValueSchema, spread
 
@@ -85,6 +85,7 @@ class Layout:
     """The schema of the keys, "json" for JSON objects, or None if the key column holds bytes or strings."""
     origin: Origin | None = None
     """Describes how the rows were read, so that their original column names and types can be restored."""
+    partitioner: PartitionerName = "murmur2_random"
 
 
 def encode_table(table: pa.Table, layout: Layout) -> pa.Table:
@@ -221,7 +222,9 @@ def _by_partition(table: pa.Table, layout: Layout, rows: ArrowRows) -> Iterator[
         for index in np.unique(chosen).tolist():
             yield index, rows.take(np.flatnonzero(chosen == index))
         return
-    by_key = rows.by_partition(DefaultPartitioner(Random()), layout.partitions)
+    # Drivers of older releases send layouts without ``partitioner``.
+    name: PartitionerName = getattr(layout, "partitioner", "murmur2_random")
+    by_key = rows.by_partition(DefaultPartitioner(Random(), name), layout.partitions)
     yield from [(ANY_PARTITION, rows)] if by_key is None else by_key
 
 

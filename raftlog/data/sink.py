@@ -33,7 +33,7 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, get_args
 
 import ray
 import ray.data
@@ -67,6 +67,7 @@ from raftlog.errors import (
     StaleOffsets,
     TransactionAborted,
 )
+from raftlog.record.partitioner import PartitionerName
 from raftlog.schemas.keys import Keys
 from raftlog.schemas.schema_arguments import schema_of
 from raftlog.util.names import validate_topic_name
@@ -111,11 +112,14 @@ def write_topic(
     transaction_timeout_ms: int | None = None,
     log: Log | None = None,
     key_schema: KeySchema | None = None,
+    partitioner: PartitionerName = "murmur2_random",
 ) -> WriteResult:
     """Write a Dataset to a topic. See :func:`raftlog.write_topic`."""
     log = log or connect.connect()
     if null_timestamp not in ("now", "none"):
         raise ConfigError(f"null_timestamp must be 'now' or 'none', got {null_timestamp!r}")
+    if partitioner not in get_args(PartitionerName):
+        raise ConfigError(f"partitioner must be 'murmur2_random' or 'consistent_random', got {partitioner!r}")
     if (value is None) == (schema is None):
         raise ConfigError(
             "specify exactly one of value= (the column that holds the values) and schema= (to build "
@@ -141,6 +145,7 @@ def write_topic(
         None if schema is None else schema_of(schema, topic),
         keys,
         origin_of(ds),
+        partitioner,
     )
     if commit is not None:
         commit = check_commit(commit, ds)

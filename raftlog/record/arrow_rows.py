@@ -9,6 +9,7 @@ Importing this module imports numpy and pyarrow (the extra ``raftlog[data]``).
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Final
@@ -88,8 +89,12 @@ class ArrowRows:
         """Group the records by the partition of their key. See :meth:`Rows.by_partition`."""
         if self._keys is None:
             return None
-        chosen = (self._keys.murmur2() & np.uint32(0x7FFFFFFF)) % np.uint32(count)
-        nulls = self._keys.lengths == NULL
+        if partitioner.uses_crc32:
+            chosen = self._keys.crc32() % np.uint32(count)
+            nulls = self._keys.lengths <= 0  # this rule treats an empty key as no key
+        else:
+            chosen = (self._keys.murmur2() & np.uint32(0x7FFFFFFF)) % np.uint32(count)
+            nulls = self._keys.lengths == NULL
         if nulls.any():
             chosen[nulls] = partitioner.partition(None, count)
         groups = []
@@ -247,6 +252,10 @@ class _Column:
         data = np.frombuffer(self.array.buffers()[2], np.uint8)
         at = int(_offsets(self.array)[start])
         return data[at : at + count * self.uniform].reshape(count, self.uniform)
+
+    def crc32(self) -> Hashes:
+        """Return the CRC-32 of each item. The result for a null item is meaningless."""
+        return np.array([zlib.crc32(each or b"") for each in self.array.to_pylist()], np.uint32)
 
     def murmur2(self) -> Hashes:
         """Return the murmur2 hash of each item. The result for a null item is meaningless."""

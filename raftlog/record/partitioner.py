@@ -3,14 +3,18 @@ which client produces them.
 
 A record with a key goes to ``toPositive(murmur2(key)) % partitions``. Records without a key stick to one
 partition until its batch is full, and then move to another (KIP-480). This fills batches and still spreads
-the load.
+the load. librdkafka's default rule, ``crc32(key) % partitions``, is available for topics that it also writes.
 """
 
 from __future__ import annotations
 
 import random as random_module
 import struct
-from typing import Final
+import zlib
+from typing import Final, Literal, TypeAlias
+
+PartitionerName: TypeAlias = Literal["murmur2_random", "consistent_random"]
+"""The supported rules, under the names that librdkafka's setting ``partitioner`` has for them."""
 
 MURMUR2_SEED: Final = 0x9747B28C
 MURMUR2_M: Final = 0x5BD1E995
@@ -41,20 +45,22 @@ class DefaultPartitioner:
 
     Args:
         random: chooses partitions for records without a key.
+        name: the rule for records with a key.
 
     Thread-safe, because every step is one atomic operation on a dict or an attribute.
     """
 
-    __slots__ = ("_hashes", "_random", "_sticky_partition")
+    __slots__ = ("_hashes", "_random", "_sticky_partition", "uses_crc32")
 
-    def __init__(self, random: random_module.Random) -> None:
+    def __init__(self, random: random_module.Random, name: PartitionerName = "murmur2_random") -> None:
         self._random = random
+        self.uses_crc32: Final = name == "consistent_random"
         self._hashes: dict[bytes, int] = {}
         self._sticky_partition = -1
 
     def partition(self, key: bytes | None, n_partitions: int) -> int:
         """Return the partition for a key, from 0 to ``n_partitions - 1``. The hashes of keys are cached."""
-        if key is None:
+        if key is None or (self.uses_crc32 and not key):  # librdkafka treats an empty key as no key
             sticky = self._sticky_partition
             if not 0 <= sticky < n_partitions:
                 sticky = self._sticky_partition = self._random.randrange(n_partitions)
@@ -77,5 +83,5 @@ class DefaultPartitioner:
             # Clearing the cache is cheaper than any eviction policy, and a full cache means that keys rarely
             # repeat.
             self._hashes.clear()
-        positive = self._hashes[key] = murmur2(key) & 0x7FFFFFFF
+        positive = self._hashes[key] = zlib.crc32(key) if self.uses_crc32 else murmur2(key) & 0x7FFFFFFF
         return positive

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from typing import Any
 
 import pyarrow as pa
@@ -161,3 +162,10 @@ def test_json_encoding_rejects_integers_that_numpy_has_rounded(key: float, numbe
     rows = pa.table({"_key": [{"id": key}, {"id": float("nan")}], "n": [number, float("nan")]})
     with pytest.raises(InvalidRecord, match="lose digits"):
         encoded(rows, value=None, key="_key", keys="json", origin=origin)
+
+
+def test_keys_can_choose_the_partition_by_librdkafkas_rule() -> None:
+    keys = [b"key %d" % number for number in range(40)]
+    found = encoded(pa.table({"v": keys, "k": keys}), key="k", partitioner="consistent_random")
+    chosen = {key: partition for partition, records in found.items() for key, _ in records}
+    assert chosen == {key: zlib.crc32(key) % PARTITIONS for key in keys}

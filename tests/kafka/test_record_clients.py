@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 import confluent_kafka
+import pyarrow as pa
 import pytest
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 from waiting import leader_of
@@ -183,3 +184,20 @@ def test_all_clients_skip_an_offset_gap(cluster: LocalCluster) -> None:
     assert max(each.offset for each in found) > GAP_OFFSETS
     for name, read in READERS.items():
         assert read(servers, topic, PARTITIONS, len(found)) == found, name
+
+
+def test_native_producer_can_choose_the_partitions_that_librdkafka_chooses(cluster: LocalCluster) -> None:
+    log, topic, keys = cluster.log, "crc32", [b"customer-%d" % number for number in range(60)]
+    log.create_topic(topic, partitions=7)
+    theirs = confluent_kafka.Producer({"bootstrap.servers": cluster.kafka_servers})
+    for key in keys:
+        theirs.produce(topic, b"librdkafka", key)
+    assert theirs.flush(PATIENCE_S) == 0
+    with log.producer(partitioner="consistent_random") as ours:
+        for key in keys:
+            ours.send(topic, b"send", key=key)
+        ours.send_batch(topic, [b"list"] * len(keys), keys)
+        ours.send_batch(topic, pa.array([b"column"] * len(keys)), pa.array(keys))
+    with log.consumer(topic) as consumer:
+        places = Counter((record.key, record.partition) for record in consumer.records(until="end"))
+    assert list(places.values()) == [4] * len(keys)

@@ -109,3 +109,10 @@ def test_one_seed_gives_one_sequence() -> None:
         return chosen
 
     assert sequence(3) == sequence(3) != sequence(4)
+
+
+def test_librdkafkas_rule_spreads_empty_keys_like_missing_ones() -> None:
+    rule = DefaultPartitioner(random.Random(0), "consistent_random")
+    first = rule.partition(b"", 8)
+    rule.on_new_batch(first, 8)
+    assert rule.partition(b"", 8) == rule.partition(None, 8) != first

@@ -397,7 +397,8 @@ class ProducerCore:
             raise InvalidTopic(f"topic {name!r} is internal: only brokers write to it")
         self.knows_topic(name)
         if name not in self._routes:
-            self._routes[name] = Route(topic, DefaultPartitioner(self._random), self.config, self._bulk_bytes)
+            partitioner = DefaultPartitioner(self._random, self.config.partitioner)
+            self._routes[name] = Route(topic, partitioner, self.config, self._bulk_bytes)
             self.sender.resume_after_topic_lookup(name)
 
     def _find_successor(self, queue: PartitionQueue) -> PartitionQueue | None:
