@@ -9,6 +9,7 @@ from typing import Any, Generic, ParamSpec, Self, overload
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.handle import Handle, leaving
+from raftlog.client.runs.arguments import digest_of
 from raftlog.client.runs.core import RunCore
 from raftlog.record.value_types import PlainT, Undeclared, ValueT
 from raftlog.serde import Serde
@@ -40,6 +41,11 @@ class Run(Handle, Generic[ValueT]):
         """The names of the finished steps. See :attr:`raftlog.Run.finished`."""
         return tuple(self._core.kept)
 
+    @property
+    def stale(self) -> tuple[str, ...]:
+        """The steps whose arguments have changed. See :attr:`raftlog.Run.stale`."""
+        return tuple(self._core.stale_steps)
+
     @overload
     async def step(
         self: Run[Undeclared],
@@ -68,13 +74,14 @@ class Run(Handle, Generic[ValueT]):
         """
         await self._open()
         core = self._core
-        kept = core.begin(name)
+        arguments = digest_of(fn, args, kwargs)
+        kept = core.begin(name, arguments)
         if kept is None:
             try:
                 result = fn(*args, **kwargs)
                 if inspect.isawaitable(result):
                     result = await result
-                kept = core.encode(name, result)
+                kept = core.encode(name, result, arguments)
                 self._check_open()
                 await core.keep(name, kept)
             except BaseException:  # re-raised below

@@ -16,6 +16,7 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.runs.records import BYTES, NONE, StoredResult
 from raftlog.client.runs.store import RETENTION_MS_MIN, Changes, RunStore
+from raftlog.compat.deprecation import warn_deprecated
 from raftlog.errors import (
     Closed,
     ConfigError,
@@ -86,6 +87,8 @@ class RunCore:
         self._pending_results: OrderedDict[str, StoredResult] = OrderedDict()
         """Results of finished steps that are waiting to be committed."""
         self._started_steps: set[str] = set()
+        self.stale_steps: list[str] = []
+        """The steps that have returned a result which was stored for other arguments."""
         self._renewal_task: asyncio.Task[None] | None = None
         self._is_closed = False
 
@@ -132,8 +135,11 @@ class RunCore:
 
     # -- steps -----------------------------------------------------------------------------------------------
 
-    def begin(self, step: str) -> StoredResult | None:
+    def begin(self, step: str, arguments: bytes) -> StoredResult | None:
         """Register the start of a step, and return its stored result if it has one. Thread-safe.
+
+        Args:
+            arguments: the digest of the step's arguments.
 
         Raises:
             ConfigError: this program has already used the step name.
@@ -145,25 +151,37 @@ class RunCore:
                 "that step's result",
                 hint='give each step a unique name, such as f"load {day}"',
             )
+        kept = self.kept.get(step)
+        if kept is not None and kept.arguments not in (b"", arguments):
+            # This cannot be an error in 1.x, because working programs pass the time or a temporary folder.
+            warn_deprecated(
+                f"returning the stored result of step {step!r} in run {self.name!r} for changed arguments",
+                since="1.2",
+                instead=f"run.forget({step!r}) to run the step again, or pass arguments that may change "
+                "through a lambda",
+            )
+            self.stale_steps.append(step)
         self._started_steps.add(step)
-        return self.kept.get(step)
+        return kept
 
     def failed(self, step: str) -> None:
         """Allow a step that raised to be started again under the same name."""
         self._started_steps.discard(step)
 
-    def encode(self, step: str, result: Any) -> StoredResult:
-        """Serialise a step's result.
+    def encode(self, step: str, result: Any, arguments: bytes) -> StoredResult:
+        """Serialise a step's result, for storage with the digest of its arguments.
 
         Raises:
             SerializationError: the result cannot be serialised.
         """
         if result is None:
-            return StoredResult(b"", NONE)
+            return StoredResult(b"", NONE, arguments)
         if self._serde is json and isinstance(result, bytes):
-            return StoredResult(result, BYTES)
+            return StoredResult(result, BYTES, arguments)
         try:
-            return StoredResult(as_bytes(self._serde.serialize(result), "a serialised result"))
+            return StoredResult(
+                as_bytes(self._serde.serialize(result), "a serialised result"), b"", arguments
+            )
         except Exception as error:  # user code may raise anything
             raise SerializationError(
                 f"cannot serialise the result of step {step!r}, of type {type(result).__name__}: {error}",
@@ -236,6 +254,7 @@ class RunCore:
             changes = dict.fromkeys(names or self.kept)
             await self._write(changes, "no results were deleted", renew=not names)
             self._started_steps.difference_update(changes)
+            self.stale_steps[:] = [each for each in self.stale_steps if each not in changes]
 
     async def _write(
         self, changes: Changes, consequence: str, seconds: float = STORE_TIMEOUT_S, renew: bool = False

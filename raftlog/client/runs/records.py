@@ -32,6 +32,8 @@ without being serialised.
 NONE: Final = b"none"
 BYTES: Final = b"bytes"
 """Marks a bytes result that is stored as is, because JSON would turn it into a string."""
+ARGUMENTS_HEADER: Final = "arguments"
+"""The name of the record header that holds the digest of the step's arguments."""
 _POLL_RECORDS: Final = 10_000
 
 
@@ -43,11 +45,14 @@ class StoredResult(NamedTuple):
     """How to decode the stored value: :data:`NONE` for a result of None, :data:`BYTES` for raw bytes, or
     empty for a value that the run's serde must deserialise.
     """
+    arguments: bytes = b""
+    """The digest of the step's arguments, or empty if a release before 1.2 wrote the result."""
 
     @property
     def headers(self) -> Headers:
         """The headers of the record that stores this result."""
-        return ((KIND_HEADER, self.kind),) if self.kind else ()
+        headers = ((KIND_HEADER, self.kind), (ARGUMENTS_HEADER, self.arguments))
+        return tuple((name, value) for name, value in headers if value)
 
 
 class HeadRecord(msgspec.Struct, frozen=True):
@@ -86,7 +91,10 @@ def apply_result(kept: dict[str, StoredResult], step: str, record: Record) -> No
     """Store a step's result as the newest entry of ``kept``, or remove it if the record is a tombstone."""
     kept.pop(step, None)
     if record.value is not None:
-        kept[step] = StoredResult(record.value, dict(record.headers).get(KIND_HEADER) or b"")
+        headers = dict(record.headers)
+        kept[step] = StoredResult(
+            record.value, headers.get(KIND_HEADER) or b"", headers.get(ARGUMENTS_HEADER) or b""
+        )
 
 
 async def read(cluster: ClusterClient, place: TopicPartition, note: Callable[[Record], None]) -> None:

@@ -11,6 +11,7 @@ from typing import Any, Generic, ParamSpec, overload
 
 from raftlog.client.cluster.io_handle import IoHandle
 from raftlog.client.cluster.process_client import HasProcessClient, ProcessClient
+from raftlog.client.runs.arguments import digest_of
 from raftlog.client.runs.core import RunCore
 from raftlog.errors import SerializationError
 from raftlog.record.value_types import PlainT, Undeclared, ValueT
@@ -49,6 +50,11 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
         """The names of the steps that this program or earlier ones have finished, in order of completion."""
         return tuple(self._core.kept)
 
+    @property
+    def stale(self) -> tuple[str, ...]:
+        """The steps that have returned a stored result although their arguments had changed."""
+        return tuple(self._core.stale_steps)
+
     @overload
     def step(
         self: Run[Undeclared], name: str, fn: Callable[P, PlainT], /, *args: P.args, **kwargs: P.kwargs
@@ -66,7 +72,8 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
 
         Args:
             name: the name of the step, which must be unique within the program. A restarted program finds the
-                result by this name alone, even if ``fn`` or the arguments have changed.
+                result by this name. If arguments that are plain data have changed, the call still returns the
+                stored result, but issues a FutureWarning and adds the step to :attr:`stale`.
             fn: the function to call on the current thread. If it raises, the exception propagates and nothing
                 is stored.
 
@@ -81,7 +88,8 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
         """
         self._check_open()
         core = self._core
-        kept = core.begin(name)
+        arguments = digest_of(fn, args, kwargs)
+        kept = core.begin(name, arguments)
         if kept is not None:
             log.info("run %r: step %r has already finished, using its stored result", core.name, name)
             return core.decode(name, kept)
@@ -94,7 +102,7 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
                     f"step {name!r} must return a value, got an awaitable {type(result).__name__}",
                     hint="return ray.get(…) from the step, or use a run from raftlog.aio",
                 )
-            kept = core.encode(name, result)
+            kept = core.encode(name, result, arguments)
             self._check_open()
             self._io.call(core.keep(name, kept), keep=True)
         except BaseException:  # re-raised below

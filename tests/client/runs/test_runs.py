@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Coroutine, Iterator
+from dataclasses import dataclass, field
+from datetime import date
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -273,3 +277,48 @@ def test_transaction_that_never_ends_is_named_in_the_error(world: RunWorld) -> N
     world.loop.run_for(5.0)
     with pytest.raises(RequestTimeout, match=r"a transaction in 'raftlog\.runs\.nightly' has not ended"):
         drive(world, lambda run: run.step("load", lambda: 1))
+
+
+@dataclass
+class Job:
+    day: date
+    lock: object = field(default_factory=threading.Lock)
+
+
+def arguments(**changes: Any) -> dict[str, Any]:
+    """Return new, equal arguments on each call, apart from ``changes``."""
+    cycle: list[Any] = []
+    cycle.append(cycle)
+    plain = {"job": Job(date(2026, 1, 1)), "path": Path("a"), "tags": {"x", "y"}, "limits": {"a": 1, "b": 2}}
+    return plain | {"connection": object(), "cycle": cycle, "rows": iter([1])} | changes
+
+
+@pytest.mark.parametrize(
+    "changes", [{"job": Job(date(2026, 1, 2))}, {"path": Path("b")}, {"limits": {"a": 1}}, {"more": 1}]
+)
+def test_a_step_reports_that_its_arguments_have_changed(world: RunWorld, changes: dict[str, Any]) -> None:
+    drive(world, lambda run: run.step("load", lambda **_: "first", **arguments()))
+
+    async def resumed(run: Run) -> None:
+        with pytest.warns(FutureWarning, match=r"step 'load' .* changed arguments.*run.forget") as caught:
+            assert await run.step("load", lambda **_: "second", **arguments(**changes)) == "first"
+        assert (run.stale, [each.filename for each in caught]) == (("load",), [__file__])
+        await run.forget("load")
+        assert await run.step("load", lambda **_: "second", **arguments(**changes)) == "second"
+        assert run.stale == ()
+
+    drive(world, lambda run: asyncio.sleep(0))  # opening a run rewrites its results
+    drive(world, resumed)
+
+
+def test_equal_arguments_and_objects_that_are_not_data_count_as_unchanged(world: RunWorld) -> None:
+    drive(world, lambda run: run.step("load", lambda **_: "first", **arguments()))
+    again = dict(reversed(arguments(limits={"b": 2, "a": 1}).items()))
+    assert drive(world, lambda run: run.step("load", lambda **_: "second", **again)) == "first"
+
+
+def test_a_result_of_an_earlier_release_is_not_compared(world: RunWorld, monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("raftlog.client.runs.aio_run.digest_of", lambda *_: b"")
+        drive(world, lambda run: run.step("load", str, 1))
+    assert drive(world, lambda run: run.step("load", str, 2)) == "1"
