@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -37,6 +36,7 @@ from raftlog.client.queue.results import (
 )
 from raftlog.client.queue.state_queries import TaskReport, TaskStateQueries
 from raftlog.client.queue.task import NoSuchId, TaskDescription, TaskId, TaskStatus
+from raftlog.compat.deprecation import warn_deprecated
 from raftlog.errors import (
     Busy,
     ConfigError,
@@ -58,8 +58,6 @@ from raftlog.net.rpc_queues import (
 )
 from raftlog.record.runs import Runs
 from raftlog.record.task_records import CANCELLED
-
-log = logging.getLogger("raftlog.client")
 
 MIN_LOOKUP_TIMEOUT_S: Final = 2.0
 """The brokers get at least this long to say whether a task has ended, even if the caller will not wait for
@@ -124,10 +122,12 @@ class TaskLookup:
                 queues = await self._describe_queues()
                 group = choose_group(context.topic, default, queues)
                 if group not in (default, self._chosen_group):
-                    log.warning(
-                        "queue %r: this program names no group, and group %r has never had a worker, so it "
-                        "reports the tasks of group %r: pass group= to choose one",
-                        *(context.topic, default, group),
+                    warn_deprecated(
+                        f"looking up the tasks of group {group!r} without naming it (the default group "
+                        f"{default!r} has never had a worker)",
+                        since="1.2",
+                        instead=f"log.queue({context.topic!r}, group={group!r}), or group={default!r} to "
+                        "wait for the default group",
                     )
                 is_final = any(row.group_id == default and row.settings for row in queues)
                 self._chosen_group = group
@@ -298,6 +298,10 @@ class TaskLookup:
         """Return a task's state, progress or outcome. See :meth:`raftlog.Queue.inspect`."""
         task = await self.find(task_id)
         report = await self._report(task)
+        status, group = await self._status_of(task, report), report.queue.group_id
+        return status if group == self.context.config.group else replace(status, assumed_group=group)
+
+    async def _status_of(self, task: TaskId, report: TaskReport) -> TaskStatus:
         row = report.task
         if row.state != FINISHED:
             progress, note = row.progress or (None, "")

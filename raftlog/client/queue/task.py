@@ -103,6 +103,10 @@ class TaskStatus(msgspec.Struct, frozen=True):
     """The progress last reported by the worker, from 0 to 1, while the task is running."""
     note: str = ""
     """The note that the worker reported with its progress, or the reason why the task failed."""
+    assumed_group: str = ""
+    """The group that this status is about, if raftlog chose it because the program has named no group and the
+    default group is not in use. Otherwise, this is empty.
+    """
 
 
 class HeldTask(NamedTuple):

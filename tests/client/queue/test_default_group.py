@@ -75,7 +75,7 @@ def test_a_caller_means_the_default_group_once_that_was_created(world):
 
 
 @pytest.mark.parametrize("first", ["caller", "worker"])
-def test_a_caller_gets_the_results_of_the_only_group_but_cannot_cancel_its_tasks(world, caplog, first):
+def test_a_caller_gets_the_results_of_the_only_group_but_cannot_cancel_its_tasks(world, first):
     async def use(log):
         caller, worker = log.queue(TOPIC), log.queue(TOPIC, group="render")
         if first == "worker":
@@ -84,12 +84,16 @@ def test_a_caller_gets_the_results_of_the_only_group_but_cannot_cancel_its_tasks
         await asyncio.sleep(1)
         await finish_all(worker, b"made")
         assert (await waiting, await caller.size()) == (b"made", 0)
+        task_id = await caller.put(b"y")
+        assert (await caller.inspect(task_id)).assumed_group == "render"
+        assert (await worker.inspect(task_id)).assumed_group == ""
         with pytest.raises(ConfigError, match="only group 'render' has had workers"):
-            await caller.cancel(await caller.put(b"y"))
+            await caller.cancel(task_id)
         return await finish_all(worker), await partitions_by_group(log)
 
-    assert world.use(use) == ([b"y"], {"render": 2})
-    assert caplog.text.count("this program names no group") == 1
+    with pytest.warns(FutureWarning, match=r"use log.queue\(.*, group='render'\)") as caught:
+        assert world.use(use) == ([b"y"], {"render": 2})
+    assert len(caught) == 1
 
 
 def test_a_caller_must_name_one_of_several_groups_to_get_an_outcome(world):
@@ -117,7 +121,7 @@ def test_a_cancellation_outlasts_the_arrival_of_another_group(world):
 
 
 @pytest.mark.parametrize("before", ["nothing", "a cancellation", "a caller of release 1.0"])
-def test_an_unused_default_queue_does_not_hide_the_results_of_another_group(world, caplog, before):
+def test_an_unused_default_queue_does_not_hide_the_results_of_another_group(world, before):
     async def use(log):
         caller = log.queue(TOPIC, group="workers") if "1.0" in before else log.queue(TOPIC)
         first, second = await caller.put_many([b"x", b"y"], keys=[b"ann"] * 2)
@@ -126,8 +130,8 @@ def test_an_unused_default_queue_does_not_hide_the_results_of_another_group(worl
         await finish_all(log.queue(TOPIC, group="render"), b"made")
         return await log.queue(TOPIC).result(second, timeout=30)
 
-    assert world.use(use) == b"made"
-    assert caplog.text.count("this program names no group") == 1
+    with pytest.warns(FutureWarning, match="group 'render' without naming it"):
+        assert world.use(use) == b"made"
 
 
 @pytest.mark.parametrize("first", ["caller", "audit"])
