@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 from waiting import PATIENCE_S
@@ -83,3 +84,33 @@ def test_sink_that_stores_its_offset_gets_each_record_once(log: raftlog.Log) -> 
         bills = database.execute("select value from bills").fetchall()
         assert sorted(bills) == [(b"order %d" % n,) for n in range(10)]
     database.close()
+
+
+def run_sink(log: raftlog.Log, database: sqlite3.Connection) -> dict:
+    database.execute("create table if not exists bills (key, value)")
+    database.execute(
+        "create table if not exists positions (topic, partition, next, primary key (topic, partition))"
+    )
+    exec(manual.example("stored_offsets"), names := {"log": log, "database": database})
+    return names
+
+
+def test_sink_that_has_lost_its_partitions_stores_nothing_twice(log: raftlog.Log) -> None:
+    with log.consumer("payments") as stalled, closing(sqlite3.connect(":memory:")) as database:
+        polled = list(stalled.records(until="end"))
+        store = run_sink(log, database)["store"]  # the successor stores everything
+        for record in polled:
+            store(record)
+        assert database.execute("select count(*) from bills").fetchone() == (10,)
+        assert database.execute("select sum(next) from positions").fetchone() == (10,)
+
+
+def test_sink_fails_if_its_stored_offset_no_longer_exists(log: raftlog.Log) -> None:
+    with closing(sqlite3.connect(":memory:")) as database:
+        run_sink(log, database)
+        with log.producer() as producer:
+            producer.send("payments", b"never stored", partition=0)
+            last = producer.send("payments", b"kept", partition=0).result()
+        log.delete_records("payments", {0: last.offset})
+        with pytest.raises(errors.OffsetOutOfRange):
+            run_sink(log, database)
