@@ -111,6 +111,6 @@ def test_sink_fails_if_its_stored_offset_no_longer_exists(log: raftlog.Log) -> N
         with log.producer() as producer:
             producer.send("payments", b"never stored", partition=0)
             last = producer.send("payments", b"kept", partition=0).result()
-        log.delete_records("payments", {0: last.offset})
+        log.delete_records("payments", {("payments", 0): last.offset})
         with pytest.raises(errors.OffsetOutOfRange):
             run_sink(log, database)

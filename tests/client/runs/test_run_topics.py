@@ -162,7 +162,7 @@ def test_the_topic_of_an_open_run_is_deleted(world) -> None:
 def test_a_run_has_only_its_own_results_and_each_once(world) -> None:
     async def many():
         async with world.log() as log, log.run("many") as run:
-            await asyncio.gather(*(run.step(f"step {each}", int, each) for each in range(3_000)))
+            await asyncio.gather(*(run.step(f"step {each}", lambda each=each: each) for each in range(3_000)))
             await run.forget(*run.finished[2:])
             return (await log.describe_topic(topic_of("many"))).partitions[0].end_offset
 
