@@ -12,6 +12,7 @@ from raftlog.net.network import Runtime
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.disk import Disk
 from raftlog.storage.identity import load_identity, store_identity
+from raftlog.storage.outdated import check_not_outdated
 from raftlog.storage.recovery.replicas import Progress
 from raftlog.storage.store import BrokerStore
 
@@ -32,9 +33,10 @@ async def start_broker(
 
     Raises:
         DataDirError: The directory was not bootstrapped, is locked by another process, belongs to another
-            broker, or is damaged.
+            broker, is damaged, or is an old copy.
     """
     identity = await load_identity(disk)
+    await check_not_outdated(disk)
     store = await BrokerStore.open(
         disk, storage or StorageConfig(), disk_id=identity.disk_id, progress=progress
     )

@@ -899,6 +899,10 @@ class Addresses(Struct, frozen=True):
     """Updates from other brokers, by broker id. A metadata voter relays them to recipients that have no
     connection to those brokers.
     """
+    your_journal_synced: int = 0
+    """The last ``journal_synced`` that the sender has received from the recipient, or 0 if there is none. It
+    is sent in the first message on a connection.
+    """
 
     api: ClassVar[int] = 30
 
@@ -961,5 +965,7 @@ class BrokerHeartbeat(Struct, frozen=True):
     """True if the sender's node may be preempted at any time."""
     away: list[int] | None = None
     """The brokers that the sender cannot reach, or None if the sender is not a metadata voter."""
+    journal_synced: int = 0
+    """The position up to which the sender's journal (WAL) is synced, or 0 if it is not reported."""
 
     api: ClassVar[int] = 32

@@ -17,6 +17,7 @@ from raftlog.storage.disk import Disk
 from raftlog.storage.identity import Identity, find_identity
 from raftlog.storage.journal.confirmed import recall_confirmed
 from raftlog.storage.manifest import load_manifest
+from raftlog.storage.outdated import check_not_outdated
 from raftlog.storage.recovery.lost_writes import known_losses
 from raftlog.storage.recovery.replicas import RecoveredReplica, recover_directory
 from raftlog.storage.segments.reader import SegmentReader
@@ -53,11 +54,12 @@ async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineSto
     Raises:
         DataDirError: The directory has no identity.
         ForeignDataDir: The directory's files belong to another disk.
-        DamagedData: The identity, the manifest or the journal is corrupt.
+        DamagedData: The identity, the manifest or the journal is corrupt, or the directory is an old copy.
     """
     identity = await find_identity(disk)
     if identity is None:
         raise DataDirError("the data directory has no identity: it was never initialised for a broker")
+    await check_not_outdated(disk)
     manifest = await load_manifest(disk)
     if manifest is None:
         return OfflineStore(identity)

@@ -19,6 +19,7 @@ from raftlog.storage.disk import Disk, ReadableFile
 from raftlog.storage.disk_space import DiskSpace
 from raftlog.storage.flusher import Flusher
 from raftlog.storage.journal.confirmed import recall_confirmed
+from raftlog.storage.journal.format import SYNC_MARK_BYTES
 from raftlog.storage.journal.journal import Done, Journal
 from raftlog.storage.journal.replay import UnrecoveredReplica
 from raftlog.storage.journal.scan import JournalScan
@@ -80,6 +81,10 @@ class BrokerStore:
         self.was_clean = True
         self.rebooted = False
         self.metadata_index = 0
+        self.recovered_position: int | None = None
+        """The highest position up to which an earlier process can have synced this directory's journal (WAL),
+        or None if that is unknown.
+        """
         self._disk = disk
         self._config = config
         self._disk_id = disk_id
@@ -270,6 +275,11 @@ class BrokerStore:
         return self._journal.pending_bytes + self._flusher.unflushed_bytes
 
     @property
+    def synced_position(self) -> int:
+        """The position up to which the journal (WAL) is synced. A restart normally does not lower it."""
+        return self._journal.synced_position
+
+    @property
     def write_count(self) -> int:
         """The number of journal (WAL) writes since the store was opened. Anything appended now belongs to the
         next write.
@@ -405,6 +415,10 @@ class BrokerStore:
         scan, found = directory.scan, directory.intact
         in_doubt = not (manifest.clean or self.rebooted)
         dropped_end = scan.dropped_end or manifest.dropped_end
+        # If an earlier start has dropped a damaged end, the journal is shorter than it once was, and the
+        # replicas already know that. Losing only the final SYNC_MARK is harmless.
+        if not (manifest.doubtful or manifest.dropped_end):
+            self.recovered_position = max(scan.end, scan.write_end) + SYNC_MARK_BYTES
         self._losses = await find_losses(self._disk, manifest, directory)
         unfinished = scan.files.pop() if scan.files and not scan.files[-1].header_valid else None
         if in_doubt or scan.is_doubtful:

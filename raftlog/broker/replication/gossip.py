@@ -15,6 +15,7 @@ from typing import Final
 
 from raftlog.broker.replication.contacts import Contacts
 from raftlog.broker.replication.leader_table import LeaderTable
+from raftlog.broker.replication.old_copies import OldCopyDetector
 from raftlog.broker.replication.peers import Address, Peers
 from raftlog.net.rpc import Addresses, BrokerLeaderships
 
@@ -34,9 +35,13 @@ class Gossip:
         peers: The broker's connections, and the addresses that it knows.
         contacts: The brokers that it stays connected to.
         leaders: The broker's table of leaders.
+        old_copies: Exchanges its reminders in the first message on each connection.
     """
 
-    def __init__(self, peers: Peers, contacts: Contacts, leaders: LeaderTable) -> None:
+    def __init__(
+        self, peers: Peers, contacts: Contacts, leaders: LeaderTable, old_copies: OldCopyDetector
+    ) -> None:
+        self._old_copies = old_copies
         self._peers = peers
         self._contacts = contacts
         self._leaders = leaders
@@ -60,6 +65,7 @@ class Gossip:
 
     def heard(self, broker_id: int, incarnation: int, message: Addresses) -> None:
         """Handle an update about addresses and leaders from another broker."""
+        self._old_copies.check(broker_id, message.your_journal_synced)
         if broker_id == self._contacts.leader:
             self._peers.learn(message.brokers)
         else:
@@ -75,7 +81,8 @@ class Gossip:
 
     def connected(self, broker_id: int) -> None:
         """Send a newly connected broker all the addresses and leaders that it may have missed."""
-        self._peers.tell(broker_id, Addresses(self._peers.addresses))
+        reminder = self._old_copies.reminder_for(broker_id)
+        self._peers.tell(broker_id, Addresses(self._peers.addresses, your_journal_synced=reminder))
         if self._leaders.is_open:
             self._peers.tell(broker_id, self._leaders.describe())
         needs_relay = self._contacts.is_hub and broker_id not in self._contacts.voters

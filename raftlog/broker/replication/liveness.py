@@ -35,6 +35,7 @@ from typing import Any, Final
 
 from raftlog.broker.replication.backlog import Backlog
 from raftlog.broker.replication.contacts import Contacts
+from raftlog.broker.replication.old_copies import OldCopyDetector
 from raftlog.broker.replication.peers import Peers
 from raftlog.broker.replication.replica import Replica
 from raftlog.config import BrokerConfig
@@ -157,6 +158,7 @@ class BrokerLiveness:
         replicas: The running replicas, by replica id.
         retired: The ids of running replicas that are out of service.
         halted: The ids of replicas that do not run because they need a newer release.
+        old_copies: Exchanges journal positions in the heartbeats.
         clock_s: A clock that advances even within one event loop iteration.
         is_transient: Whether the broker's node may be preempted at any time.
     """
@@ -170,6 +172,7 @@ class BrokerLiveness:
         replicas: Mapping[int, Replica[Any]],
         retired: Collection[int],
         halted: Collection[int],
+        old_copies: OldCopyDetector,
         clock_s: Callable[[], float],
         *,
         is_transient: bool = False,
@@ -178,6 +181,7 @@ class BrokerLiveness:
         self._contacts = contacts
         self._is_transient: Final = is_transient
         self._store = store
+        self._old_copies = old_copies
         self._replicas = replicas
         self._retired_replicas = retired
         self._halted_replica_ids = halted
@@ -443,6 +447,7 @@ class BrokerLiveness:
                 * self._heartbeat_ms,
                 self._is_transient,
                 away,
+                self._old_copies.position_for(broker_id),
             )
             self._peers.tell(broker_id, heartbeat)
 
@@ -459,6 +464,7 @@ class BrokerLiveness:
         heard.at_ms = now
         heard.silent = False
         heard.full = message.full
+        self._old_copies.remember(broker_id, message.journal_synced)
         heard.is_transient = message.is_transient
         heard.record_progress(message, 2 * self._heartbeat_ms)
         # Use the peer's reported progress only if it is meaningful. An older release reports none, and a peer

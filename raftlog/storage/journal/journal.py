@@ -262,6 +262,11 @@ class Journal:
         return self._position
 
     @property
+    def synced_position(self) -> int:
+        """The journal position below which everything is synced."""
+        return self._synced_position
+
+    @property
     def sequence(self) -> int:
         """The sequence number of the newest durable file."""
         return self._files.sequence

@@ -1,0 +1,83 @@
+"""A broker that starts on an old copy of its data directory stops before it can lose records."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftlog.errors import DamagedData
+from tests.broker.host_kit import Host
+
+
+def run_without_invariants(seed: int, **topic: str) -> Host:
+    host = Host(seed, topic=topic)
+    host.produce(5)
+    host.wait(host.is_equal)
+    host.loop.on_step = None  # the invariants do not expect a disk to go back in time
+    return host
+
+
+@pytest.mark.parametrize("copied", ["while running", "while stopped"])
+def test_an_old_copy_forms_no_majority_with_a_replica_that_is_behind(copied: str) -> None:
+    host = run_without_invariants(1)
+    cluster, ahead, (behind, restored) = host.cluster, host.leader_id, host.followers()
+    if copied == "while stopped":
+        cluster.stop_broker(restored)
+    copy = cluster.disks[restored].copy()
+    if copied == "while stopped":
+        cluster.start_broker(restored)
+        host.wait(host.is_equal)
+    cluster.network.cut(f"broker-{ahead}", f"broker-{behind}", both=True)
+    host.produce(20)
+    host.loop.run_for(2.0)
+    assert host.replica(behind).node.last_index < host.replica(restored).node.last_index
+    cluster.kill_broker(ahead)
+    cluster.kill_broker(restored)
+    cluster.network.heal()
+    cluster.disks[restored] = copy
+    cluster.start_broker(restored)
+    host.loop.run_for(10.0)
+    assert host.leader_id is None
+    assert "old snapshot or copy" in str(cluster.brokers[restored].failed.result())
+
+    # The copy stays rejected after its witness has restarted.
+    cluster.kill_broker(restored)
+    cluster.kill_broker(behind)
+    with pytest.raises(DamagedData, match="start the broker with an empty directory"):
+        cluster.start_broker(restored)
+    cluster.start_broker(behind)
+    cluster.start_broker(ahead)
+    assert len(host.consume()) == 25
+    host.close()
+
+
+@pytest.mark.parametrize("flush", ["commit", "interval"])
+def test_a_broker_that_keeps_its_disk_is_never_taken_for_a_copy(flush: str) -> None:
+    host = Host(2, topic={"flush": flush})
+    cluster = host.cluster
+    for end in (cluster.stop_broker, cluster.kill_broker, cluster.cut_power):
+        host.produce(5)
+        host.loop.run_for(0.5)
+        end(0)
+        cluster.start_broker(0)
+        host.wait(host.is_equal)
+        host.loop.run_for(2.0)
+        assert not cluster.brokers[0].failed.done()
+    host.close()
+
+
+def test_a_backup_of_the_whole_cluster_can_be_restored() -> None:
+    host = run_without_invariants(3)
+    cluster = host.cluster
+    for each in range(3):
+        cluster.stop_broker(each)
+    backup = {each: disk.copy() for each, disk in cluster.disks.items()}
+    cluster.start_all()
+    host.loop.run_for(5.0)
+    for each in range(3):
+        cluster.stop_broker(each)
+    cluster.disks.update(backup)
+    cluster.start_all()
+    host.loop.run_for(5.0)
+    assert not any(broker.failed.done() for broker in cluster.brokers.values())
+    assert host.leader_id is not None
+    host.close()
