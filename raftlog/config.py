@@ -633,10 +633,9 @@ class ConsumerConfig(Settings):
         # The field enable_auto_commit means "commit before processing". A program that passes only this name,
         # as it would to kafka-python, expects Kafka's behaviour instead.
         is_on = str(values.get("enable_auto_commit")).lower() in ("true", "t", "yes", "y", "on", "1")
-        if not is_on or "auto_commit" in values or values.get("semantics") == "at-most-once":
+        if not is_on or "auto_commit" in values or values.get("semantics") is not None:
             return values
-        # In the other cases the settings are rejected, and a warning would only distract from the error.
-        if values.get("group") is not None and values.get("semantics") != "exactly-once":
+        if values.get("group") is not None:  # otherwise the settings are rejected
             _warn_of_enable_auto_commit()
         return values | {"enable_auto_commit": False, "auto_commit": True}
 

@@ -333,6 +333,7 @@ def test_consumer_semantics() -> None:
     ).group
     for contradiction in (
         {"semantics": "at-most-once", "group": "g", "enable_auto_commit": False},
+        {"semantics": "at-least-once", "group": "g", "enable_auto_commit": True},
         {"semantics": "exactly-once", "group": "g", "enable_auto_commit": True},
         {"semantics": "exactly-once", "isolation": "read_uncommitted"},
         {"semantics": "exactly-once", "isolation.level": "read_uncommitted"},

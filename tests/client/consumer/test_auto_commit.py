@@ -207,7 +207,7 @@ def test_kafkas_dotted_name_commits_after_processing(world: GroupWorld, value: o
     ("settings", "committed_early"),
     [
         ({"enable_auto_commit": True}, 0),
-        ({"enable_auto_commit": "true", "semantics": "at-least-once"}, 0),
+        ({"enable_auto_commit": "true"}, 0),
         ({"enable_auto_commit": True, "auto_commit": False}, 10),
     ],
 )
