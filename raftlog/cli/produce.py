@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
@@ -37,11 +37,15 @@ from raftlog.errors import (
     RecordTooLarge,
     UnknownPartition,
 )
+from raftlog.record.partitioner import murmur2
 from raftlog.telemetry.visible import shell_command
 
 if TYPE_CHECKING:
     from raftlog.client.log import Log
     from raftlog.client.producer.sync_producer import Producer
+
+_KEYS_CHECKED: Final = 1_000
+"""How many keys of an import are compared with the partitions that they would choose."""
 
 __all__ = ["Line", "MissingSeparator", "parse_header", "produce", "split_lines"]
 
@@ -169,6 +173,7 @@ def produce(
     source = TextLines(sys.stdin.buffer, universal_newlines=csv or json or jsonl, keep_endings=csv)
     names_partitions = json and partition is None and not by_key
     count = empty = 0
+    placed_keys: list[tuple[bytes, int]] = []
     was_sending = False
     with (
         connected(ctx, cluster, explain=False) as log,
@@ -208,9 +213,13 @@ def produce(
                 count += 1
                 progress.is_sending = False
                 empty += line.value == b""
+                if names_partitions and line.key and to is not None and len(placed_keys) < _KEYS_CHECKED:
+                    placed_keys.append((line.key, to))
             if not count:
                 log.describe_topic(topic)  # Report a mistyped topic name even if the input is empty.
             producer.flush()
+            if placed_keys:
+                _warn_of_other_partition_count(log, topic, placed_keys)
         except (KeyboardInterrupt, SystemExit):
             was_sending, progress.is_sending = progress.is_sending, False
             # Wait without a timeout: the watchdog in ``interrupts`` ends the process if this takes too long.
@@ -259,6 +268,22 @@ def _check_partitions(log: Log, topic: str, needed: int) -> None:
             f"the records refer to partitions up to {needed - 1}, but topic {topic!r} has only {there}: "
             "nothing was written",
             hint=_too_few_partitions_hint(topic, str(needed)),
+        )
+
+
+def _warn_of_other_partition_count(log: Log, topic: str, placed_keys: list[tuple[bytes, int]]) -> None:
+    """Warn if imported records were partitioned by key for a topic with fewer partitions."""
+    hashes = [(murmur2(key) & 0x7FFFFFFF, partition) for key, partition in placed_keys]
+
+    def fits(count: int) -> bool:
+        return all(key_hash % count == partition for key_hash, partition in hashes)
+
+    there = len(log.describe_topic(topic).partitions)
+    if not fits(there) and any(map(fits, range(1, there))):
+        say(
+            f"warning: the records kept their partitions, but topic {topic!r} has more partitions than their "
+            "source, so new records with the same keys will go to other partitions: recreate the topic, and "
+            "import them with --by-key"
         )
 
 

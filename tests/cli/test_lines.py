@@ -222,3 +222,15 @@ def test_stalled_producer_warns_once() -> None:
     assert look_after(1, Sent(done=True)) == []
     assert look_after(1, is_sending=True) == []
     assert len(look_after(PATIENCE_S, is_sending=True)) == 1, "the next record waits for its topic"
+
+
+@pytest.mark.parametrize(
+    ("partitions", "flags", "warns"), [(3, [], False), (5, [], True), (5, ["--by-key"], False)]
+)
+def test_an_import_warns_if_its_keys_belong_in_other_partitions(run: Run, partitions, flags, warns) -> None:
+    source, target = (f"{name}-{partitions}-{len(flags)}" for name in ("exported", "imported"))
+    ok(run("topics", "create", source, "--partitions", "3"))
+    ok(run("topics", "create", target, "--partitions", str(partitions)))
+    ok(run("produce", source, "-K", ":", input="".join(f"key {each}:v\n" for each in range(20))))
+    imported = run("produce", target, "--json", *flags, input=ok(run("consume", source, "--json")))
+    assert (imported.exit_code, "import them with --by-key" in imported.stderr) == (0, warns)
