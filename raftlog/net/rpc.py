@@ -611,6 +611,8 @@ class BrokerStatusResponse(Struct, frozen=True):
     """
     disk_full_in_s: int = -1
     """The seconds until the broker's disk is full at the recent rate, or -1 if it is not filling."""
+    mixed_partitioners: list[str] = []
+    """The topics whose producers send the same key to different partitions."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):

@@ -258,6 +258,13 @@ QUEUE_TASKS = Metric(
     "Tasks that are not finished, by state: waiting, running or delayed.",
     ("topic", "group", "state"),
 )
+MIXED_PARTITIONERS = Metric(
+    "raftlog_topic_mixed_partitioners",
+    Kind.GAUGE,
+    "1 if some producers of the topic hash keys with CRC-32 and others with murmur2, so that the records "
+    "of a key go to two partitions, and 0 otherwise.",
+    ("topic",),
+)
 QUEUE_FORGETTING_IDS = Metric(
     "raftlog_queue_partitions_forgetting_ids",
     Kind.GAUGE,
@@ -353,6 +360,7 @@ BROKER_METRICS: Final = (
     *(OPEN_TRANSACTIONS, GROUP_LAG, MEMORY, DISK_FREE, STORAGE_FAULT, REFUSALS, FAILED_LOGINS, THROTTLED),
     *(ARCHIVED_BYTES, ARCHIVE_READ_BYTES, ARCHIVE_ERRORS, QUEUE_TASKS, QUEUE_FINISHED, QUEUE_FAILED),
     *(ARCHIVE_AGE, ARCHIVE_CUT_KNOWN, ARCHIVE_HOLD, ARCHIVE_MISSING, ARCHIVE_REWRITTEN, DEAD_LETTERS),
+    MIXED_PARTITIONERS,
     QUEUE_FORGETTING_IDS,
     *(OLDEST_UNREAD, GROUP_STALLED, PROCESSOR_STATE, PROCESSOR_WORKERS, PROCESSOR_ERROR, DISK_FULL),
     *(WATERMARK, RECENT_RECORDS),

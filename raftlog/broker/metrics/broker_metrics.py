@@ -113,7 +113,9 @@ class BrokerSampler:
     def _traffic(self) -> Iterator[Sample]:
         broker = self._broker
         counters = broker.counters
+        mixed = broker.partitioners.topics(broker.image, broker.now_ms())
         for topic, traffic in counters.topics.items():
+            yield Sample(c.MIXED_PARTITIONERS, (int(topic in mixed),), (topic,))
             yield Sample(c.PRODUCED_RECORDS, (traffic.records_in,), (topic,))
             yield Sample(c.PRODUCED_BYTES, (traffic.bytes_in,), (topic,))
             yield Sample(c.FETCHED_BYTES, (traffic.bytes_out,), (topic,))

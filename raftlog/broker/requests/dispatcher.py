@@ -616,6 +616,9 @@ class RequestDispatcher:
                 knows_no_cut=archive is not None and self._broker.cut_participant.saved_s is None,
                 settings=shown_settings(self._broker),
                 disk_full_in_s=-1 if full_in_s is None else int(full_in_s),
+                mixed_partitioners=self._broker.partitioners.topics(
+                    self._broker.image, self._broker.now_ms()
+                ),
             )
         )
 

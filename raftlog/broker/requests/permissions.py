@@ -394,7 +394,8 @@ def _filter_status(
             replicas.append(_without_offsets_and_sizes(row))  # all users may see if coordinators are healthy
     settings = response.settings if user.allows(Operation.DESCRIBE_CONFIGS, Resource.CLUSTER) else None
     if shows_all:
-        return replace(response, replicas=replicas, settings=settings)
+        mixed = [name for name in response.mixed_partitioners if user.sees_topic(name)]
+        return replace(response, replicas=replicas, settings=settings, mixed_partitioners=mixed)
     broker = _filter_broker(user, response.broker)
     return rpc.BrokerStatusResponse(
         broker, replicas, [], response.version, response.started_ms, settings=settings

@@ -157,6 +157,8 @@ class BrokerDescription(Description, frozen=True):
     """The seconds until the broker's disk is full at the rate of the last minutes. The value is None if the
     disk is not filling, or if that is unknown.
     """
+    mixed_partitioners: list[str] = []
+    """The topics in which the broker has recently seen producers choose partitions by different hashes."""
 
     _first_fields = 16
 
@@ -521,6 +523,7 @@ def describe_brokers(
                 knows_no_cut=status is not None and status.knows_no_cut,
                 settings=None if status is None else status.settings,
                 disk_full_in_s=None if status is None or status.disk_full_in_s < 0 else status.disk_full_in_s,
+                mixed_partitioners=[] if status is None else status.mixed_partitioners,
             )
         )
     return described

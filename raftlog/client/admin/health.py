@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final, Literal, NamedTuple, TypeAlias
 
+from raftlog.client.admin.client_mistakes import mixed_partitioners, unprotected_queues
 from raftlog.client.admin.dead_letter_counts import count_dead_letters
 from raftlog.client.admin.descriptions import (
     QUEUE_PROTOCOL,
@@ -96,7 +97,7 @@ class Problem(Description, frozen=True):
     kind: str
     """The category of the problem: "metadata", "power", "damaged", "unwritable", "disk", "missing", "room",
     "filling", "lost", "drain", "behind", "placement", "controller", "certificate", "archive", "processor",
-    "stalled", "late", "lag", "queue" or "dead".
+    "stalled", "late", "lag", "queue", "partitioner" or "dead".
     """
     severity: Severity
     """The severity is "failing" if something cannot be written or changed. It is "attention" if everything
@@ -166,6 +167,8 @@ def judge(
         *_late_records(groups, cluster.name),
         *_lags(groups, lag_max, cluster.name),
         *_queues(queues, cluster.name, groups),
+        *(Problem("queue", "attention", *each) for each in unprotected_queues(queues, topics)),
+        *(Problem("partitioner", "attention", *each) for each in mixed_partitioners(cluster)),
         *_dead_letters(dead_letters, queues, cluster.name),
     ]
     found.sort(key=lambda problem: problem.severity != "failing")
