@@ -72,6 +72,9 @@ class ProducerSettings(TypedDict, total=False):
       same id fences the old one.
     - transaction_timeout_ms = 60000: The coordinator aborts a transaction that stays open for longer than
       this. The producer then gets TransactionTimedOut, and can begin the next transaction.
+    - partitioner = 'murmur2_random': How a key chooses its partition. All producers of a topic must use the
+      same rule. "murmur2_random" is the rule of Kafka's Java client and kafka-python. "consistent_random" is
+      the default of librdkafka and confluent-kafka, which hash keys with CRC-32.
     """
 
     semantics: Literal["at-most-once", "at-least-once", "exactly-once"] | None
@@ -88,6 +91,7 @@ class ProducerSettings(TypedDict, total=False):
     value_serializer: Any
     transactional_id: str | None
     transaction_timeout_ms: Span
+    partitioner: Literal["murmur2_random", "consistent_random"]
 
 
 class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
@@ -108,9 +112,9 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
       Records count as processed when the program polls for the next ones or closes the consumer. Offsets are
       committed every few seconds, and before a partition is revoked. Without this setting, only ``commit()``
       commits them.
-    - enable_auto_commit = False: Deprecated, because it does not mean what Kafka's ``enable.auto.commit``
-      means. Makes ``poll`` commit the offsets of its records before it returns them, so a crash can skip
-      records. Use ``auto_commit`` for Kafka's behaviour, or ``semantics="at-most-once"`` for this one.
+    - enable_auto_commit = False: A deprecated name of ``auto_commit``. Together with ``semantics="at-most-
+      once"`` or ``auto_commit=False``, it instead makes ``poll`` commit the offsets of its records before it
+      returns them.
     - session_timeout_ms = 30000: A member that sends no heartbeats for this long is removed from the group.
       Heartbeats are sent in the background. When a process exits, its connection breaks and the member is
       removed after a second, so this setting matters only if a process hangs or the network fails.
@@ -266,7 +270,8 @@ class QueueSettings(TypedDict, Generic[ValueT], total=False):
     - time_limit = None: The number of seconds after which a task counts as failed and is delivered to another
       worker. By default, a worker keeps its tasks for as long as it is alive.
     - dead_letters = None: The dead-letter topic, for tasks that fail permanently. Defaults to the queue's
-      name with ".dead" appended. The topic is created if it does not exist.
+      name with ".dead" appended. The topic is created if it does not exist. To change this setting, a user
+      needs the permission to write to the new topic, and to create it if it does not exist.
     - order = 'none': The order in which tasks are delivered. With "key", tasks with the same key run one at a
       time, in the order in which they were enqueued. With "priority", tasks with a higher priority go first.
     - rate_limit = None: The maximum number of tasks that start per second, across all workers.

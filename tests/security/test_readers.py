@@ -10,9 +10,11 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
+from raftlog import aio
 from raftlog.broker.queues import deliveries, task_queues
 from raftlog.broker.requests import fetch, queue_permissions, queue_requests
-from raftlog.config import BrokerConfig
+from raftlog.client.admin.client_mistakes import unprotected_queues
+from raftlog.config import BrokerConfig, QueueConfig
 from raftlog.errors import ConfigError, InvalidTransaction, PermissionDenied, ProducerFenced, UnknownReplica
 from raftlog.net import rpc
 from raftlog.net import rpc_transactions as txn
@@ -26,6 +28,7 @@ from raftlog.net.rpc_queues import (
     TakeTasksRequest,
 )
 from raftlog.net.rpc_security import AlterUserRequest
+from raftlog.record.queue_settings import StoredSettings
 from raftlog.record.runs import Runs
 from raftlog.security.acls import Operation, Pattern, Resource
 from raftlog.security.users import Verifier
@@ -346,3 +349,21 @@ def test_no_offsets_are_stored_for_nonexistent_partitions(world):
 
     assert [commit(world.topic_id, 1), commit(b"?" * 16, 0), commit(gone, 1)] == [UnknownReplica] * 3
     assert [commit(world.topic_id, 0), commit(gone, 0)] == [None, None]
+
+
+def test_health_reports_a_queue_that_retention_can_empty(world):
+    def reported():
+        async def look():
+            async with aio.Log(world.cluster.bootstrap, lambda _: world.cluster.client("admin")) as log:
+                await log.alter_topic(TOPIC, {"retention_ms": "7d"})
+                found = unprotected_queues(await log.describe_queues(), [await log.describe_topic(TOPIC)])
+                return [what for what, _ in found]
+
+        return world.cluster.run(look(), node="admin")
+
+    world.call(world.ann, world.open())
+    assert reported() == [], "a share group, which stores no settings, is meant to work this way"
+    world.call(world.ann, replace(world.open(), settings=StoredSettings.of(QueueConfig())))
+    assert [f"group {GROUP}" in what for what in reported()] == [True]
+    world.call(world.root, world.open())
+    assert reported() == []
