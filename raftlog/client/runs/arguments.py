@@ -32,7 +32,9 @@ def digest_of(fn: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, 
 
 def _encode(value: Any) -> bytes:
     try:
-        return msgspec.msgpack.encode(value, enc_hook=_simplify, order="deterministic")
+        # Unlike the encoder, to_builtins can also sort dicts whose keys are not strings.
+        plain = msgspec.to_builtins(value, enc_hook=_simplify, order="deterministic", builtin_types=[bytes])
+        return msgspec.msgpack.encode(plain)
     except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError):
         # A value such as a cycle, or a set that cannot be sorted, is not compared.
         return msgspec.msgpack.encode(None)
@@ -42,4 +44,6 @@ def _simplify(value: Any) -> Any:
     """Convert an object that msgspec cannot encode to plain data, or to None if it is not plain data."""
     if isinstance(value, os.PathLike):
         return os.fspath(value)
+    if type(value).__module__ == "numpy" and getattr(value, "shape", None) == ():  # a scalar
+        return value.item()
     return dict(value) if isinstance(value, BaseModel) else None

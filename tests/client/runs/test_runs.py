@@ -10,10 +10,12 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from raftlog import serde
 from raftlog.client.runs.aio_run import Run
+from raftlog.client.runs.arguments import digest_of
 from raftlog.client.runs.topics import topic_of
 from raftlog.errors import (
     ConfigError,
@@ -322,3 +324,9 @@ def test_a_result_of_an_earlier_release_is_not_compared(world: RunWorld, monkeyp
         patch.setattr("raftlog.client.runs.aio_run.digest_of", lambda *_: b"")
         drive(world, lambda run: run.step("load", str, 1))
     assert drive(world, lambda run: run.step("load", str, 2)) == "1"
+
+
+@pytest.mark.parametrize("make", [lambda n: {1: n, 0: 0}, np.int64, np.float64, lambda n: {n, 7}, bytes])
+def test_the_digest_depends_on_the_values_of_plain_data(make) -> None:
+    first, again, other = (digest_of(str, [make(number)], {}) for number in (1, 1, 2))
+    assert first == again != other
