@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from raftlog import EventTime, Output, Record, joins, serde, windows
-from raftlog.errors import ConfigError, DeserializationError, StateMismatch
+from raftlog.errors import ConfigError, DeserializationError, NeedsUpgrade, StateMismatch
+from raftlog.state.metadata import MetadataState
 from raftlog.testing import ProcessDriver
 from tests.client.processing.test_state import StateWorld
 
@@ -264,3 +265,19 @@ def test_the_worker_waits_while_the_function_is_broken(world: StateWorld, make: 
     join = make(lambda left, right: pair(left, right) if world.loop.time() > works_from else 1 // 0)
     stats = world.process(join, "drain", NAMES, event_time=EventTime(0))
     assert (world.values(), stats.dead_letters) == (["1+1"] * 30, 0)
+
+
+@each_kind
+def test_a_join_waits_for_the_upgrade(monkeypatch: pytest.MonkeyPatch, make: Any) -> None:
+    monkeypatch.setattr(MetadataState, "level_max", 8)
+    with StateWorld() as world, pytest.raises(NeedsUpgrade, match="raftlog upgrade"):
+        world.process(make(pair), names=(["in", "out"], None, "g"), event_time=EventTime(0))
+
+
+def test_a_running_join_continues_without_its_idle_table(world: StateWorld) -> None:
+    world.write([(b"a", b"old", 0)], "right")
+    world.start(joins.as_of(pair), names=NAMES, event_time=EventTime("1s", idle="5s"))
+    for number in range(10):
+        world.write([(b"a", b"%d" % number, DAY_MS + 1000 * number)])
+        world.loop.run_for(1)
+    assert world.values() == [f"{number}+old" for number in range(8)]

@@ -12,6 +12,7 @@ import pytest
 
 from raftlog import EventTime, State, aio, joins, serde, windows
 from raftlog.errors import ConfigError, StateMismatch, UnknownTopic
+from raftlog.state.metadata import MetadataState
 from raftlog.testing import LocalCluster
 from tests.client.processing.test_state import StateWorld, count
 
@@ -98,6 +99,28 @@ def test_sessions_with_a_serde(world: StateWorld) -> None:
 def test_the_format_of_release_1_1(world: StateWorld, entry: bytes, options: Any, expected: Any) -> None:
     store(world, (b"ka", entry), (b"kb", entry), (b"p", OLD_PROGRESS), (b"kb", None), (b"p", OLD_PROGRESS))
     assert look_up(world, **options) == {b"a": expected}
+
+
+def test_windows_that_this_release_stores_before_the_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MetadataState, "level_max", 8)
+    with StateWorld() as world:
+        world.add("aab", at=1500)
+        world.process(windows.tumbling("1s", lambda n, _: n + 1, 0), event_time=EventTime(0))
+        assert b"ka" in {each.key for each in world.records("g.state")}
+        assert look_up(world, windows=True)[b"a"] == [{"start": 1000, "end": 2000, "value": 2}]
+
+
+def test_lookups_fail_once_the_state_is_deleted(world: StateWorld) -> None:
+    async def delete(log: aio.Log) -> None:
+        async with log.state("g") as table:
+            await log.delete_topic("g.state")
+            await asyncio.sleep(15)
+            with pytest.raises(UnknownTopic):
+                table.get(b"a")
+
+    world.add("a")
+    world.count()
+    world.ask(delete)
 
 
 def test_only_whole_committed_transactions_are_visible(world: StateWorld) -> None:
