@@ -49,9 +49,15 @@ class CallWatch:
 
     def call_each(self, function: Callable[[Any], Any], arguments: Iterable[Any], convert: Convert) -> None:
         """Call the function for each argument until a call fails, and append the outcomes to ``results``."""
-        call, append = self.call, self.results.append
+        # This repeats the lines of call(), because a method call would add a tenth to a cheap function.
+        running, append = self._running, self.results.append
         for argument in arguments:
-            if (result := call(function, argument, convert)) is None:
+            if self._is_stopped:
+                return
+            number = self._count = self._count + 1
+            running[number] = argument
+            result = call_guarded(function, argument, convert)
+            if running.pop(number, None) is None:
                 return
             append(result)
             if type(result) is Raised:

@@ -10,6 +10,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import partial
+from itertools import repeat, starmap
 from random import Random
 from typing import Any, Final
 
@@ -239,12 +240,13 @@ class Calls:
 
     def _collect(self, begun: deque[Item[Any]], results: deque[Any], ticket: Ticket) -> None:
         """Accept the successful results of a sequence so far."""
-        items, accepted = [], []
-        while results and type(results[0]) is not Raised:
-            items.append(begun.popleft())
-            accepted.append(results.popleft())
-        if items:
-            self.outcomes.accept(items, accepted, ticket)
+        # The function's thread may append more meanwhile, and only the last result can be a failure.
+        count = len(results)
+        if count and type(results[count - 1]) is Raised:
+            count -= 1
+        if count:
+            items = list(starmap(begun.popleft, repeat((), count)))
+            self.outcomes.accept(items, list(starmap(results.popleft, repeat((), count))), ticket)
 
     async def _call_as_batch(self, items: list[Item[Any]], ticket: Ticket, watch: CallWatch) -> None:
         """Make one call for these items. If it raises, halve them, to isolate the failing records."""
