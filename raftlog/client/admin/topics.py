@@ -141,7 +141,7 @@ class TopicMethods(ClusterMethods):
             async with asyncio.timeout_at(deadline):
                 # the user may be allowed to create but not to describe
                 with contextlib.suppress(PermissionDenied):
-                    topic = self._cluster.topic_created(answer.topic, answer.version)
+                    topic = await self._cluster.topic_created(answer.topic, answer.version, timeout=timeout)
                     await asyncio.gather(*(self._cluster.seek_leader(view) for view in topic.partitions))
         except TimeoutError as error:
             raise RequestTimeout(

@@ -355,7 +355,7 @@ class ClusterClient:
             for callback in list(self.leaders_changed):
                 callback(changed)
 
-    def topic_created(self, row: TopicRow, version: int) -> TopicView:
+    async def topic_created(self, row: TopicRow, version: int, *, timeout: float) -> TopicView:
         """Cache a newly created topic as the metadata leader described it, and return its view.
 
         Raises:
@@ -363,10 +363,9 @@ class ClusterClient:
         """
         self._notify_leaders_changed(self.cache.learn(row, version))
         self._resolve_leader_waiters()
-        found = self.cache.topics.get(row.name)
-        if found is None:
-            raise UnknownTopic(f"topic {row.name!r} was deleted right after it was created")
-        return found
+        # The cache ignores the description if it has seen a newer version in the meantime, for example that
+        # of another new topic. The topic is then looked up.
+        return await self.topic(row.name, timeout=timeout)
 
     def topic_deleted(self, name: str, version: int) -> None:
         """Remove a topic from the cache, after the metadata leader has confirmed its deletion."""

@@ -1,0 +1,24 @@
+"""One client creates a topic while other responses reach it."""
+
+from __future__ import annotations
+
+from raftlog.client.admin.topics import Admin
+from tests.client.processing.test_state import StateWorld
+
+
+def test_a_topic_is_created_although_a_newer_response_overtakes_its_own(monkeypatch):
+    change_topic = Admin._change_topic
+
+    async def use(log):
+        async def overtaken(self, request, *arguments):
+            response = await change_topic(self, request, *arguments)
+            if request.name == "first":
+                await log.create_topic("second")
+            return response
+
+        monkeypatch.setattr(Admin, "_change_topic", overtaken)
+        await log.create_topic("first")
+        return await log.topics()
+
+    with StateWorld() as world:
+        assert {"first", "second"} <= set(world.ask(use))
