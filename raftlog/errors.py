@@ -28,7 +28,8 @@ client. A broker sends (class name, message, details), from which :func:`from_wi
 
 from __future__ import annotations
 
-from datetime import timedelta
+import math
+from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar
 
 
@@ -188,27 +189,36 @@ class RetryLater(RaftlogError):
     attempt is not counted. ``log.process`` makes no other call in that worker until then.
 
     Args:
-        delay: a timedelta, or seconds, which may be a string as in the HTTP header ``Retry-After``.
+        delay: seconds, a timedelta, or the value of the HTTP header ``Retry-After``. A delay that is missing
+            or cannot be parsed means one second, and the longest is a day.
         reason: a description for the log and the status.
 
     Remedy: None is needed. The worker catches this exception, and ``wait()`` does not raise it.
     """
 
-    def __init__(self, delay: float | str | timedelta = 1.0, reason: str = "") -> None:
-        try:
-            seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
-        except (TypeError, ValueError):
-            seconds = -1.0
-        if not 0 <= seconds <= 86_400:
-            raise ConfigError(
-                f"the delay of RetryLater must be a number of seconds up to 86400, got {delay!r}"
-            )
+    def __init__(self, delay: float | str | timedelta | None = None, reason: str = "") -> None:
+        seconds = _seconds_until(delay)
         super().__init__(f"retry in {seconds:g} s" + (f": {reason}" if reason else ""))
         self.delay: float = seconds
         self.reason = reason
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.delay, self.reason)
+
+
+def _seconds_until(delay: Any) -> float:
+    """Return the delay of a RetryLater. An error here would count as a failure of the record."""
+    from email.utils import parsedate_to_datetime  # slow to import
+
+    try:
+        seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
+    except (TypeError, ValueError):
+        try:
+            when = parsedate_to_datetime(str(delay))
+        except ValueError:
+            return 1.0
+        seconds = (when.replace(tzinfo=when.tzinfo or UTC) - datetime.now(UTC)).total_seconds()
+    return 1.0 if math.isnan(seconds) else min(max(seconds, 0.0), 86_400.0)
 
 
 class StateMismatch(RaftlogError):

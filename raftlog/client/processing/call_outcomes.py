@@ -74,6 +74,7 @@ class CallOutcomes:
         self.postponed: Record | None = None
         """The record for which the function has last raised RetryLater."""
         self._has_warned_of_order = False
+        self._has_warned_of_threads = False
 
     def discard(self, items: Sequence[Item[Any]]) -> None:
         """Make no further calls for these items, and ignore the results of those that are running."""
@@ -276,6 +277,14 @@ class CallOutcomes:
     def _check_threads(self, record: Record) -> None:
         """Stop the worker if so many abandoned calls are hanging that its process should be replaced."""
         abandoned = self._abandoned_threads()
+        if abandoned > 0 and not self._has_warned_of_threads:
+            self._has_warned_of_threads = True
+            log.warning(
+                "group %s: a call has exceeded time_limit, and Python cannot end its thread. Until it "
+                "returns, further calls run beside it on another thread, without the thread-local settings "
+                "of the first one",
+                self._group,
+            )
         if abandoned >= max(ABANDONED_THREADS_MAX, 4 * self._config.threads):
             raise self._report.stop_error(
                 record,

@@ -169,5 +169,7 @@ class Caller:
 
     def abandon(self) -> None:
         """Let the threads end once their current calls have returned, without closing the user's object."""
+        if self._threads.busy and self._class is not None and hasattr(self.function, "close"):
+            log.warning("group %s: the function is not closed, because a call is still running", self._group)
         self._threads.close()
         self._own_loop.close()

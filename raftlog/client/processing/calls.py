@@ -89,13 +89,14 @@ class Calls:
         """Whether the source should submit further records even if it has no room, because the failure policy
         may need them.
         """
-        return bool(self.policy.suspects) and not self.policy.is_counting and not self._queue
+        return not self._queue and self.policy.lacks_witnesses
 
     @property
     def is_waiting(self) -> bool:
-        """Whether all calls have failed for some time."""
-        since = self.policy.failing_since
-        return since is not None and asyncio.get_running_loop().time() - since >= WAITING_AFTER_S
+        """Whether failures have kept the worker from making progress for some time."""
+        now = asyncio.get_running_loop().time()
+        since = self.policy.waiting_since(now)
+        return since is not None and now - since >= WAITING_AFTER_S
 
     def update_status(self, now: float) -> bool:
         """Tell the report if a call is stuck or the worker is waiting, and return whether either is so."""
@@ -103,9 +104,9 @@ class Calls:
             argument, since = self.running.stuck
             records = argument if isinstance(argument, list) else [argument]
             self.report.note_stuck(records[0], len(records), since, now)
-        elif self.policy.failing_since is not None and self.is_waiting:
+        elif (waiting_since := self.policy.waiting_since(now)) is not None and self.is_waiting:
             oldest = next((item.record for item in self.policy.suspects), self.outcomes.postponed)
-            self.report.note_waiting(oldest, self.policy.failing_since, now)
+            self.report.note_waiting(oldest, waiting_since, now)
         else:
             return False
         return True
@@ -129,7 +130,8 @@ class Calls:
         self.outcomes.discard(items)
 
     def _abandoned_threads(self) -> int:
-        return self.caller.busy_threads - len(self.running)
+        # The caller is one of the running calls, and has no thread any longer unless it was abandoned.
+        return self.caller.busy_threads - (len(self.running) - 1)
 
     def wind_down(self) -> None:
         """Prepare to stop. Drop calls that have not started, unless no other worker would make them."""
@@ -186,7 +188,7 @@ class Calls:
         """Whether a worker that is stopping still makes the calls that are waiting."""
         if self._config.semantics == "at-most-once":
             return True
-        is_failing = self.policy.failing_since is not None or self.policy.suspects
+        is_failing = self.policy.failing_since is not None or self.policy.suspects or self.is_waiting
         return self.is_sequential and self.rate is None and not is_failing
 
     def _on_due(self, now: float) -> None:

@@ -26,8 +26,8 @@ from typing import Any, Final, NamedTuple
 
 from raftlog.client.cluster.retry import BACKOFF, Backoff
 from raftlog.client.processing.item import Item
+from raftlog.client.processing.runner import retry_signal
 from raftlog.client.processing.work import Work
-from raftlog.errors import RetryLater
 
 DELAY_MAX_S: Final = 3600.0
 """The backoff that starts at ``retry_delay`` stops doubling at this value, unless it starts higher."""
@@ -82,8 +82,8 @@ class TaskRuling(NamedTuple):
 
 def judge_task(error: BaseException, failures: int, retries: int, first_delay_s: float) -> TaskRuling:
     """Decide on a task that has just failed, and had failed ``failures`` times before."""
-    if isinstance(error, RetryLater):
-        return TaskRuling(error.delay, is_counted=False)
+    if (signal := retry_signal(error)) is not None:
+        return TaskRuling(signal.delay, is_counted=False)
     return TaskRuling(None if failures >= retries else retry_delay_s(first_delay_s, failures + 1), True)
 
 
@@ -194,6 +194,7 @@ class FailurePolicy:
         """The time before which the function has asked not to be called."""
         self.has_given_up = False
         """Whether a call with ``until`` has waited in vain, and counts retries until the next success."""
+        self._paused_at = 0.0
         self._random = random
         self._tickets = 0
         self._successes = 0
@@ -220,6 +221,22 @@ class FailurePolicy:
         if self.is_counting or not self.suspects:
             return False
         return self._is_probing or all(each.needs_witness for each in self.suspects.values())
+
+    @property
+    def lacks_witnesses(self) -> bool:
+        """Whether the next step towards the verdict on any suspect is the success of another record."""
+        if self.is_counting:
+            return False
+        return any(each.witnessed is None or each.confirmed is not None for each in self.suspects.values())
+
+    def waiting_since(self, now: float) -> float | None:
+        """Return since when failures have kept the worker from making progress, or None if they do not."""
+        times = [] if self.failing_since is None else [self.failing_since]
+        if now < self.paused_until:
+            times.append(self._paused_at)
+        if self.rules.is_ordered and self.suspects:
+            times.append(next(iter(self.suspects.values())).opened.time)
+        return min(times, default=None)
 
     @property
     def _is_probing(self) -> bool:
@@ -461,6 +478,8 @@ class FailurePolicy:
                 suspect.is_running = False
         if self.failing_since is None:
             self.failing_since = now
+        if now >= self.paused_until:
+            self._paused_at = now
         self.paused_until = max(self.paused_until, now + max(delay_s, BACKOFF.first_s))
         self._limit = max(self._limit - _CALLS_LOST_PER_RECOVERY, 1)
         return now < self._gives_up_at()

@@ -135,10 +135,10 @@ class FailureReport:
         if self._enter(Activity("waiting", record=place), since, now):
             message, frames = self._last_error or ("", "")
             log.warning(
-                "group %s: the worker is waiting, because %s has failed for %.0f s. It keeps retrying, and "
-                "continues by itself. The last error: %s%s",
+                "group %s: the worker is waiting, because %s has been failing for %.0f s. It keeps "
+                "retrying, and continues by itself. The last error: %s%s",
                 self._group,
-                "writing its results" if place is None else f"every call from {place} on",
+                "writing its results" if place is None else f"the call for {place}",
                 now - since,
                 message,
                 frames if now - since < REMINDER_S else "",

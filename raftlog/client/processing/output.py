@@ -15,7 +15,7 @@ from raftlog.client.processing.runner import Raised, call_guarded
 from raftlog.client.processing.state.layout import WATERMARK_HEADER
 from raftlog.client.processing.work import Output, Work
 from raftlog.client.producer.headers import check_headers
-from raftlog.errors import DeserializationError, InvalidRecord, SerializationError
+from raftlog.errors import DeserializationError, InvalidRecord, RetryLater, SerializationError
 from raftlog.record.rows import as_bytes
 from raftlog.record.task_records import DUE_HEADER, ID_HEADER
 from raftlog.record.types import Record
@@ -92,6 +92,8 @@ class Converter:
             return record
         try:
             value = self._deserializer(raw)
+        except RetryLater:
+            raise
         except Exception as error:  # the deserializer is user code, and may raise anything
             raise DeserializationError(f"cannot deserialise the value: {error!r}", hint="") from error
         if type(record) is Record:
@@ -154,6 +156,8 @@ class Converter:
             given = each if isinstance(each, Output) else Output(each, record.key)
             try:
                 value = None if given.value is None else serializer(given.value)
+            except RetryLater:
+                raise
             except Exception as error:  # the serializer is user code, and may raise anything
                 problem = f"cannot serialise a value of type {type(given.value).__name__}: {error!r}"
                 raise FailedResult(SerializationError(problem, hint="")) from error

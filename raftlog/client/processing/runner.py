@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import heapq
 import inspect
 import threading
 from collections.abc import Callable, Coroutine
@@ -16,7 +17,7 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any, Final, TypeAlias, TypeVar
 
-from raftlog.errors import Closed
+from raftlog.errors import Closed, RetryLater
 
 T = TypeVar("T")
 
@@ -30,7 +31,14 @@ class Raised:
     __slots__ = ("error",)
 
     def __init__(self, error: BaseException) -> None:
-        self.error: Final = error
+        self.error: Final = retry_signal(error) or error
+
+
+def retry_signal(error: BaseException | None) -> RetryLater | None:
+    """Return the RetryLater that this exception is, or that an ``asyncio.TaskGroup`` has wrapped in it."""
+    if isinstance(error, BaseExceptionGroup):
+        return next(filter(None, map(retry_signal, error.exceptions)), None)
+    return error if isinstance(error, RetryLater) else None
 
 
 def is_interruption(error: BaseException) -> bool:
@@ -114,17 +122,21 @@ def start_thread(name: str, target: Callable[..., object], *args: Any) -> thread
 class ThreadPool:
     """Runs each job at once, on an idle thread if there is one, and otherwise on a new thread.
 
-    The caller limits the number of jobs. Jobs that follow one another run on the same thread, so the calls of
-    a class see the thread-local settings that its constructor has made.
+    The caller limits the number of jobs. The oldest idle thread is chosen, so calls that follow one another
+    see the thread-local settings that a constructor has made, also once an abandoned call has returned.
     """
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._lock = threading.Lock()
-        self._threads = 0
-        self.busy = 0
+        self._inboxes: list[SimpleQueue[Callable[[], None] | None]] = []
+        self._idle: list[int] = []
+        """A heap with the numbers of the idle threads."""
+
+    @property
+    def busy(self) -> int:
         """The number of jobs that have not returned, including those that nobody waits for any longer."""
+        return len(self._inboxes) - len(self._idle)
 
     def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Start a job, and return a future of the running event loop. Cancelling the future abandons the
@@ -136,27 +148,30 @@ class ThreadPool:
         def run() -> None:
             outcome = call_guarded(lambda _: job(), None)
             with self._lock:  # before the future is done, so that the next job finds this thread idle
-                self.busy -= 1
+                heapq.heappush(self._idle, number)
             with suppress(RuntimeError):  # the event loop is closed
                 loop.call_soon_threadsafe(_resolve, future, outcome)
 
         with self._lock:
-            if self.busy == self._threads:
-                start_thread(f"{self._name}_{self._threads}", self._serve)
-                self._threads += 1
-            self.busy += 1
-        self._jobs.put(run)
+            if self._idle:
+                number = heapq.heappop(self._idle)
+            else:
+                number, inbox = len(self._inboxes), SimpleQueue[Callable[[], None] | None]()
+                start_thread(f"{self._name}_{number}", self._serve, inbox)
+                self._inboxes.append(inbox)
+        self._inboxes[number].put(run)
         return future
 
-    def _serve(self) -> None:
-        while (job := self._jobs.get()) is not None:
+    @staticmethod
+    def _serve(inbox: SimpleQueue[Callable[[], None] | None]) -> None:
+        while (job := inbox.get()) is not None:
             job()
             del job  # an idle thread must not keep the model or its last batch alive
-        self._jobs.put(None)
 
     def close(self) -> None:
         """Let the threads end once their current jobs have returned."""
-        self._jobs.put(None)
+        for inbox in self._inboxes:
+            inbox.put(None)
 
 
 def _resolve(future: asyncio.Future[Any], outcome: Any) -> None:

@@ -343,3 +343,32 @@ def test_time_limit_turns_a_hung_call_into_a_failure(mode):
         pipeline.check()
         (letter,) = pipeline.records("in.dead")
         assert b"time_limit=1 s" in dict(letter.headers)["dead.error"]
+
+
+def test_a_pause_counts_as_waiting_although_a_call_in_flight_succeeds():
+    def refuse():
+        raise RetryLater(600)
+
+    with Pipeline("threads") as pipeline:
+        pipeline.bad, pipeline.fail = {0}, refuse
+        pipeline.feed(40)
+        pipeline.begin()
+        pipeline.loop.run_for(5)
+        assert pipeline.activity().state == "waiting"
+
+
+def test_a_retry_delay_is_shown_and_holds_up_only_its_partition_if_there_are_threads():
+    with Pipeline("threads") as pipeline:
+        pipeline.bad = {0}
+        pipeline.feed(100)
+        pipeline.write([(b"j", b"1000", 0)] * 100, partition=1)
+        pipeline.begin(retry_delay=10, batch_records=20)
+        pipeline.loop.run_for(5)
+        assert len(pipeline.values()) == 100
+    with Pipeline("plain") as pipeline:
+        pipeline.bad = {0}
+        pipeline.feed(10)
+        pipeline.begin(retry_delay=10)
+        pipeline.loop.run_for(75)
+        pipeline.catch_up(30)
+        pipeline.check()

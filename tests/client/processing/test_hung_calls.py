@@ -66,7 +66,7 @@ def values(log, topic):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["plain", "threads", "state"])
-def test_the_late_result_of_an_abandoned_thread_is_ignored(log, name):
+def test_the_late_result_of_an_abandoned_thread_is_ignored(log, name, caplog):
     first_call, may_return, has_returned = iter([True]), threading.Event(), threading.Event()
 
     def function(record, state=None):
@@ -85,6 +85,7 @@ def test_the_late_result_of_an_abandoned_thread_is_ignored(log, name):
     settings = {"plain": {}, "threads": {"threads": 2}, "state": {"state": State()}}[name]
     log.process("in", name, name, function, until="end", time_limit=1, **settings).wait(120)
     assert values(log, name) == [b"%d" % number for number in range(6)]
+    assert caplog.text.count("Python cannot end its thread") == 1
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import weakref
+from datetime import timedelta
 
 import numpy as np
 import pydantic
@@ -174,7 +175,40 @@ def test_conflicts_are_found_before_a_worker_starts(source, settings, message):
         describe_work(source, "out", "g", print, None, settings)
 
 
-@pytest.mark.parametrize("delay", [-1, "tomorrow", None, float("nan")])
-def test_retry_later_rejects_an_invalid_delay(delay):
-    with pytest.raises(ConfigError, match="number of seconds"):
-        raftlog.RetryLater(delay)
+@pytest.mark.parametrize(
+    ("delay", "seconds"),
+    [
+        ("30", 30),
+        (timedelta(minutes=1), 60),
+        ("Wed, 21 Oct 2015 07:28:00 GMT", 0),
+        ("Wed, 21 Oct 2999 07:28:00 GMT", 86_400),
+        (None, 1),
+        ("tomorrow", 1),
+        (float("nan"), 1),
+    ],
+)
+def test_retry_later_takes_any_retry_after_header(delay, seconds):
+    assert raftlog.RetryLater(delay).delay == seconds
+
+
+@pytest.mark.parametrize("place", ["value_deserializer", "value_serializer", "task group"])
+def test_retry_later_is_obeyed_wherever_it_is_raised(world, place):
+    refusals = iter([True] * 6)
+
+    def refuse(value):
+        if next(refusals, False):
+            raise raftlog.RetryLater(1)
+        return value
+
+    async def ask(value):
+        return refuse(value)
+
+    async def function(record):
+        async with asyncio.TaskGroup() as group:
+            return await group.create_task(ask(record.value))
+
+    if place == "task group":
+        stats = world.process(function, retries=0)
+    else:
+        stats = world.process(lambda record: record.value, retries=0, **{place: refuse})
+    assert (stats.records_out, stats.dead_letters) == (3, 0)
