@@ -26,6 +26,7 @@ from raftlog.client.cluster.waiting import Call, Deadline, Waiters
 from raftlog.client.consumer.actions import Actions, Rebalance, Wait
 from raftlog.client.consumer.assigned_partition import AssignedPartition, Decoder
 from raftlog.client.consumer.assignment import Assignment, StopOffsets
+from raftlog.client.consumer.compaction_check import is_compacted
 from raftlog.client.consumer.deserializing import deserialized
 from raftlog.client.consumer.fetcher import Fetcher
 from raftlog.client.consumer.group_membership import Membership
@@ -100,6 +101,8 @@ class ConsumerCore:
         self.deserializes = self._deserializer is not None
         self.poll_stop_offsets: StopOffsets | None = None
         """The offsets at which polls stop, or None if they never stop."""
+        self.on_skipped: Callable[[TopicPartition, int, int], None] | None = None
+        """Called with the start and the end of the offsets that are skipped because records were deleted."""
         self.may_need_update = config.group is not None
         """Whether :attr:`needs_update` has to be checked before records are taken."""
         self._whole_topics: dict[str, TopicView] = {}
@@ -301,6 +304,9 @@ class ConsumerCore:
             )  # nothing was read yet: groups start newly added partitions at offset 0
             where = "earliest" if is_at_start else self.config.auto_offset_reset
             log.warning("%s: %s; continuing at the %s record", each.view, error, where)
+            position, start = each.position or 0, error.details.get("start", 0)
+            if self.on_skipped is not None and position < start:
+                self.on_skipped(each.name, position, start if where == "earliest" else error.details["end"])
             self.assignment.jump(each, None, RESETS[where])
             return
         if isinstance(error, LogTruncated) and reset is not None:
@@ -592,6 +598,14 @@ class ConsumerCore:
             self.assignment.resume(each)
         self._fetcher.wake()
         self._call_soon(self._arrived)
+
+    def stops_in_compacted_topics(self, stops: StopOffsets) -> dict[PartitionView, int]:
+        """Return the stop offsets of those assigned partitions that belong to compacted topics."""
+        return {
+            each.view: stops[name]
+            for name, each in self.assignment.partitions.items()
+            if name in stops and is_compacted(self._cluster, name.topic)
+        }
 
     def all_stopped(self) -> bool:
         """Return whether every partition has reached its stop offset, and no assignment change is pending."""

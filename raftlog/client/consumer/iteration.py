@@ -8,13 +8,18 @@ from __future__ import annotations
 
 import weakref
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from raftlog.client.consumer.actions import Actions, Wait
 from raftlog.client.consumer.assignment import StopOffsets
+from raftlog.client.consumer.compaction_check import compacted_beyond
 from raftlog.client.consumer.core import ConsumerCore
 from raftlog.client.consumer.exclusive_use import ExclusiveUse
 from raftlog.client.consumer.offsets import check_timeout, stops_at_end
+from raftlog.errors import OffsetOutOfRange
+
+EXTENSIONS_MAX: Final = 10
+"""How often an iteration moves its end to catch up with compaction, before it gives up with an error."""
 
 
 class Iteration:
@@ -37,6 +42,7 @@ class Iteration:
         "_assignment",
         "_core",
         "_deserializes",
+        "_extensions",
         "_has_begun",
         "_idle_timeout",
         "_is_over",
@@ -57,6 +63,7 @@ class Iteration:
         self._stops_at_end = stops_at_end(until)
         self._idle_timeout = check_timeout(idle_timeout, "idle_timeout")
         self._stop_offsets: StopOffsets | None = None
+        self._extensions = 0
         self._has_begun = False
         self._is_over = False
         self._me = weakref.ref(self)
@@ -101,10 +108,36 @@ class Iteration:
                     yield from core.in_group.commit_decoded(assignment_state.current)
                 core.release_current()
                 return True
-            if (self._stops_at_end and core.all_stopped()) or deadline.over():
+            is_at_end = self._stops_at_end and core.all_stopped()
+            if is_at_end and (yield from self._follow_compaction()):
+                continue
+            if is_at_end or deadline.over():
                 self._is_over = True
                 return False
             yield Wait(partial(core.when_arrived, seen), deadline.left())
+
+    def _follow_compaction(self) -> Actions[bool]:
+        """Move the stop offsets that compaction has passed, so that no key is missing, and return whether any
+        has moved. A group's offsets stay, because its next run gets the newer records.
+        """
+        core = self._core
+        if core.config.group is not None or not (
+            stops := core.stops_in_compacted_topics(self._stop_offsets or {})
+        ):
+            return False
+        if not (later := (yield compacted_beyond(core._cluster, stops))):
+            return False
+        if self._extensions >= EXTENSIONS_MAX:
+            topic, partition = min(later)
+            raise OffsetOutOfRange(
+                f"the records that were read may lack keys: compaction of {topic}[{partition}] has passed "
+                f"the end of this read {self._extensions + 1} times, and removes the records that newer ones "
+                "replace",
+                hint="read faster, or set the topic's min_compaction_lag_ms above the time that a read takes",
+            )
+        self._extensions += 1
+        self._assignment.add_stop_offsets(later)
+        return True
 
     def _end(self) -> None:
         self._is_over = True

@@ -18,6 +18,7 @@ from typing import Final, TypeGuard, TypeVar
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import BACKOFF, is_retriable
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
+from raftlog.client.consumer.compaction_check import compacted_beyond
 from raftlog.client.consumer.core import ConsumerCore
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, check_timeout
 from raftlog.client.consumer.table_view import Format, Rows
@@ -44,7 +45,8 @@ _END_REFRESHES_MAX: Final = 3
 
 During loading, compaction may remove a record in favour of a newer one beyond the known end, so the rows
 would have neither. The number is limited because the end of a busy topic never stops moving, and each round
-is shorter than the previous one.
+is shorter than the previous one. After that, the ends move only if the brokers report that compaction has
+passed them.
 """
 _CONFIG: Final = ConsumerConfig(auto_offset_reset="none")
 
@@ -125,6 +127,8 @@ class TableFollower:
                 self._taken += len(taken)
                 if self._core is None and refreshes_left and has_reached(core, ends):
                     ends, refreshes_left = await core.assignment.end_offsets(), refreshes_left - 1
+                if self._core is None and has_reached(core, ends):
+                    ends |= await compacted_beyond(self._cluster, core.stops_in_compacted_topics(ends))
                 if self._core is None and has_reached(core, ends) and builder.is_consistent:
                     self.rows, self.is_loaded, self._core = builder.rows, True, core
                 self._waiting.wake()
