@@ -71,7 +71,11 @@ MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any], tuple[str, ...]]]] = {
             "_QueueDetailsSnapshot",
         ),
     ),
-    "Consumer groups": (groups, groups.CODEC, ("_Snapshot", "_ClassicSnapshot", "_MixedSnapshot")),
+    "Consumer groups": (
+        groups,
+        groups.CODEC,
+        ("_Snapshot", "_ClassicSnapshot", "_MixedSnapshot", "_KeptSnapshot"),
+    ),
     "Transactional ids": (transactions, transactions._codec, ("_Snapshot",)),
 }
 """Title -> module of the commands, their codec, and the layouts of snapshots, the oldest version first."""

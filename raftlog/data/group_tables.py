@@ -22,16 +22,17 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
 from raftlog.data.groups import committed_rows
+from raftlog.record.table_findings import KINDS, TABLES_PREFIX, format_findings, parse_findings
 
 if TYPE_CHECKING:
     from raftlog import Log
     from raftlog.data.spans import Offsets
+    from raftlog.data.write_result import WriteResult
 
 TABLES_MAX: Final = 64
 """The maximum number of tables that a group's offset metadata lists. The most recently written ones are
 kept.
 """
-_PREFIX: Final = "tables:"
 _TABLE: Final = re.compile(r"([0-9a-f]{12})=(\d+)-(\d+)")
 
 
@@ -55,16 +56,23 @@ class GroupProgress:
     """The offset range in each table, keyed by :func:`digest_of` the table's name. The most recently written
     is last.
     """
+    findings: Mapping[str, int] = field(default_factory=dict)
+    """The Unix time at which each kind of finding last occurred. See ``record/table_findings.py``."""
 
     def with_table(self, offset: int, table: str, extent: TableRange) -> GroupProgress:
         """Return a copy with a new committed offset, and with the range of ``table`` added or updated."""
         others = [each for each in self.tables.items() if each[0] != table]
-        return GroupProgress(offset, dict([*others, (table, extent)][-TABLES_MAX:]))
+        return GroupProgress(offset, dict([*others, (table, extent)][-TABLES_MAX:]), self.findings)
+
+    def with_findings(self, result: WriteResult, now_s: int) -> GroupProgress:
+        """Return a copy that also records the findings of a write."""
+        found = {kind: now_s for kind in KINDS if getattr(result, kind)}
+        return GroupProgress(self.offset, self.tables, {**self.findings, **found})
 
     def to_commit(self) -> tuple[int, str]:
         """Return the offset and the metadata string to commit."""
         tables = ",".join(f"{name}={each.origin}-{each.position}" for name, each in self.tables.items())
-        return self.offset, tables and _PREFIX + tables
+        return self.offset, tables and TABLES_PREFIX + tables + format_findings(self.findings)
 
 
 def digest_of(table: str) -> str:
@@ -80,9 +88,9 @@ def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, 
     """
     found = {}
     for name, row in committed_rows(log, group, places).items():
-        tables = _TABLE.findall(row.metadata) if row.metadata.startswith(_PREFIX) else []
+        tables = _TABLE.findall(row.metadata) if row.metadata.startswith(TABLES_PREFIX) else []
         extents = {table: TableRange(int(origin), int(position)) for table, origin, position in tables}
-        found[name] = GroupProgress(row.offset, extents)
+        found[name] = GroupProgress(row.offset, extents, parse_findings([row.metadata]))
     return found
 
 

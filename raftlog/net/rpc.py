@@ -545,6 +545,8 @@ class ReplicaRow(Struct, frozen=True):
     """
     followers: Sequence[FollowerRow] = ()
     """On a leader, the details of each follower in ``lagging``."""
+    forgets_task_ids: bool = False
+    """True if this replica leads a partition that has to forget the ids of finished tasks early."""
 
 
 class BrokerStatusResponse(Struct, frozen=True):

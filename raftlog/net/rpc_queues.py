@@ -399,6 +399,8 @@ class QueueRow(Struct, frozen=True):
     """The stored settings, or None if no worker has stored any."""
     is_placeholder: bool = False
     """True if only programs that name no group and take no tasks have opened the queue."""
+    skipped: int = 0
+    """The number of unfinished tasks whose records were deleted recently."""
 
 
 class DeadLettersRow(Struct, frozen=True):

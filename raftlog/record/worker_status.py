@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -20,12 +20,16 @@ class Activity(msgspec.Struct, frozen=True):
     """The worker's last error, which it may have overcome since."""
     error_age_s: float = 0.0
     """How many seconds ago that error occurred."""
+    skipped: int = 0
+    """How many records were deleted before the worker could read them. See :class:`RecentCount`."""
 
 
 REPORT_INTERVAL_S: Final = 5.0
 """How often a worker repeats its report."""
 REPORT_EXPIRY_S: Final = 20.0
 """A worker counts as lost if a broker has received no report from it for this long."""
+REMEMBERED_S: Final = 86_400
+"""For how long skipped records and the findings of table writes are reported."""
 TEXT_CHARS_MAX: Final = 1_000
 """The maximum length of each string in a report."""
 SOURCES_MAX: Final = 100
@@ -62,6 +66,7 @@ class WorkerReport(msgspec.Struct, frozen=True, array_like=True):
     record: str | None = None
     error: str | None = None
     error_age_s: float = 0.0
+    skipped: int = 0
 
     def aged(self, seconds: float) -> WorkerReport:
         """Return the report as it reads ``seconds`` after it was made."""
@@ -80,6 +85,21 @@ class ProcessorSetup(msgspec.Struct, frozen=True, array_like=True):
     """The dead-letter topic, or None if each source has its default one."""
     starts_at_earliest: bool = True
     """Whether the workers read a partition from its first record if the group has no offset in it."""
+
+
+class RecentCount(NamedTuple):
+    """A count that returns to 0 once it has not grown for :data:`REMEMBERED_S` seconds."""
+
+    total: int = 0
+    grew_at: float = 0.0
+
+    def at(self, now: float) -> int:
+        """Return the count at the time ``now``, in seconds."""
+        return self.total if now - self.grew_at < REMEMBERED_S else 0
+
+    def plus(self, count: int, now: float) -> RecentCount:
+        """Return the count after it has grown by ``count``."""
+        return RecentCount(self.at(now) + count, now) if count else self
 
 
 def error_type_of(error: str) -> str:

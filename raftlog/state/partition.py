@@ -723,6 +723,7 @@ class PartitionState:
         written = self.open.pop(producer_id, None)
         self.queues.end(producer_id, commit=marker.commit)
         self.next_offset = offset + 1
+        self.queues.note_marker(offset)
         # AdmitProducer opens a transaction before its first batch, and that batch may never be appended. The
         # transaction then has no records for readers to skip.
         if written is not None and written.first_offset < offset and not marker.commit:
@@ -740,6 +741,7 @@ class PartitionState:
             self.log_start = max(self.log_start, command.offset)
             self.aborted.drop_below(self.log_start)
             self._set_volumes(self.volumes)
+            self.queues.count_skipped(self.log_start, time_ms)
             self.queues.drop_below(self.log_start)
             return self.log_start
         if isinstance(command, SetVolumes):

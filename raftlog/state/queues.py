@@ -28,12 +28,15 @@ from typing import Final, TypeAlias
 import msgspec
 
 from raftlog.errors import ConfigError, GroupNotEmpty, OffsetOutOfRange, RaftlogError, TaskLost, UnknownQueue
+from raftlog.record.gap import offsets_between
 from raftlog.record.queue_settings import QUEUE_SETTINGS_LEVEL, StoredSettings
 from raftlog.record.runs import OFFSET_MAX, PackedRuns, Runs
 from raftlog.record.task_records import result_label
+from raftlog.record.worker_status import RecentCount
 from raftlog.state.command import CommandStruct
 from raftlog.state.outbox import Outbox, OutboxRow, Result
 
+_MARKERS_KEPT: Final = 256
 QUEUES_MAX: Final = 1_000
 """The maximum number of queues per partition.
 
@@ -208,6 +211,7 @@ class QueueState:
         "postponed",
         "returned",
         "settings",
+        "skipped",
         "staged",
         "start",
         "unrecorded",
@@ -236,6 +240,11 @@ class QueueState:
         began to keep results again.
         """
         self.is_placeholder = False
+        self.skipped = RecentCount()
+        """The unfinished tasks whose records were deleted, on the clock of log time.
+
+        The count is only reported. No decision depends on it, and snapshots and copies omit it.
+        """
 
     def is_recorded(self, offset: int) -> bool:
         """Return True if this task, once finished, has succeeded unless a result says otherwise."""
@@ -348,13 +357,15 @@ class PartitionQueues:
     queues. ``next_life`` is the life of the next queue that is created or reset.
     """
 
-    __slots__ = ("by_group", "finishing", "next_life", "outbox")
+    __slots__ = ("_markers", "by_group", "finishing", "next_life", "outbox")
 
     def __init__(self) -> None:
         self.by_group: dict[str, QueueState] = {}
         self.finishing: dict[int, TransactionTasks] = {}
         self.outbox = Outbox()
         self.next_life = 0
+        self._markers: list[int] = []
+        """The offsets of recent transaction markers. Only :meth:`count_skipped` uses them."""
 
     def __bool__(self) -> bool:
         return bool(self.by_group)
@@ -505,6 +516,23 @@ class PartitionQueues:
         self.finishing.clear()
         for queue in self.by_group.values():
             queue.staged = Runs()
+
+    def note_marker(self, offset: int) -> None:
+        """Remember that this offset holds no task. A leader takes some seconds to finish such offsets."""
+        # Without a queue, only the last marker matters, because a first run may end just before it.
+        kept = _MARKERS_KEPT if self.by_group else 1
+        self._markers.append(offset)
+        if len(self._markers) > 2 * kept:
+            del self._markers[:-kept]
+
+    def count_skipped(self, log_start: int, time_ms: int) -> None:
+        """Count the unfinished tasks that each queue is about to lose to a new log start offset."""
+        for queue in self.by_group.values():
+            if queue.start < log_start and not queue.is_placeholder:
+                done = sum(offsets_between(*each) for each in queue.done.within(queue.start, log_start))
+                done += sum(each < log_start and not queue.is_done(each) for each in self._markers)
+                count = max(offsets_between(queue.start, log_start) - done, 0)
+                queue.skipped = queue.skipped.plus(count, time_ms / 1000)
 
     def drop_below(self, log_start: int) -> None:
         """Forget the tasks below the new log start offset in every queue."""

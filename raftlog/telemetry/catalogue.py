@@ -272,6 +272,29 @@ QUEUE_FORGETTING_IDS = Metric(
     "Putting a forgotten id again adds a second task. Add partitions to make room.",
     ("topic",),
 )
+SKIPPED_RECORDS = Metric(
+    "raftlog_skipped_records",
+    Kind.GAUGE,
+    "Records that were deleted before a processor or a queue had processed them. The value returns to 0 "
+    "after a day without a skip.",
+    ("group",),
+)
+TABLE_FINDING = Metric(
+    "raftlog_table_finding_timestamp_seconds",
+    Kind.GAUGE,
+    "Unix time at which a write to a table last reported a finding, by its field in WriteResult: "
+    "possibly_erased, sibling_values, dropped_siblings or unmatched_keys.",
+    ("kind", "group"),
+    is_additive=False,
+)
+TOMBSTONE_EXPIRY = Metric(
+    "raftlog_table_tombstone_expiry_ratio",
+    Kind.GAUGE,
+    "Time for which a table's pipeline has left records of a compacted topic unread, divided by the topic's "
+    "delete_retention_ms. Above 1, deleted rows may stay in the table.",
+    ("group", "topic"),
+    is_additive=False,
+)
 QUEUE_FINISHED = Metric(
     "raftlog_queue_finished_total",
     Kind.COUNTER,
@@ -360,8 +383,7 @@ BROKER_METRICS: Final = (
     *(OPEN_TRANSACTIONS, GROUP_LAG, MEMORY, DISK_FREE, STORAGE_FAULT, REFUSALS, FAILED_LOGINS, THROTTLED),
     *(ARCHIVED_BYTES, ARCHIVE_READ_BYTES, ARCHIVE_ERRORS, QUEUE_TASKS, QUEUE_FINISHED, QUEUE_FAILED),
     *(ARCHIVE_AGE, ARCHIVE_CUT_KNOWN, ARCHIVE_HOLD, ARCHIVE_MISSING, ARCHIVE_REWRITTEN, DEAD_LETTERS),
-    MIXED_PARTITIONERS,
-    QUEUE_FORGETTING_IDS,
+    *(MIXED_PARTITIONERS, QUEUE_FORGETTING_IDS, SKIPPED_RECORDS, TABLE_FINDING, TOMBSTONE_EXPIRY),
     *(OLDEST_UNREAD, GROUP_STALLED, PROCESSOR_STATE, PROCESSOR_WORKERS, PROCESSOR_ERROR, DISK_FULL),
     *(WATERMARK, RECENT_RECORDS),
 )

@@ -301,7 +301,8 @@ def test_a_queue_matches_a_dict_model(steps: list[tuple[str, int, list[int]]], s
             assert state.attempts(each) == (0 if each in finished else attempts.get(each, 0))
         assert set(state.staged.offsets()) == set().union(*staged.values())
     restored = PartitionState.restore(group.state.snapshot()).queues.queue(WORKERS)
-    for name in QueueState.__slots__:  # states are equal if their snapshots are, whatever those leave out
+    # States are equal if their snapshots are, whatever those leave out. Only a statistic may be left out.
+    for name in set(QueueState.__slots__) - {"skipped"}:
         assert getattr(restored, name) == getattr(of(group), name)
     assert group.replay(min(snapshot_at, len(group.entries))) == group.state
     assert group.state.copy() == group.state

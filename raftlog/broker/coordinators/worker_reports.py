@@ -27,6 +27,7 @@ from raftlog.record.worker_status import (
     WAITING,
     WORKING,
     ProcessorSetup,
+    RecentCount,
     WorkerReport,
 )
 from raftlog.util.names import validate_topic_name
@@ -41,6 +42,7 @@ _SHUTDOWN_S: Final = 60.0
 """When one worker fails, its pool stops the others. A failure therefore explains the end of a processor even
 if other workers report for this much longer.
 """
+_SKIPPED_MAX: Final = 2**63 - 1
 _SEVERITY: Final = {STUCK: 2, WAITING: 1}
 
 
@@ -65,6 +67,10 @@ class Processor:
         """When the processor last went from having no workers to having one."""
         self._ending = _Received(WorkerReport(LOST), now)
         """How the last worker ended."""
+        self._skipped = RecentCount()
+        """The records that present and past workers have skipped."""
+        self._skipped_by: dict[tuple[str, str], int] = {}
+        """The last count of each (worker, client id), because every report repeats the worker's total."""
         self._failed_at = -math.inf
         self._error: str | None = None
         self._error_at = -math.inf
@@ -84,6 +90,7 @@ class Processor:
             self._times.add(request.worker, request.time, now)
         if report.error is not None and now - report.error_age_s >= self._error_at:
             self._error, self._error_at = report.error, now - report.error_age_s
+        self._count_skipped((request.worker, client_id), report, now)
         if report.state == FAILED:
             self._failed_at = now
         elif is_new:
@@ -92,6 +99,13 @@ class Processor:
             self._end(report.state, now)
         else:
             self.workers[request.worker] = _Received(report, now, client_id)
+
+    def _count_skipped(self, worker: tuple[str, str], report: WorkerReport, now: float) -> None:
+        self._skipped = self._skipped.plus(max(report.skipped - self._skipped_by.pop(worker, 0), 0), now)
+        if report.skipped and report.state not in ENDED_STATES:
+            self._skipped_by[worker] = report.skipped
+            if len(self._skipped_by) > WORKERS_MAX:  # forget the worker that has been silent for longest
+                del self._skipped_by[next(iter(self._skipped_by))]
 
     def expire(self, now: float) -> None:
         """Remove the workers that have gone silent."""
@@ -116,6 +130,7 @@ class Processor:
             key=lambda report: (_SEVERITY.get(report.state, 0), report.for_s),
             default=self._ending.as_of(now),
         )
+        summary = replace(summary, skipped=min(self._skipped.at(now), _SKIPPED_MAX))
         if summary.state == WORKING:
             # The processor has been working only since the last of its workers resumed or started.
             summary = replace(summary, for_s=min(each.report.for_s for each in workers))

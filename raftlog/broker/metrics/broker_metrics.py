@@ -19,11 +19,11 @@ from raftlog.broker.hosting.dead_letter_counts import Origin
 from raftlog.broker.hosting.dead_letter_topics import named_by_queues
 from raftlog.broker.metrics.group_lag import GroupLag
 from raftlog.broker.metrics.processor_metrics import status_samples
+from raftlog.broker.metrics.table_metrics import table_samples
 from raftlog.broker.partitions.assigned_replica import AssignedReplica
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.broker.queues.custom_task_ids import forgets_ids_early
 from raftlog.broker.replication.replica import Replica
-from raftlog.broker.requests.status import disk_wait_s, out_of_service_rows
+from raftlog.broker.requests.status import disk_wait_s, forgets_task_ids, out_of_service_rows
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc_processors import GroupStatusRow
 from raftlog.raft.quorum import voter_ids
@@ -104,6 +104,8 @@ class BrokerSampler:
             *self._replicas(),
             *self._pending_work(),
             *self._queues(),
+            *self._tables(),
+            *self._skipped_records(),
             *(each for row in self._group_status for each in status_samples(row, self._broker.image)),
         ]
         return c.limit_series(found, self._series_max)
@@ -211,6 +213,25 @@ class BrokerSampler:
             return able < len(replica.assignment.replicas)
         return able < len(node.conf.voters)
 
+    # -- results that may be wrong ---------------------------------------------------------------------------
+
+    def _tables(self) -> Iterator[Sample]:
+        rows = {row.group_id: row for row in self._group_status}
+        for replica in self._broker.replicas:
+            if isinstance(replica, GroupReplica) and replica.staged is not None:
+                for group, offsets in replica.machine.offsets.items():
+                    if group in rows:
+                        yield from table_samples(rows[group], offsets, self._broker.image)
+
+    def _skipped_records(self) -> Iterator[Sample]:
+        counts = {row.group_id: row.processor.summary.skipped for row in self._group_status if row.processor}
+        for replica in self._broker.replicas:
+            if isinstance(replica, PartitionReplica) and replica.staged is not None:
+                for group, queue in replica.machine.queues.by_group.items():
+                    counts[group] = counts.get(group, 0) + queue.skipped.at(replica.leader_time_ms() / 1000)
+        for group, count in counts.items():
+            yield Sample(c.SKIPPED_RECORDS, (count,), (group,))
+
     # -- queues of tasks -------------------------------------------------------------------------------------
 
     async def _count_dead_letters(self) -> None:
@@ -230,11 +251,10 @@ class BrokerSampler:
             self._dead_letters[replica.replica_id] = counts
 
     def _partitions_forgetting_ids(self) -> Iterator[Sample]:
-        counts, expiry_ms = Counter[str](), self._broker.config.producer_expiry_ms
+        counts = Counter[str]()
         for replica in self._broker.replicas:
             if isinstance(replica, PartitionReplica) and replica.staged is not None and replica.staged.queues:
-                expired_before_ms = replica.leader_time_ago(expiry_ms)
-                counts[replica.log.spec.topic] += forgets_ids_early(replica.staged, expired_before_ms)
+                counts[replica.log.spec.topic] += forgets_task_ids(self._broker, replica)
         for name, count in counts.items():
             yield Sample(c.QUEUE_FORGETTING_IDS, (count,), (name,))
 

@@ -531,6 +531,7 @@ class QueueRequests:
             queue.life if self._broker.feature_level >= QUEUE_SETTINGS_LEVEL else NO_LIFE,
             queue.settings,
             queue.is_placeholder,
+            queue.skipped.at(replica.leader_time_ms() / 1000),
         )
 
     async def _task_rows(

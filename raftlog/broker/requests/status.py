@@ -14,6 +14,7 @@ from typing import Any
 
 from raftlog.broker.broker import Broker
 from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.queues.custom_task_ids import forgets_ids_early
 from raftlog.broker.replication.replica import Replica
 from raftlog.net import rpc
 from raftlog.net.rpc import AMNESIAC, BrokerRow, ReplicaRow
@@ -109,7 +110,15 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         size_bytes=log.size_bytes,
         missing=log.missing_ranges(start),
         followers=followers,
+        forgets_task_ids=forgets_task_ids(broker, replica),
     )
+
+
+def forgets_task_ids(broker: Broker, replica: Replica[Any]) -> bool:
+    """Return whether the replica leads a partition that has to forget the ids of finished tasks early."""
+    if not isinstance(replica, PartitionReplica) or replica.staged is None or not replica.staged.queues:
+        return False
+    return forgets_ids_early(replica.staged, replica.leader_time_ago(broker.config.producer_expiry_ms))
 
 
 def _follower_row(replica: Replica[Any], progress: Progress, host: int, *, is_up: bool) -> rpc.FollowerRow:

@@ -65,6 +65,8 @@ class PartitionDescription(Description, frozen=True):
     The list first covers the brokers in ``replicas``. It ends with any lagging replicas that are being added
     to the partition or removed from it.
     """
+    forgets_task_ids: bool = False
+    """True if the partition has no room for more task ids, and so forgets those of finished tasks early."""
 
     _first_fields = 14
 
@@ -225,6 +227,8 @@ class WorkerDescription(Description, frozen=True):
     """The worker's last error, which it may have overcome since."""
     error_age_s: float | None
     """How many seconds ago that error occurred."""
+    skipped: int = 0
+    """How many records were deleted before this worker could read them."""
 
 
 class ProcessorDescription(Description, frozen=True):
@@ -252,6 +256,10 @@ class ProcessorDescription(Description, frozen=True):
     """How many seconds ago that error occurred."""
     workers: list[WorkerDescription]
     """The workers that are running."""
+    skipped: int = 0
+    """How many records were deleted before the workers could read them. The count returns to 0 after a day
+    without a skip. With ``order="none"`` or ``"key"``, see ``QueueDescription.skipped`` instead.
+    """
     event_time: EventTimeDescription | None = None
     """The watermarks and the late records, or None if the processor does not use event time."""
 
@@ -456,6 +464,7 @@ def _describe_partition(
         size_bytes=0 if best is None else best.size_bytes,
         faults={broker: rows[broker].fault for broker in replicas if broker in rows and rows[broker].fault},
         missing=[] if best is None else best.missing,
+        forgets_task_ids=best is not None and best.forgets_task_ids,
         replica_states=describe_replicas(replicas, leader, rows, answers),
     )
 

@@ -31,6 +31,7 @@ from raftlog.client.admin.group_status import with_all_statuses
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.queues import WORKERS, QueueAdmin, QueueDescription
 from raftlog.client.admin.topics import Admin
+from raftlog.client.admin.wrong_results import find_wrong_results
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.leaderless import (
     POWER_LOSS_CAUSE,
@@ -96,8 +97,8 @@ class Problem(Description, frozen=True):
 
     kind: str
     """The category of the problem: "metadata", "power", "damaged", "unwritable", "disk", "missing", "room",
-    "filling", "lost", "drain", "behind", "placement", "controller", "certificate", "archive", "processor",
-    "stalled", "late", "lag", "queue", "partitioner" or "dead".
+    "filling", "lost", "drain", "behind", "placement", "controller", "certificate", "archive", "skipped",
+    "table", "tombstones", "ids", "processor", "stalled", "late", "lag", "queue", "partitioner" or "dead".
     """
     severity: Severity
     """The severity is "failing" if something cannot be written or changed. It is "attention" if everything
@@ -163,6 +164,10 @@ def judge(
         *_single_node_risks(cluster, all_topics),
         *certificates(cluster),
         *archive_problems(cluster),
+        *(
+            Problem(kind, "attention", what, do)
+            for kind, what, do in find_wrong_results(topics, groups, queues)
+        ),
         *_processors(groups, cluster.name),
         *_late_records(groups, cluster.name),
         *_lags(groups, lag_max, cluster.name),

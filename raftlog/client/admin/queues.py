@@ -93,6 +93,10 @@ class QueueDescription(Description, frozen=True):
 
     The value is None if no worker has stored any, which is always the case below feature level 8.
     """
+    skipped: int = 0
+    """The number of unfinished tasks whose records were deleted, for example by retention. This is an upper
+    bound. It returns to 0 after a day without such a loss, and a broker may forget it when it restarts.
+    """
 
     _first_fields = 11
 
@@ -280,4 +284,5 @@ def _describe(topic: str, group: str, rows: list[QueueRow], dead: dict[int, int]
         any(row.keeps for row in rows),
         sum(dead.values()) if 0 <= max(row.dead_partitions for row in rows) <= len(dead) else None,
         max(stored, key=lambda each: each.revision).values() if stored else None,
+        sum(row.skipped for row in rows),
     )

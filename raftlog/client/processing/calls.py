@@ -138,6 +138,11 @@ class Calls:
         self.is_winding_down = True
         self._start_calls()
 
+    def note_skipped(self, count: int) -> None:
+        """Count records for which there will be no call, because they were deleted before they were read."""
+        self._stats.skipped += count
+        self.report.skipped = self.report.skipped.plus(count, asyncio.get_running_loop().time())
+
     def close(self) -> None:
         """Cancel all calls. A call that is running in a thread continues, but its result is ignored."""
         self.error = self.error or asyncio.CancelledError()

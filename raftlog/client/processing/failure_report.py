@@ -12,7 +12,7 @@ from raftlog.client.processing.item import Item, place_of, stored_record
 from raftlog.client.processing.work import Work
 from raftlog.errors import InvalidRecord, ProcessingFailed
 from raftlog.record.types import Record
-from raftlog.record.worker_status import Activity
+from raftlog.record.worker_status import Activity, RecentCount
 
 log = logging.getLogger("raftlog.client")
 
@@ -44,6 +44,8 @@ class FailureReport:
         self._config = work.config
         self._dead_letter_count = 0
         self._last_error: tuple[str, str] | None = None
+        self.skipped = RecentCount()
+        """The records that were deleted before the worker could read them."""
         self._last_error_at = 0.0
         self._current = Activity()
         self._since: float | None = None
@@ -165,8 +167,14 @@ class FailureReport:
     def activity(self, now: float) -> Activity:
         """Return what the worker is doing."""
         for_s = 0.0 if self._since is None else now - self._since
+        skipped = self.skipped.at(now)
         if self._last_error is None:
-            return Activity(self._current.state, for_s, self._current.record)
+            return Activity(self._current.state, for_s, self._current.record, skipped=skipped)
         return Activity(
-            self._current.state, for_s, self._current.record, self._last_error[0], now - self._last_error_at
+            self._current.state,
+            for_s,
+            self._current.record,
+            self._last_error[0],
+            now - self._last_error_at,
+            skipped,
         )

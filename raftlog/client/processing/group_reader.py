@@ -10,7 +10,8 @@ from typing import Final
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.processing.calls import Calls
 from raftlog.errors import RaftlogError
-from raftlog.record.types import Record
+from raftlog.record.gap import offsets_between
+from raftlog.record.types import Record, TopicPartition
 
 log = logging.getLogger("raftlog.client")
 
@@ -25,6 +26,14 @@ class GroupReader:
         self._calls = calls
         self._wake = calls.changed.set
         self._stop_watching: Callable[[], object] = lambda: None
+        self._skipped_to: dict[TopicPartition, int] = {}
+        """Where the last skip in each partition ended. A batch that is tried again skips the same offsets."""
+        consumer._core.on_skipped = self._count_skipped
+
+    def _count_skipped(self, place: TopicPartition, start: int, end: int) -> None:
+        if (start := max(start, self._skipped_to.get(place, 0))) < end:
+            self._skipped_to[place] = end
+            self._calls.note_skipped(offsets_between(start, end))
 
     async def poll(self, room: int) -> list[Record]:
         """Return up to ``room`` buffered records. Even without room, follow the group's rebalances."""

@@ -34,6 +34,8 @@ class Backlog(NamedTuple):
     """The number of workers that can share the work, or None if there is no limit."""
     offsets: dict[PartitionName, Offset]
     """The group's committed offsets, with their metadata."""
+    skipped: int = 0
+    """The tasks that the group's queue has lost. The workers of a consumer group count for themselves."""
 
 
 async def measure_backlog(cluster: ClusterClient, work: Work) -> Backlog:
@@ -50,7 +52,7 @@ async def measure_backlog(cluster: ClusterClient, work: Work) -> Backlog:
 async def _measure_sources(cluster: ClusterClient, work: Work) -> Backlog:
     if work.config.order != "partition":
         queue = await QueueAdmin(cluster).describe_queue(work.source[0], work.group)
-        return Backlog(queue.waiting + queue.running, None, {})
+        return Backlog(queue.waiting + queue.running, None, {}, queue.skipped)
     rows = []
     with suppress(UnknownGroup):  # no worker has joined yet
         group = await GroupAdmin(cluster).describe_group(work.group)
@@ -122,6 +124,8 @@ class Meter:
             log.info("group %s: cannot measure the lag: %r", self._group, error)
             self.backlog = None
         self._stats.lag = None if self.backlog is None else self.backlog.lag
+        if self.backlog is not None:
+            self._stats.skipped = max(self._stats.skipped, self.backlog.skipped)
 
     async def finish(self, *, has_reached_end: bool) -> None:
         """Set the final figures: the average throughput, and a fresh lag if the work has reached its end."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from itertools import groupby, islice, takewhile
 from operator import attrgetter
@@ -36,6 +36,8 @@ of it, before it moves on to the next.
 Outputs often keep their key, and thus their partition number. A transaction that writes to the same
 partitions as the previous one needs two rounds of replication, and any other transaction about twice as many.
 """
+IDLE_COMMIT_S: Final = 2.0
+"""How often an idle worker checks whether its positions have moved without a record."""
 _PLACE_OF: Final = attrgetter("topic", "partition")
 _IS_DONE: Final = attrgetter("is_done")
 
@@ -69,6 +71,9 @@ class PartitionSource:
         """
         self._staged: dict[TopicPartition, tuple[int, int]] = {}
         """The offsets included in the latest commit."""
+        self._read_to: dict[TopicPartition, int] = {}
+        """The offset after the last record that was polled from each partition."""
+        self._idle_commit_at = 0.0
         self._has_taken_ahead = False
         """Whether ``on_step`` has yet to be told of a batch that was polled during the last commit."""
         self._move_on_at = 0.0
@@ -82,6 +87,7 @@ class PartitionSource:
         )
         self._consumer = await stack.enter_async_context(Consumer(self._cluster, work.source, config))
         self._reader = GroupReader(self._consumer, self._calls)
+        stack.push_async_exit(self._close)
         finds_crashes = work.finds_crashes or self._config.failures_max is not None
         if finds_crashes and self._config.semantics != "at-most-once":
             self._crash_counts = CrashCounts(self._consumer, work)
@@ -89,9 +95,35 @@ class PartitionSource:
             core = self._consumer._core
             core.poll_stop_offsets = await core.assignment.end_offsets()
 
+    async def _close(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if error is None:
+            await self._commit_passed_offsets()
+
+    async def _commit_passed_offsets(self) -> None:
+        """Commit the positions that have only passed transaction markers, aborted records or deleted records.
+
+        If the group stayed before those offsets, its next worker would report them as skipped records once
+        retention has deleted them. No output belongs to them, so the commit needs no transaction.
+        """
+        if self._config.semantics == "at-most-once":
+            return
+        moved = {}
+        for place, each in self._consumer._core.assignment.partitions.items():
+            committed = self._committed[place][0] if place in self._committed else each.committed
+            position = each.position or 0
+            if committed is not None and self._read_to.get(place, 0) <= committed < position:
+                moved[place] = position
+        if moved:
+            if self._crash_counts is not None:
+                self._crash_counts.note_commit(moved)
+            with suppress(RaftlogError):  # the next commit includes these positions
+                await self._consumer.commit({**moved}, IDLE_COMMIT_S)  # type: ignore[dict-item]
+                self._committed |= {place: (offset, UNKNOWN_TERM) for place, offset in moved.items()}
+
     async def _give_up(self, partitions: Sequence[TopicPartition], *, is_lost: bool) -> None:
         for each in partitions:
             self._committed.pop(each, None)
+            self._read_to.pop(each, None)
             self._blocked.discard(each)
         if self._config.semantics != "at-most-once":
             self._discard(partitions)  # the new owner reads these records again
@@ -156,6 +188,11 @@ class PartitionSource:
         items = self._add_pending(await self._reader.poll(0 if is_stopping else room))
         if items and not self._has_taken_ahead:
             self._work.note_step("polled")
+        now = asyncio.get_running_loop().time()
+        if self._pending or now >= self._idle_commit_at:
+            self._idle_commit_at = now + IDLE_COMMIT_S
+            if not self._pending:
+                await self._commit_passed_offsets()
         if self._crash_counts is None:
             self._calls.submit(items)
         elif not is_stopping:
@@ -180,6 +217,7 @@ class PartitionSource:
         for place, run in groupby(records, _PLACE_OF):
             some = list(map(Item, run))
             self._pending.setdefault(place, deque()).extend(some)
+            self._read_to[TopicPartition(*place)] = some[-1].record.offset + 1
             items += some
         if records:
             self._stay_on(TopicPartition(*_PLACE_OF(records[-1])))

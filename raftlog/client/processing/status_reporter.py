@@ -108,11 +108,13 @@ class _Reporter:
         self.close()
         try:
             async with asyncio.timeout(_LAST_REPORT_TIMEOUT_S):
+                last = self._current_report()
                 if error is None:
-                    last = self._current_report()
-                    report = WorkerReport(state, error=last.error, error_age_s=last.error_age_s)
+                    report = WorkerReport(
+                        state, error=last.error, error_age_s=last.error_age_s, skipped=last.skipped
+                    )
                 else:
-                    report = WorkerReport(state, error=_wire_text(format_error(error)))
+                    report = WorkerReport(state, error=_wire_text(format_error(error)), skipped=last.skipped)
                 await asyncio.gather(*(self._send(each, report) for each in await self._brokers()))
         except (RaftlogError, TimeoutError) as failure:
             log.debug("group %s: a worker cannot report its end: %r", self._work.group, failure)
@@ -151,6 +153,7 @@ class _Reporter:
             _wire_text(now.record),
             _wire_text(now.error),
             max(now.error_age_s, 0.0),
+            now.skipped,
         )
 
     async def _send(self, broker_id: int, report: WorkerReport) -> None:

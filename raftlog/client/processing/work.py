@@ -113,6 +113,12 @@ class ProcessStats:
     """The number of times a batch was read again from the committed offsets."""
     late: int = 0
     """The number of records that came too late, and went to the topic ``<group>.late``."""
+    skipped: int = field(default=0, kw_only=True)
+    """The number of records that were deleted, for example by retention, before they were processed.
+
+    This is an upper bound, because it includes the offsets of transaction markers and aborted records. With
+    ``order="none"`` or ``"key"``, it covers the last day, and so includes earlier runs.
+    """
     workers: int = field(default=0, compare=False)
     """The number of workers that are running now, not counting those that are unplaced or loading."""
     records_per_s: float = field(default=0.0, compare=False)

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -421,6 +422,7 @@ class _Write:
                 origin = self._required_starts.get(name, self._dataset_offsets.starts.get(name, 0))
             else:
                 origin = followed.tables.get(self._table, TableRange(0, 0)).origin
+            followed = followed.with_findings(self._target.result, int(time.time()))
             rows[name] = followed.with_table(
                 offset, self._table, TableRange(origin, positions[name])
             ).to_commit()

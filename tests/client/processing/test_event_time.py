@@ -98,7 +98,7 @@ def test_the_advised_copy_makes_no_record_late():
     with StateWorld(partitions=2) as world:
         world.write((b"%d" % (n % 7), b"", n * 100) for n in range(200))
         world.process(COUNT, event_time=ON_TIME)
-        world.ask(lambda log: log.add_partitions("in", 1, allow_key_reorder=True))
+        world.ask(lambda log: log.add_partitions("in", 1, allow_key_reorder=True, force=True))
         world.write(at(20_000), partition=2)
         with pytest.raises(StateMismatch, match="has 3 partitions") as caught:
             world.process(COUNT, event_time=ON_TIME)

@@ -42,6 +42,8 @@ def test_values_in_siblings_are_counted_in_every_write(feed: Feed) -> None:
     }
     assert feed.step({"price": 3.5}) == WriteResult(sibling_values={"price__double": 1})
     assert feed.step({"price": 3}) == WriteResult()
+    problems = [each for each in raftlog.health(feed.log).problems if f"group {feed.name} " in each.what]
+    assert [(each.kind, "sibling columns" in each.what) for each in problems] == [("table", True)]
 
 
 @kinds("iceberg")

@@ -67,6 +67,7 @@ class OwnedPartitions:
         self._ends: dict[Input, tuple[int, int]] = {}
         """The high watermarks that have not been applied yet, each with the time when its lookup began."""
         self._clock = asyncio.get_running_loop().time
+        self._received_at = self._clock()
         self._epoch_ms = cluster.runtime.wall_ms() - int(self._clock() * 1000)
 
     def _now_ms(self) -> int:
@@ -182,6 +183,18 @@ class OwnedPartitions:
             source.receive(some, self._now_ms())
         if records:
             self._calls.changed.set()  # a join may have to poll again before it has work
+            self._received_at = self._clock()
+        for part in self._parts.values():
+            # Commit a position that has only passed transaction markers or deleted records. Otherwise the
+            # next owner would report those offsets as skipped records once retention has deleted them.
+            for source in part.inputs:
+                if self._clock() - self._received_at >= LOOKUP_S or self._has_stopped(source):
+                    end = (
+                        self._position(source)
+                        if source.stop is None
+                        else min(self._position(source), source.stop)
+                    )
+                    part.is_changed |= not source.waiting and source.offset < end
 
     # -- the ends of the inputs ------------------------------------------------------------------------------
 

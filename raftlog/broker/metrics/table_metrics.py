@@ -1,0 +1,29 @@
+"""Computes the metrics of pipelines that write to tables, from the metadata of their groups' offsets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from raftlog.config import TopicConfig
+from raftlog.net.rpc_processors import GroupStatusRow
+from raftlog.record.table_findings import TABLES_PREFIX, parse_findings
+from raftlog.state.groups import Key, Offset
+from raftlog.state.metadata import MetadataState
+from raftlog.telemetry import catalogue as c
+from raftlog.telemetry.catalogue import Sample
+
+
+def table_samples(
+    row: GroupStatusRow, offsets: Mapping[Key, Offset], image: MetadataState
+) -> Iterator[Sample]:
+    """Yield the metrics of one group. A group that writes to no table has none."""
+    for kind, at in parse_findings(each.metadata for each in offsets.values()).items():
+        yield Sample(c.TABLE_FINDING, (at,), (kind, row.group_id))
+    for topic_id in sorted(
+        {key[0] for key, each in offsets.items() if each.metadata.startswith(TABLES_PREFIX)}
+    ):
+        topic = image.topic_by_id(topic_id)
+        if topic is not None and (config := TopicConfig.model_validate(topic.config)).is_compacted:
+            stalled_s = max((each.stalled_s for each in row.unread if each.topic_id == topic_id), default=0.0)
+            ratio = 1000 * stalled_s / max(config.delete_retention_ms, 1)
+            yield Sample(c.TOMBSTONE_EXPIRY, (ratio,), (row.group_id, topic.name))

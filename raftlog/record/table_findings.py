@@ -1,0 +1,36 @@
+"""What the writes to a table have found, as stored in the metadata of the group's committed offsets.
+
+Brokers cannot see a table, so this metadata is how health and the metrics learn of wrong values in it. The
+findings follow the list of tables (``data/group_tables.py``), each with the Unix time when it last occurred::
+
+    tables:5f1c09aa77b2=0-120;found:possibly_erased@1767225600
+
+Release 1.1 ignores the findings, and drops them when it commits.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+TABLES_PREFIX: Final = "tables:"
+KINDS: Final = ("possibly_erased", "sibling_values", "dropped_siblings", "unmatched_keys")
+"""The fields of ``WriteResult`` that are recorded."""
+_SEPARATOR: Final = ";found:"
+_FINDING: Final = re.compile(rf"({'|'.join(KINDS)})@(\d{{1,12}})")
+
+
+def format_findings(findings: Mapping[str, int]) -> str:
+    """Return the text that follows the list of tables."""
+    return _SEPARATOR + ",".join(f"{kind}@{at}" for kind, at in findings.items()) if findings else ""
+
+
+def parse_findings(metadata: Iterable[str]) -> dict[str, int]:
+    """Return the latest time of each kind of finding in the metadata of these offsets."""
+    latest: dict[str, int] = {}
+    for each in metadata:
+        if each.startswith(TABLES_PREFIX):
+            for kind, at in _FINDING.findall(each.partition(_SEPARATOR)[2]):
+                latest[kind] = max(int(at), latest.get(kind, 0))
+    return latest

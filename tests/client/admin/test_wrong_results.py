@@ -1,0 +1,72 @@
+"""Health and the metrics report wrong values in tables, expiring tombstones and forgotten task ids."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from raftlog.client.admin import wrong_results
+from raftlog.client.admin.readiness import why_not_ready
+from raftlog.record.table_findings import KINDS, format_findings
+from raftlog.state.partition import PartitionState
+from raftlog.telemetry import catalogue
+from tests.client.group_kit import TOPIC
+from tests.client.processing.test_status import World
+
+TABLES = "tables:5f1c09aa77b2=0-0"
+
+
+@pytest.fixture
+def world():
+    with World() as world:
+        yield world
+        assert why_not_ready(*world.survey()) == ""
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_finding_is_reported_for_a_day(world, kind, monkeypatch):
+    now = 1_800_000_000
+    monkeypatch.setattr(wrong_results, "time", SimpleNamespace(time=lambda: now))
+    for at, kinds in (now - 90_000, []), (now, ["table"]):
+        metadata = TABLES + format_findings({kind: at})
+        world.run(world.admin.commit_offsets("lake", {(TOPIC, 0): (0, metadata)}))
+        assert world.kinds() == kinds
+        assert world.metric(catalogue.TABLE_FINDING) == {(kind, "lake"): at}
+
+
+def test_tombstones_that_are_about_to_expire(world):
+    config = {"cleanup_policy": "compact", "delete_retention_ms": 100_000}
+    world.run(world.admin.create_topic("users", config=config))
+    world.run(world.admin.commit_offsets("lake", {("users", 0): (0, TABLES)}))
+    world.run(world.admin.commit_offsets("other", {("users", 0): 0}))
+
+    async def delete():
+        async with world.admin.producer() as producer:
+            await producer.send("users", None, b"ann")
+
+    world.loop.run_for(60)
+    world.run(delete())
+    assert world.kinds() == [], "the last commit is old, but the tombstone is not"
+    world.loop.run_for(60)
+    assert world.kinds() == ["tombstones"]
+    assert world.metric(catalogue.TOMBSTONE_EXPIRY) == {("lake", "users"): pytest.approx(0.6, abs=0.05)}
+    world.run(world.admin.commit_offsets("lake", {("users", 0): (1, TABLES)}))
+    assert world.kinds() == []
+
+
+def test_a_queue_that_forgets_ids_early(world, monkeypatch):
+    monkeypatch.setattr(PartitionState, "PRODUCERS_MAX", 4)
+
+    async def work():
+        async with world.admin.queue("out", results="none") as queue:
+            for number in range(6):
+                await queue.put(b"", id=f"id-{number}")
+                (task,) = await queue.take(timeout=5)
+                task.done()
+                await asyncio.sleep(1)
+
+    assert world.kinds() == []
+    world.run(work())
+    assert world.kinds() == ["ids"]

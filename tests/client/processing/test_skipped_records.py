@@ -1,0 +1,115 @@
+"""Records that are deleted before a processor reads them show in its result, in health and in a metric."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftlog import State
+from raftlog.client.admin.readiness import why_not_ready
+from raftlog.record import worker_status
+from raftlog.telemetry import catalogue
+from tests.client.group_kit import GROUP, TOPIC
+from tests.client.processing.test_status import World, copy
+
+MODES = pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"semantics": "at-least-once"},
+        {"semantics": "at-most-once"},
+        {"state": State()},
+        {"order": "none"},
+        {"order": "key"},
+    ],
+    ids=["exactly-once", "at-least-once", "at-most-once", "state", "none", "key"],
+)
+
+
+def copy_with_state(record, state):
+    return record.value
+
+
+@pytest.fixture
+def world():
+    with World() as world:
+        world.loop.on_step = None  # the simulator's invariants object to deleted records
+        yield world
+
+
+def write(world, count, **settings):
+    async def write():
+        async with world.admin.producer(**settings) as producer:
+            if settings:
+                async with producer.transaction():
+                    await producer.send_batch(TOPIC, [b"v"] * count, [b"k"] * count, 0)
+            else:
+                await producer.send_batch(TOPIC, [b"v"] * count, [b"k"] * count, 0)
+
+    world.run(write())
+
+
+def function_for(settings):
+    return copy_with_state if "state" in settings else copy
+
+
+def process(world, settings):
+    return world.process_all(function_for(settings), **settings)
+
+
+@MODES
+def test_skipped_records_are_reported(world, settings, monkeypatch):
+    write(world, 5)
+    assert process(world, settings).skipped == 0
+    write(world, 10)
+    end = world.run(world.admin.describe_topic(TOPIC)).partitions[0].committed
+    world.run(world.admin.delete_records(TOPIC, {(TOPIC, 0): end - 3}))
+    stats = process(world, settings)
+    assert (stats.records_in, stats.skipped) == (3, 7)
+
+    process(world, settings)  # a later run neither clears the report nor adds to it
+    (problem,) = world.health().problems
+    assert (problem.kind, "up to 7 records" in problem.what) == ("skipped", True)
+    assert world.metric(catalogue.SKIPPED_RECORDS) == {(GROUP,): 7}
+    assert why_not_ready(*world.survey()) == ""
+
+    monkeypatch.setattr(worker_status, "REMEMBERED_S", 5)
+    world.loop.run_for(6)
+    assert world.kinds() == []
+
+
+@MODES
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_a_deleted_transaction_marker_is_not_a_skipped_record(world, settings, is_stopped):
+    write(world, 3, transactional_id="writer")
+    if is_stopped:
+        running = world.start(function_for(settings), **settings)
+        world.loop.run_for(8)
+        world.run(running.stop(), "driver")
+    else:
+        world.loop.run_for(2)
+        process(world, settings)
+    world.run(world.admin.delete_records(TOPIC, "latest"))
+    write(world, 1)
+    stats = process(world, settings)
+    assert (stats.records_in, stats.skipped, world.kinds()) == (1, 0, [])
+
+
+@pytest.mark.parametrize("settings", [{}, {"state": State()}], ids=["plain", "state"])
+def test_a_skip_is_counted_once_even_if_no_record_follows(world, settings):
+    write(world, 1)
+    process(world, settings)
+    write(world, 4)
+    world.run(world.admin.delete_records(TOPIC, "latest"))
+    running = world.start(function_for(settings), **settings)
+    world.loop.run_for(20)
+    assert world.group().processor.skipped == 4
+    assert world.run(running.stop(), "driver").skipped == 4
+    assert process(world, settings).skipped == 0
+
+
+def test_a_jump_to_the_latest_record_counts_all_that_it_passes(world):
+    write(world, 1)
+    process(world, {})
+    write(world, 9)
+    world.run(world.admin.delete_records(TOPIC, {(TOPIC, 0): 3}))
+    assert process(world, {"consumer": {"auto_offset_reset": "latest"}}).skipped == 9
