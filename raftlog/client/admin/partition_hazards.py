@@ -28,7 +28,7 @@ from raftlog.util.names import name_with_suffix
 
 _TAIL_OFFSETS: Final = 64
 """How many of a partition's last offsets are searched for a progress record, which ends every transaction."""
-_GUIDE: Final = "see *Add partitions to a topic* in docs/CHANGE.md"
+_GUIDE: Final = "See *Add partitions to a topic* in docs/CHANGE.md"
 
 
 class Hazard(NamedTuple):
@@ -41,7 +41,7 @@ class Hazard(NamedTuple):
         """Build the error that rejects the change."""
         return ConfigError(
             f"cannot add partitions to topic {topic!r}: {self.consequence}",
-            hint=f"{self.remedy} ({_GUIDE}). To add the partitions anyway, pass force=True (--force)",
+            hint=f"{self.remedy}. {_GUIDE}. To add the partitions anyway, pass force=True (--force)",
         )
 
 
