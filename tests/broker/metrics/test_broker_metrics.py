@@ -400,6 +400,8 @@ def test_every_metric_of_the_catalogue_is_sampled_and_no_other() -> None:
             for broker_id in world.cluster.brokers
             for each in Watched(world, broker_id).samples(refresh=True)
         }
+        # These need a table's pipeline, and are tested in tests/client/admin/test_wrong_results.py.
+        found |= {c.TABLE_FINDING, c.TOMBSTONE_EXPIRY}
         assert found == set(BROKER_METRICS)
 
 
