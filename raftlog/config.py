@@ -538,7 +538,7 @@ class ConsumerConfig(Settings):
     """Settings of a consumer."""
 
     kafka_names = {
-        "enable.auto.commit": "auto_commit",
+        "enable.auto.commit": "auto_commit",  # not enable_auto_commit, which commits before processing
         "fetch.max.bytes": "fetch_bytes_max",
         "fetch.max.wait.ms": "fetch_wait_ms",
         "group.id": "group",
@@ -578,8 +578,9 @@ class ConsumerConfig(Settings):
     seconds, and before a partition is revoked. Without this setting, only ``commit()`` commits them.
     """
     enable_auto_commit: bool = False
-    """A deprecated name of ``auto_commit``. Together with ``semantics="at-most-once"`` or
-    ``auto_commit=False``, it instead makes ``poll`` commit the offsets of its records before it returns them.
+    """Deprecated, because it does not mean what Kafka's ``enable.auto.commit`` means. Makes ``poll`` commit
+    the offsets of its records before it returns them, so a crash can skip records. Use ``auto_commit`` for
+    Kafka's behaviour, or ``semantics="at-most-once"`` for this one.
     """
     session_timeout_ms: Annotated[int, Field(ge=100, le=1_800_000)] = 30_000
     """A member that sends no heartbeats for this long is removed from the group. Heartbeats are sent in the
@@ -628,17 +629,6 @@ class ConsumerConfig(Settings):
     request_timeout_ms: Annotated[int, Field(ge=1)] = 10_000
     """How long to wait for a response, in addition to ``fetch_wait_ms``."""
 
-    @classmethod
-    def _translate(cls, values: dict[str, Any]) -> dict[str, Any]:
-        # The field enable_auto_commit means "commit before processing". A program that passes only this name,
-        # as it would to kafka-python, expects Kafka's behaviour instead.
-        is_on = str(values.get("enable_auto_commit")).lower() in ("true", "t", "yes", "y", "on", "1")
-        if not is_on or "auto_commit" in values or values.get("semantics") is not None:
-            return values
-        if values.get("group") is not None:  # otherwise the settings are rejected
-            _warn_of_enable_auto_commit()
-        return values | {"enable_auto_commit": False, "auto_commit": True}
-
     def _check(self) -> None:
         if self.group is not None and self.assign is not None:
             raise ConfigError(
@@ -649,23 +639,22 @@ class ConsumerConfig(Settings):
                 "committing offsets (auto_commit, enable_auto_commit, at-most-once) needs a group"
             )
         if self.enable_auto_commit and self.auto_commit:
-            raise ConfigError("auto_commit and enable_auto_commit cannot both be set: pass only auto_commit")
+            raise ConfigError(
+                "auto_commit and enable_auto_commit cannot both be set: choose one (auto_commit commits "
+                "after processing, enable_auto_commit before)"
+            )
         for name in ("on_assigned", "on_revoked", "on_lost"):
             if self.group is None and getattr(self, name) is not None:
                 raise ConfigError(
                     f"{name} needs a group: without one, partitions are neither assigned nor revoked"
                 )
         if self.enable_auto_commit and self.semantics != "at-most-once":
-            _warn_of_enable_auto_commit()
-
-
-def _warn_of_enable_auto_commit() -> None:
-    warn_deprecated(
-        "enable_auto_commit=True",
-        since="1.1",
-        instead="auto_commit=True to commit after processing, as Kafka does, or "
-        "semantics='at-most-once' to commit before processing, which can skip records",
-    )
+            warn_deprecated(
+                "enable_auto_commit=True",
+                since="1.1",
+                instead="auto_commit=True to commit after processing, as Kafka does, or "
+                "semantics='at-most-once' to keep committing before processing, which can skip records",
+            )
 
 
 class QueueConfig(Settings):

@@ -112,9 +112,9 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
       Records count as processed when the program polls for the next ones or closes the consumer. Offsets are
       committed every few seconds, and before a partition is revoked. Without this setting, only ``commit()``
       commits them.
-    - enable_auto_commit = False: A deprecated name of ``auto_commit``. Together with ``semantics="at-most-
-      once"`` or ``auto_commit=False``, it instead makes ``poll`` commit the offsets of its records before it
-      returns them.
+    - enable_auto_commit = False: Deprecated, because it does not mean what Kafka's ``enable.auto.commit``
+      means. Makes ``poll`` commit the offsets of its records before it returns them, so a crash can skip
+      records. Use ``auto_commit`` for Kafka's behaviour, or ``semantics="at-most-once"`` for this one.
     - session_timeout_ms = 30000: A member that sends no heartbeats for this long is removed from the group.
       Heartbeats are sent in the background. When a process exits, its connection breaks and the member is
       removed after a second, so this setting matters only if a process hangs or the network fails.

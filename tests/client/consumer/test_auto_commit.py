@@ -203,23 +203,10 @@ def test_kafkas_dotted_name_commits_after_processing(world: GroupWorld, value: o
     assert committed_before_processing(world, {"enable.auto.commit": value}) == (0, 10)
 
 
-@pytest.mark.parametrize(
-    ("settings", "committed_early"),
-    [
-        ({"enable_auto_commit": True}, 0),
-        ({"enable_auto_commit": "true"}, 0),
-        ({"enable_auto_commit": True, "auto_commit": False}, 10),
-    ],
-)
-def test_kafka_pythons_name_commits_after_processing(world: GroupWorld, settings, committed_early) -> None:
+def test_the_name_with_underscores_commits_before_processing_and_warns(world: GroupWorld) -> None:
     with pytest.warns(FutureWarning, match="auto_commit=True to .* or semantics='at-most-once'") as caught:
-        assert committed_before_processing(world, settings) == (committed_early, 10)
+        assert committed_before_processing(world, {"enable_auto_commit": True}) == (10, 10)
     assert [each.filename for each in caught] == [__file__]
-
-
-def test_at_most_once_still_commits_before_processing(world: GroupWorld) -> None:
-    settings = {"semantics": "at-most-once", "enable_auto_commit": True}
-    assert committed_before_processing(world, settings) == (10, 10)
 
 
 def test_process_accepts_kafkas_dotted_name_only_to_turn_it_off() -> None:
