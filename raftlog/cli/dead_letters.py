@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -12,7 +11,7 @@ from raftlog.cli.details import AfterOption, LimitOption, preview, print_details
 from raftlog.cli.flags import flag_option
 from raftlog.cli.format import json_of
 from raftlog.cli.names import QuietOption, print_names
-from raftlog.cli.queues import FromOption, TopicArgument, YesOption, report_failed_dead_letters
+from raftlog.cli.queues import FromOption, TopicArgument, YesOption, report_failed_dead_letters, retry_summary
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json
 from raftlog.cli.tables import Table
 from raftlog.cli.times import say_time
@@ -151,17 +150,6 @@ def remove(
         outcomes,
         f"{sum(each.refusal is None for each in outcomes)} dead letters were removed" if every else None,
         as_json,
-    )
-
-
-def retry_summary(outcomes: Sequence[LetterOutcome], topic: str) -> str:
-    """Say how many dead letters were retried, with a line for the queue and for each processor's group."""
-    counts = Counter(each.group for each in outcomes if each.refusal is None) or {None: 0}
-    return "\n".join(
-        f"{count} dead letters were put back into {topic}"
-        if group is None
-        else f"{count} dead letters will run again in group {visible(group)}"
-        for group, count in counts.items()
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Literal, cast
 
@@ -13,6 +14,7 @@ from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade
+from raftlog.telemetry.visible import visible
 from raftlog.util.units import format_duration, format_rounded_duration
 
 if TYPE_CHECKING:
@@ -197,8 +199,6 @@ def revive(
     """Retry all of a topic's dead letters, each only once. This is the same as `raftlog dead-letters retry
     --all`.
     """
-    from raftlog.cli.dead_letters import retry_summary  # that module imports this one
-
     with connected(ctx, cluster) as log:
         try:
             outcomes = log.retry_dead_letters(topic, "all", source=dead_letters)
@@ -209,6 +209,17 @@ def revive(
             say("this cluster cannot retry in one group, so every reader of the topic gets the records again")
     console().print(summary, markup=False)
     report_failed_dead_letters(outcomes)
+
+
+def retry_summary(outcomes: Sequence[LetterOutcome], topic: str) -> str:
+    """Say how many dead letters were retried, with a line for the queue and for each processor's group."""
+    counts = Counter(each.group for each in outcomes if each.refusal is None) or {None: 0}
+    return "\n".join(
+        f"{count} dead letters were put back into {topic}"
+        if group is None
+        else f"{count} dead letters will run again in group {visible(group)}"
+        for group, count in counts.items()
+    )
 
 
 def _revive_without_queues(log: Log, topic: str, source: str | None) -> int:

@@ -33,8 +33,9 @@ PERMISSIONS: Final = (
     _planted(
         "lists show the groups of others",
         "raftlog.broker.requests.permissions",
-        "if user.allows(DESCRIBE, Resource.GROUP, row.group_id)",
-        "if True",
+        "            if user.allows(DESCRIBE, Resource.GROUP, row.group_id)\n"
+        "        ]\n    )\n\n\ndef _filter_group(",
+        "        ]\n    )\n\n\ndef _filter_group(",
     ),
     Mutation(
         "users are served before a broker knows the newest ACLs",

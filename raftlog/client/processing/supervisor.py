@@ -342,6 +342,11 @@ class Supervisor:
             for name in COUNTERS:
                 added = getattr(slot.report.stats, name) - getattr(before.stats, name)
                 setattr(self.stats, name, getattr(self.stats, name) + added)
+            # A worker also reports partitions that it has given up, but watermarks never move back.
+            marks = [*self.stats.watermarks.items(), *slot.report.stats.watermarks.items()]
+            self.stats.watermarks = dict(
+                sorted(marks, key=lambda each: (each[0], each[1] is not None, each[1] or 0))
+            )
 
     def _warn_unplaced(self, slot: _Slot) -> None:
         log.warning(

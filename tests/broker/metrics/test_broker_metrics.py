@@ -12,6 +12,7 @@ from raftlog.broker.metrics.broker_metrics import BrokerSampler
 from raftlog.broker.queues import custom_task_ids
 from raftlog.net.rpc import BrokerStatusRequest, MetadataRequest, ProducePartition, ProduceRequest
 from raftlog.net.rpc_processors import ReportWorkerRequest
+from raftlog.record.time_status import PartitionTime, TimeStatus
 from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 from raftlog.state.metadata_commands import SetDraining
 from raftlog.state.partition import PartitionState
@@ -390,8 +391,9 @@ def test_every_metric_of_the_catalogue_is_sampled_and_no_other() -> None:
         world.commit(0)
         Worker(world, world.leader(), "ann").take()
         world.create(f"{TOPIC}.dead")
+        time = TimeStatus([PartitionTime(0, 1_000)])
         report = ReportWorkerRequest(
-            GROUP, "w", ProcessorSetup((TOPIC,)), WorkerReport("waiting", error="OSError")
+            GROUP, "w", ProcessorSetup((TOPIC,)), WorkerReport("waiting", error="OSError"), time
         )
         for broker_id in world.cluster.brokers:
             world.call(world.dial(broker_id), report)

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from raftlog import aio
-from raftlog.config import ConsumerConfig, ProcessConfig
+from raftlog.client.processing.arguments import describe_work
+from raftlog.config import ConsumerConfig
 from raftlog.errors import ConfigError
 from tests.client.group_kit import GROUP, TOPIC, GroupWorld
 
@@ -211,6 +212,6 @@ def test_the_name_with_underscores_commits_before_processing_and_warns(world: Gr
 
 def test_process_accepts_kafkas_dotted_name_only_to_turn_it_off() -> None:
     for value in (False, "false"):
-        assert ProcessConfig(consumer={"enable.auto.commit": value}).consumer
+        assert describe_work("in", "out", "g", print, None, {"consumer": {"enable.auto.commit": value}})
     with pytest.raises(ConfigError, match="commits the offsets itself"):
-        ProcessConfig(semantics="at-least-once", consumer={"enable.auto.commit": True})
+        describe_work("in", "out", "g", print, None, {"consumer": {"enable.auto.commit": True}})
