@@ -26,6 +26,7 @@ from waiting import PATIENCE_S, leader_of, until
 from raftlog.actors import launch
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.log import Log
+from raftlog.stateful import EventTime
 
 CLUSTER = "metered"
 RECORDS = 1000
@@ -164,6 +165,18 @@ def seen(port: int, what: str, is_so: Callable[[Scrape], bool]) -> str:
     return text
 
 
+def with_a_processor(log: Log, port: int) -> str:
+    """Return the metrics while a processor with event time runs, whose first call has failed."""
+    failures = iter([0])
+    wanted = {f"ray_raftlog_processor_{each}_seconds" for each in ("watermark", "last_error")}
+
+    def fail_once(_: object) -> None:
+        _ = 1 // next(failures, 1)
+
+    with log.process("orders", None, "timed", fail_once, event_time=EventTime("1h")):
+        return seen(port, "the processor is to be seen", lambda scrape: wanted <= scrape.names)
+
+
 def run(folder: Path, port: int) -> None:
     """Do it, and write down what is to be seen."""
     config: dict[str, object] = {"metrics_interval_ms": 500, "log_format": "json"}
@@ -180,6 +193,7 @@ def run(folder: Path, port: int) -> None:
         port, "an election is to be seen", lambda scrape: sum(scrape.find("elections_won_total")) > elections
     )
     (folder / "after.txt").write_text(after)
+    (folder / "processor.txt").write_text(with_a_processor(log, port))
     logs = Path(ray._private.worker._global_node.get_logs_dir_path())
     for path in logs.glob(f"raftlog-{CLUSTER}-*.log"):
         shutil.copy(path, folder)

@@ -31,6 +31,7 @@ class Seen(NamedTuple):
     before: Scrape
     """A broker was killed."""
     after: Scrape
+    with_processor: Scrape
     killed: int
     events: dict[str, list[dict[str, Any]]]
     """Log file -> its lines."""
@@ -53,14 +54,16 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> Seen:
         for path in folder.glob("*.log")
     }
     killed = json.loads((folder / "killed.json").read_text())
-    before, after = (Scrape.parse((folder / f"{each}.txt").read_text()) for each in ("before", "after"))
-    return Seen(before, after, killed, events)
+    before, after, with_processor = (
+        Scrape.parse((folder / f"{each}.txt").read_text()) for each in ("before", "after", "processor")
+    )
+    return Seen(before, after, with_processor, killed, events)
 
 
 def test_every_metric_that_the_dashboard_asks_for_is_there(seen: Seen) -> None:
     asked = set(re.findall(r"\bray_raftlog_\w+", DASHBOARD.read_text()))
     assert len(asked) > 30
-    assert asked - seen.before.names == set()
+    assert asked - seen.before.names - seen.with_processor.names == set()
 
 
 def test_all_metrics_have_cluster_and_broker_labels(seen: Seen) -> None:

@@ -48,3 +48,22 @@ def test_a_waiting_processor_with_its_error_and_dead_letters(pages, monkeypatch,
                 pages.open(console, "/dead-letters?topic=texts&group=embed", "invalid literal")
             pages.driver.get("about:blank")
         processing.stop()
+
+
+@pytest.mark.slow
+def test_watermarks_and_late_records(pages):
+    with LocalCluster(brokers=1) as cluster:
+        log = cluster.log
+        log.create_topic("clicks", partitions=2)
+        with log.producer() as producer:
+            for time in (1_750_000_000_000, *[0] * 20):
+                producer.send("clicks", b"", partition=0, timestamp_ms=time)
+        log.process(
+            "clicks", None, "timed", lambda _: None, until="end", event_time=raftlog.EventTime(0)
+        ).wait()
+        with raftlog.console(log) as console:
+            pages.open(console, "/group?name=timed", "20 late records")
+            pages.wait_for("2025", "table[aria-label='Watermarks']")
+            pages.wait_for("none yet", "table[aria-label='Watermarks']")
+            pages.wait_for("were late", "#health")
+            pages.driver.get("about:blank")
