@@ -53,8 +53,8 @@ class Store:
             return
         self.entries[address] = entry
         if entry[0] != _SPACE:
-            digits = entry[:24].partition(b" ")[0]
-            if old is None or digits != old[:24].partition(b" ")[0]:
+            digits = entry[: entry.find(b" ") + 1] or entry + b" "  # with the space that ends them
+            if old is None or not old.startswith(digits):
                 heapq.heappush(self._timers, (int(digits), address))
                 if len(self._timers) > 2 * len(self.entries) + _STALE_TIMERS_MIN:
                     self._drop_stale_timers()

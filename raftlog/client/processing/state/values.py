@@ -100,6 +100,8 @@ def _sorted(items: Iterable[Any]) -> list[Any]:
 
 def _is_json(value: Any) -> bool:
     """Return True if a value consists only of JSON's types and tuples. One pass checks a level of nesting."""
+    if type(value) in _SCALARS or (type(value) is list and _SCALARS.issuperset(map(type, value))):
+        return True  # the usual state of a function, and of windows
     level = [value]
     while level:
         below: list[Any] = []
