@@ -5,10 +5,10 @@ import json
 
 import pytest
 
-from raftlog import EventTime, Output, State, windows
+from raftlog import EventTime, Output, State, joins, windows
 from raftlog.client.processing.arguments import describe_work
 from raftlog.client.processing.state.topic import StateTopic
-from raftlog.errors import NeedsUpgrade, StateMismatch
+from raftlog.errors import ConfigError, NeedsUpgrade, StateMismatch
 from raftlog.state.metadata import MetadataState
 from raftlog.stateful import FOREVER
 from tests.client.processing.test_state import COUNT, ON_TIME, StateWorld, count, run_copy_from
@@ -106,6 +106,26 @@ def test_the_advised_copy_makes_no_record_late():
         run_copy_from(world, caught.value.hint)
         stats = world.process(COUNT, names=("in-by-key", "out", "new"), event_time=UPSTREAM)
         assert (stats.records_in, stats.late) == (201, 0)
+
+
+@pytest.mark.slow
+def test_the_advised_copies_keep_the_event_time_settings_of_a_join(world):
+    def time_of(record):
+        return int(record.value) * 1000
+
+    world.ask(lambda log: log.create_topic("wide", 2))
+    world.write((b"k", b"%d" % second, 0) for second in (10, 12, 11, 14, 13))
+    world.write([(b"k", b"20", 0), (b"k", b"19", 0)], "wide")
+    join = joins.interval(lambda left, right: left.value + right.value, before=0, after="1m")
+    time = EventTime("1m", time_of, idle="1h", forward=True, hold="1s")
+    with pytest.raises(ConfigError, match="same number of partitions") as caught:
+        world.process(join, names=(["in", "wide"], "out", "g"), event_time=time)
+    hint = caught.value.hint
+    assert hint.count('EventTime("60000ms", timestamp=time_of, idle="3600000ms", forward=True)') == 2
+    assert 'EventTime("upstream", forward=True, hold="1000ms")' in hint
+    run_copy_from(world, hint, time_of=time_of)
+    stats = world.process(join, names=(["in-by-key", "wide-by-key"], "out", "g"), event_time=UPSTREAM)
+    assert (stats.records_out, stats.late) == (10, 0)
 
 
 # -- timers --------------------------------------------------------------------------------------------------

@@ -455,16 +455,18 @@ def test_a_source_that_has_lost_records(world: StateWorld) -> None:
     assert world.values() == ["a1", "a1"]
 
 
-def run_copy_from(world: StateWorld, advice: str) -> None:
-    """Run the commands and the call of ``log.process`` that an error message quotes."""
+def run_copy_from(world: StateWorld, advice: str, **names: Any) -> None:
+    """Run the commands and the calls of ``log.process`` that an error message quotes."""
     world.follow(advice)
-    (copy,) = re.findall(r"`(log\.process.*)`", advice)
+    copies = re.findall(r"`(log\.process.*?)`", advice)
+    assert copies
 
-    async def run_copy(log: aio.Log) -> None:
-        async with eval(copy, {"log": log, "raftlog": raftlog}):
-            await asyncio.sleep(3.0)
+    async def run_copies(log: aio.Log) -> None:
+        for copy in copies:
+            async with eval(copy, {"log": log, "raftlog": raftlog, **names}):
+                await asyncio.sleep(3.0)
 
-    world.ask(run_copy)
+    world.ask(run_copies)
 
 
 def test_a_join_of_topics_with_different_partition_counts(world: StateWorld) -> None:

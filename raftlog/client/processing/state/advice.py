@@ -81,12 +81,12 @@ class Advice:
 
     def _copy(self, sources: list[str], partitions: int) -> str:
         """Explain how to copy topics by key. A copy mixes partitions, so it must forward their watermarks."""
-        time, setting, notes = self._work.config.event_time, "", ""
+        time, setting = self._work.config.event_time, ""
         if time is not None:
             lateness = "upstream" if time.lateness_ms is None else f"{time.lateness_ms}ms"
+            timestamp = "" if time.timestamp is None else ", timestamp=time_of"
             idle = "" if time.idle_ms is None else f', idle="{time.idle_ms}ms"'
-            setting = f', event_time=raftlog.EventTime("{lateness}"{idle}, forward=True)'
-            notes = "" if time.timestamp is None else " (add your timestamp= function to that EventTime)"
+            setting = f', event_time=raftlog.EventTime("{lateness}"{timestamp}{idle}, forward=True)'
         steps = []
         for source in sources:
             copy = name_with_suffix(source, "-by-key")
@@ -95,6 +95,13 @@ class Advice:
                 f'records by key with `log.process("{source}", "{copy}", "{copy}", lambda r: '
                 f"raftlog.Output(r.value, r.key, headers=r.headers, timestamp_ms=r.timestamp_ms){setting})`"
             )
-        return f"{', '.join(steps)}{notes}, and process the {'copy' if len(sources) == 1 else 'copies'}" + (
-            "" if time is None else ' under EventTime("upstream")'
-        )
+        text = ", ".join(steps)
+        if time is not None and time.timestamp is not None:
+            text += ", where time_of is your timestamp function"
+            if self._work.config.value_deserializer is not None:
+                text += ", changed so that it deserializes the record's value itself"
+        text += f", and process the {'copy' if len(sources) == 1 else 'copies'}"
+        if time is None:
+            return text
+        hold = f', hold="{time.hold_ms}ms"' if time.hold_ms else ""
+        return f'{text} under EventTime("upstream"{", forward=True" if time.forward else ""}{hold})'
