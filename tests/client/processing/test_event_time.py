@@ -298,6 +298,28 @@ def test_a_drain_can_be_repeated_but_a_new_record_stops_the_next_run(world):
     assert (len(world.windows()), world.records("g.late")) == (1, [])
 
 
+@pytest.mark.slow
+def test_the_advice_for_a_drained_second_stage_works(stages):
+    def rewind_to_current(group):
+        stages.ask(lambda log: log.delete_topic(f"{group}.state"))
+
+    def drain_both():
+        stages.process(COUNT, "drain", FIRST, event_time=FORWARD)
+        stages.process(COUNT, "drain", SECOND, event_time=UPSTREAM)
+
+    stages.write(at(0), partition=0)
+    drain_both()
+    stages.write(at(5000), partition=0)
+    rewind_to_current("first")
+    with pytest.raises(StateMismatch, match="group second was drained") as caught:
+        drain_both()
+    assert "second --to current`, and start the previous stage again" in caught.value.hint
+    assert "earliest" not in caught.value.hint
+    rewind_to_current("second")
+    drain_both()
+    assert stages.windows() == [(b"k", 0, 1000, 1), (b"k", 5000, 6000, 1)]
+
+
 def test_the_last_progress_is_found_behind_aborted_records(world):
     async def look_up(log):
         async with log.producer(transactional_id="former") as producer, producer.transaction() as txn:

@@ -44,11 +44,22 @@ class Advice:
 
     def drained(self, record: Record) -> StateMismatch:
         """Build the error for a record that follows a drain."""
+        time = self._work.config.event_time
+        resume, replay = f"run {self._rewind('current')}", f"run {self._rewind('earliest')}"
+        if time is not None and time.lateness_ms is None:
+            # The source holds the previous stage's final watermarks, so a replay would drain the group again.
+            # A rewind also forgets the watermarks that were read since, which that stage sends at each start.
+            resume += ", and start the previous stage again too"
+            replay = (
+                "rewind the first stage, and give the later stages new groups and new intermediate topics"
+            )
+        elif time is not None and time.forward:
+            replay += ", and give the later stages new groups and new intermediate topics"
         return StateMismatch(
             f"group {self._group} was drained, which has closed all of its windows and fired all of its "
             f"timers, but {record.topic}[{record.partition}] has a new record at offset {record.offset}",
-            hint=f"stop all workers; then, to continue with the new records and empty state, run "
-            f"{self._rewind('current')}; or, to process all records again, run {self._rewind('earliest')}",
+            hint=f"stop all workers; then, to continue with the new records and empty state, {resume}; "
+            f"or, to process all records again, {replay}",
         )
 
     def offsets_behind(self, place: TopicPartition, committed: int, stored: int) -> StateMismatch:
