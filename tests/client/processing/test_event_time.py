@@ -5,8 +5,10 @@ import json
 
 import pytest
 
-from raftlog import EventTime, Output, State, joins, windows
+from raftlog import EventTime, Output, State, joins, serde, windows
 from raftlog.client.processing.arguments import describe_work
+from raftlog.client.processing.state.function import KeyedFunction
+from raftlog.client.processing.state.store import Store
 from raftlog.client.processing.state.topic import StateTopic
 from raftlog.errors import ConfigError, NeedsUpgrade, StateMismatch
 from raftlog.state.metadata import MetadataState
@@ -358,6 +360,60 @@ def test_another_window_is_a_mismatch(world, other):
         world.process(other, event_time=ON_TIME, **({"state": State()} if other is count else {}))
     world.process(windows.tumbling("1000ms", max, 0, early=True), "drain", event_time=EventTime("5s"))
     assert world.windows() == [(b"a", 0, 1000, 1, True)]
+
+
+def expire(record, state):
+    state.value, state.timer_ms = 1, max(state.watermark_ms, record.timestamp_ms) + DAY
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "problem"),
+    [(ON_TIME, None, "timers in event time"), (None, ON_TIME, "timers that follow the wall clock")],
+)
+def test_timers_cannot_change_their_clock(stages, before, after, problem):
+    state = State(lambda key, state: b"fired")
+    stages.write(at(0), partition=1)
+    stages.process(expire, state=state, event_time=before)
+    stages.write(at(0), partition=0)
+    with pytest.raises(StateMismatch, match=problem):
+        stages.process(expire, state=state, event_time=after)
+    assert stages.process(expire, state=state, event_time=before).records_in == 1
+    assert not stages.records()
+
+
+def test_a_partition_without_timers_does_not_change_its_clock_alone(stages):
+    async def check_partition_0(log):
+        work = describe_work("in", "out", "g", expire, None, {"state": State()})
+        topic = StateTopic(log._connected(), work, KeyedFunction(expire, State(), has_event_time=False))
+        await topic.open()
+        await topic._check_timers(await topic.last_progress(0), Store())
+
+    stages.write(at(0), partition=1)
+    stages.process(expire, state=State(), event_time=ON_TIME)
+    with pytest.raises(StateMismatch, match="timers in event time"):
+        stages.ask(check_partition_0)
+
+
+def test_state_without_timers_may_change_its_clock(world):
+    for time in (ON_TIME, None, ON_TIME):
+        world.add("a")
+        world.count(event_time=time)
+    assert world.values() == ["a1", "a2", "a3"]
+
+
+@pytest.mark.parametrize("level", [8, 9])
+@pytest.mark.parametrize("serdes", [(serde.json, serde.string), (serde.string, serde.json)])
+def test_open_windows_cannot_change_their_serde(monkeypatch, level, serdes):
+    before, after = (windows.tumbling("1s", lambda text, _: text + "x", "", serde=each) for each in serdes)
+    monkeypatch.setattr(MetadataState, "level_max", level)
+    with StateWorld() as world:
+        world.add("a")
+        world.process(before, event_time=ON_TIME)
+        with pytest.raises(StateMismatch, match="open windows that were stored with") as caught:
+            world.process(after, "drain", event_time=ON_TIME)
+        assert "former serde" in caught.value.hint
+        world.process(before, "drain", event_time=ON_TIME)
+        assert world.windows() == [(b"a", 0, 1000, "x")]
 
 
 def test_a_source_may_be_added_but_not_removed_or_replaced(world):

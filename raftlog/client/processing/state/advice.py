@@ -38,8 +38,38 @@ class Advice:
         """Build the error for state that another pipeline has written."""
         return StateMismatch(
             f"the state of group {self._group} belongs to {stored}, but this pipeline has {given}",
-            hint="use another group, or, to discard the state and process the source again, stop all workers "
-            f"and run {self._rewind('earliest')}",
+            hint=self._start_afresh(),
+        )
+
+    def other_clock(self, *, had_event_time: bool) -> StateMismatch:
+        """Build the error for timers that would fire by another clock than the one for which they were set."""
+        if had_event_time:
+            return self._changed(
+                "timers in event time, but this pipeline has no event_time", "pass event_time again"
+            )
+        return self._changed(
+            "timers that follow the wall clock, but this pipeline has event_time", "remove event_time"
+        )
+
+    def other_serde(self, *, had_serde: bool) -> StateMismatch:
+        """Build the error for open windows that were stored with another serde."""
+        default, custom = "the default serde", "a custom serde"
+        stored, given = (custom, default) if had_serde else (default, custom)
+        return self._changed(
+            f"open windows that were stored with {stored}, but this pipeline's window has {given}",
+            "give the window its former serde",
+        )
+
+    def _changed(self, problem: str, undo: str) -> StateMismatch:
+        return StateMismatch(
+            f"the state of group {self._group} has {problem}",
+            hint=f"to continue with that state, {undo}; otherwise {self._start_afresh()}",
+        )
+
+    def _start_afresh(self) -> str:
+        return (
+            "use another group, or, to discard the state and process the source again, stop all workers "
+            f"and run {self._rewind('earliest')}"
         )
 
     def drained(self, record: Record) -> StateMismatch:

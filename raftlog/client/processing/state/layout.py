@@ -76,6 +76,11 @@ class Progress(msgspec.Struct):
     """The identity of the operator that the state belongs to."""
     is_drained: bool = False
     """Whether a drain has fired all timers, and has forwarded the final watermark."""
+    has_timers: bool = False
+    has_event_time: bool | None = None
+    """Whether the timers follow event time instead of the wall clock, or None if that is not known."""
+    has_window_serde: bool | None = None
+    """Whether the windows are stored with a serde of the user's, or None if there is no known window."""
 
 
 def address_of(key: bytes, slot: bytes) -> bytes:

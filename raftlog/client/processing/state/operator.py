@@ -127,6 +127,8 @@ class Operator(ABC):
     """Whether the forwarded watermark must wait for timers."""
     has_fixed_timers = False
     """Whether a timer does the same at any watermark, so that one which is not yet due can be a witness."""
+    has_window_serde: bool | None = None
+    """For a window, whether it has a serde of the user's, which changes the encoding of its entries."""
     converts_main_entries = False
     """Whether :meth:`convert` must be called for a key with a main entry, once the format is the new one."""
 

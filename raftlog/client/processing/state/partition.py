@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from raftlog.client.processing.item import TIMER_OFFSET
 from raftlog.client.processing.state.inputs import Input, combined
 from raftlog.client.processing.state.layout import NEW_FORMAT, InputProgress, Progress
@@ -162,8 +164,14 @@ class PartitionState:
         has_idle = time is not None and time.idle_ms is not None
         inputs = {each.place.topic: each.progress(keeps_quiet_time=has_idle) for each in self.inputs}
         watermark = self.saved.watermark if time is None else self.watermark
-        return Progress(
-            self.version, self.saved.partitions, watermark, inputs, self._identity, self.is_drained
+        return replace(
+            self.saved,
+            version=self.version,
+            watermark=watermark,
+            inputs=inputs,
+            identity=self._identity,
+            is_drained=self.is_drained,
+            has_timers=self.store.first_timer(FOREVER) is not None,
         )
 
     def note_committed(self, progress: Progress) -> None:

@@ -47,7 +47,7 @@ from raftlog.errors import OffsetOutOfRange, StateMismatch
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.types import Record, TopicPartition
-from raftlog.stateful import NEVER
+from raftlog.stateful import FOREVER, NEVER
 from raftlog.telemetry.visible import shell_command
 from raftlog.util.names import name_with_suffix
 
@@ -81,6 +81,7 @@ class StateTopic:
         self._identity = operator.identity_for(work.source)
         self._view: TopicView
         self._has_warned_of_no_state = False
+        self._has_checked_all_timers = False
 
     @property
     def _counts(self) -> dict[str, int]:
@@ -181,6 +182,7 @@ class StateTopic:
         store, data = await self._read(index, end)
         stored = self._decode_progress(data)
         self._check_owner(stored, store)
+        await self._check_timers(stored, store)
         inputs = {}
         for view in views:
             offset = committed[view].offset if view in committed else None
@@ -190,9 +192,12 @@ class StateTopic:
                 [(view, each.offset) for view, each in committed.items() if each.offset > 0]
             )
         saved = msgspec.structs.replace(stored, partitions=self.partitions, inputs=inputs)
+        if self._work.config.state is not None:
+            saved.has_event_time = self._work.config.event_time is not None
+            saved.has_window_serde = self._operator.has_window_serde
         state = PartitionState(index, self._work, self._operator, store, saved)
         state.version = max(stored.version, self.version)
-        is_recorded = (stored.inputs, stored.identity) == (inputs, self._identity)
+        is_recorded = stored == saved and stored.identity == self._identity
         state.is_changed = (
             not is_recorded or len(committed) < len(views) or stored.is_drained != state.is_drained
         )
@@ -214,6 +219,32 @@ class StateTopic:
             raise self.advice.foreign(
                 *(f"a {each}" if "(" not in each else each for each in (stored.identity, identity))
             )
+
+    async def _check_timers(self, stored: Progress, store: Store) -> None:
+        """Raise StateMismatch if a setting has changed that may only change while the group has no timers."""
+        if (error := self._changed_setting(stored)) is None:
+            return
+        if store.first_timer(FOREVER) is not None:
+            raise error
+        # If this partition adopted the new setting while another one rejects it, the group could end up with
+        # timers of both kinds, and then run with neither setting.
+        if not self._has_checked_all_timers:
+            for index in range(self.partitions):
+                other = await self.last_progress(index)
+                if other is not None and other.has_timers and (error := self._changed_setting(other)):
+                    raise error
+            self._has_checked_all_timers = True
+
+    def _changed_setting(self, stored: Progress) -> StateMismatch | None:
+        """Return the error to raise if this state has timers, or None if they would keep their meaning."""
+        config = self._work.config
+        if config.state is None:  # the function ignores timers
+            return None
+        if stored.has_event_time not in (None, config.event_time is not None):
+            return self.advice.other_clock(had_event_time=bool(stored.has_event_time))
+        if stored.has_window_serde not in (None, self._operator.has_window_serde):
+            return self.advice.other_serde(had_serde=bool(stored.has_window_serde))
+        return None
 
     def _warn_of_no_state(self, offsets: list[tuple[PartitionView, int]]) -> None:
         if offsets and self._work.config.state is not None and not self._has_warned_of_no_state:

@@ -119,6 +119,11 @@ class _WindowOperator(Window, Operator):
     _block_ms = 1
     """The windows in a block are those whose ends fall into one multiple of this span."""
 
+    @property
+    def has_window_serde(self) -> bool:  # type: ignore[override]
+        """Whether the window has a serde of the user's."""
+        return not self._is_json
+
     def _slot_of(self, end: int) -> bytes:
         return time_slot(end - end % self._block_ms)
 
