@@ -20,6 +20,8 @@ class PartitionTime(msgspec.Struct, frozen=True, array_like=True):
     """The value is None until the partition has a watermark, and FOREVER after a drain."""
     waiting_for: str | None = None
     """If the watermark is stalled, the partition that holds it back."""
+    is_held_back: bool = False
+    """Whether newer records keep arriving although the watermark is stalled."""
 
 
 class TimeStatus(msgspec.Struct, frozen=True, array_like=True):

@@ -23,6 +23,10 @@ class WatermarkDescription(Description, frozen=True):
     """If the watermark has not advanced for a minute although something waits for it, the partition that
     holds it back, such as "clicks[2]".
     """
+    is_held_back: bool = False
+    """Whether newer records have kept arriving for over a minute while the watermark was waiting. The value is
+    False if all inputs are merely quiet.
+    """
 
 
 class EventTimeDescription(Description, frozen=True):
@@ -46,6 +50,7 @@ def describe_event_time(status: TimeStatus) -> EventTimeDescription:
             None if each.watermark == FOREVER else each.watermark,
             each.watermark == FOREVER,
             each.waiting_for,
+            each.is_held_back,
         )
         for each in status.partitions
     ]

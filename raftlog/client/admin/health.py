@@ -98,7 +98,8 @@ class Problem(Description, frozen=True):
     kind: str
     """The category of the problem: "metadata", "power", "damaged", "unwritable", "disk", "missing", "room",
     "filling", "lost", "drain", "behind", "placement", "controller", "certificate", "archive", "skipped",
-    "table", "tombstones", "ids", "processor", "stalled", "late", "lag", "queue", "partitioner" or "dead".
+    "table", "tombstones", "ids", "processor", "stalled", "watermark", "late", "lag", "queue", "partitioner"
+    or "dead".
     """
     severity: Severity
     """The severity is "failing" if something cannot be written or changed. It is "attention" if everything
@@ -169,6 +170,7 @@ def judge(
             for kind, what, do in find_wrong_results(topics, groups, queues)
         ),
         *_processors(groups, cluster.name),
+        *_stalled_watermarks(groups, cluster.name),
         *_late_records(groups, cluster.name),
         *_lags(groups, lag_max, cluster.name),
         *_queues(queues, cluster.name, groups),
@@ -677,6 +679,29 @@ def _processors(groups: Iterable[GroupDescription], cluster: str) -> Iterator[Pr
             cause, do = _cause_of_stall(group, cluster)
             what = f"group {name} has left records unread for {format_rounded_duration(group.stalled_s)}"
             yield Problem("stalled", "attention", f"{what}, {cause}", f"{do}; see {inspect}")
+
+
+def _stalled_watermarks(groups: Iterable[GroupDescription], cluster: str) -> Iterator[Problem]:
+    for group in groups:
+        time = None if group.processor is None else group.processor.event_time
+        if time is None or group.presence != RUNNING:
+            continue
+        holders = sorted(
+            {each.waiting_for for each in time.watermarks if each.is_held_back and each.waiting_for}
+        )
+        if holders:
+            names = ", ".join(map(visible, holders[:_LISTED_NAMES_MAX]))
+            if len(holders) > _LISTED_NAMES_MAX:
+                names += f" and {len(holders) - _LISTED_NAMES_MAX} more"
+            inspect = shell_command("raftlog groups describe", group.name, cluster=_cluster_option(cluster))
+            yield Problem(
+                "watermark",
+                "attention",
+                f"group {visible(group.name)} receives records, but its watermark has been waiting for "
+                f"{names} for over a minute, so its windows and timers produce no results",
+                "if a partition is quiet, set EventTime(idle=...) in the stage that reads it; if a previous "
+                f"stage writes it, give that stage EventTime(forward=True); {inspect} shows the watermarks",
+            )
 
 
 def _late_records(groups: Iterable[GroupDescription], cluster: str) -> Iterator[Problem]:

@@ -230,6 +230,19 @@ def test_both_stages_name_the_partition_that_they_wait_for(stages, caplog):
     assert "time of in[1] has" in second
 
 
+@pytest.mark.parametrize(
+    ("first", "partitions", "holder"),
+    [(ON_TIME, (0, 1), "middle[0]"), (FORWARD, (0,), "in[1]"), (FORWARD, (0, 1), None)],
+)
+def test_a_run_that_ends_without_upstream_watermarks_warns(stages, caplog, first, partitions, holder):
+    for partition in partitions:
+        stages.write(at(0, 5000), partition=partition)
+    stages.process(regroup, names=FIRST, event_time=first)
+    stages.process(COUNT, names=SECOND, event_time=UPSTREAM)
+    expected = [] if holder is None else [True]
+    assert [f"no watermark has come from {holder}:" in each for each in caplog.messages] == expected
+
+
 # -- drains --------------------------------------------------------------------------------------------------
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftlog import EventTime
+from raftlog import EventTime, Output, joins
 from raftlog.broker.coordinators.time_reports import TimeReports, check_time_status
 from raftlog.cli.groups import _print_group
 from raftlog.errors import ConfigError
@@ -59,6 +59,53 @@ def test_a_stall_is_named_and_old_late_records_stop_counting(world):
     assert world.kinds() == ["late"]
     world.loop.run_for(RECENT_S - 60)
     assert (world.kinds(), world.group().processor.event_time.late) == ([], 20)
+
+
+def start_stalled_pipeline(world, cause):
+    """Start a pipeline whose group ``stalled`` waits for a watermark while partition 0 has records."""
+
+    async def start():
+        log = world.log("driver")
+        await log.create_topic("other", 2)
+        if cause == "table":
+            join = joins.as_of(lambda left, right: b"")
+            return log.process([TOPIC, "other"], "out", "stalled", join, event_time=ON_TIME)
+        time = EventTime(0, forward=cause == "empty partition")
+        log.process(TOPIC, "other", "first", lambda _: Output(b"", b"k", partition=0), event_time=time)
+        return log.process("other", "out", "stalled", COUNT, event_time=EventTime("upstream"))
+
+    world.run(start(), "driver")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("cause", "holder"),
+    [("empty partition", f"{TOPIC}[1]"), ("no forward", "other[0]"), ("table", "other[0]")],
+)
+def test_health_reports_a_stalled_watermark_only_while_records_arrive(world, cause, holder):
+    start_stalled_pipeline(world, cause)
+    send(world, 0, 1000)
+    world.loop.run_for(5)
+    for second in range(10, 90, 10):
+        assert second > 60 or world.kinds() == []
+        send(world, second * 1000)
+        world.loop.run_for(10)
+    (problem,) = world.health().problems
+    assert (problem.kind, problem.severity) == ("watermark", "attention")
+    assert f"group stalled receives records, but its watermark has been waiting for {holder} " in problem.what
+    if cause == "table":
+        world.loop.run_for(RECENT_S)
+        assert world.kinds() == []
+
+
+@pytest.mark.slow
+def test_health_ignores_a_stalled_watermark_if_all_inputs_are_quiet(world):
+    start_stalled_pipeline(world, "table")
+    world.loop.run_for(5)
+    send(world, 0, 1000)
+    world.loop.run_for(80)
+    assert world.group("stalled").processor.event_time.watermarks[0].waiting_for == "other[0]"
+    assert world.kinds() == []
 
 
 def test_the_reports_of_workers_are_combined():

@@ -6,9 +6,11 @@ import logging
 import math
 from collections import deque
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from raftlog.client.processing.item import Item, place_of
+from raftlog.client.processing.state.inputs import Input
 from raftlog.client.processing.state.partition import PartitionState
 from raftlog.client.processing.work import Work
 from raftlog.record.time_status import PARTITIONS_MAX, RECENT_S, PartitionTime, TimeStatus
@@ -31,6 +33,27 @@ def some_of(names: Sequence[str]) -> str:
     return ", ".join(names[:_NAMED_MAX]) + more
 
 
+@dataclass(slots=True)
+class _Standstill:
+    """The period for which a partition's watermark has had its current value."""
+
+    watermark: int
+    since: float
+    newest: int
+    """The highest event time among the records that cannot advance the watermark by themselves."""
+    first_input_at: float = math.inf
+    last_input_at: float = -math.inf
+    """When ``newest`` first and last rose during the period."""
+
+    def note_newest(self, newest: int, now: float) -> None:
+        if newest > self.newest:
+            self.newest, self.first_input_at, self.last_input_at = newest, min(self.first_input_at, now), now
+
+    def has_steady_input(self, now: float) -> bool:
+        """Return whether records have arrived for a while. One burst followed by silence does not count."""
+        return self.last_input_at - self.first_input_at >= STALLED_S and now - self.last_input_at < RECENT_S
+
+
 class TimeReport:
     """Reports on the event time of one worker. Its methods run on the event loop."""
 
@@ -43,8 +66,8 @@ class TimeReport:
         self._late_total = 0
         self._recent: deque[list[int]] = deque(maxlen=int(RECENT_S / _BUCKET_S) + 1)
         """The number of each recent period of ``_BUCKET_S`` seconds, its records and its late records."""
-        self._advanced: dict[int, tuple[int, float]] = {}
-        """The watermark of each partition, and since when it has had that value."""
+        self._standstills: dict[int, _Standstill] = {}
+        self._has_warned_at_end = False
         self._named: set[str] = set()
         self._stall_warned_at = -math.inf
         self._late_count = 0
@@ -62,7 +85,12 @@ class TimeReport:
     def status(self, now: float) -> TimeStatus:
         """Return what the worker reports to the brokers."""
         partitions = [
-            PartitionTime(index, watermark, self.waiting_for.get(index))
+            PartitionTime(
+                index,
+                watermark,
+                self.waiting_for.get(index),
+                index in self.waiting_for and self._standstills[index].has_steady_input(now),
+            )
             for index, watermark in self.watermarks.items()
             if index < PARTITIONS_MAX
         ]
@@ -105,13 +133,15 @@ class TimeReport:
 
     def check_stalls(self, parts: Collection[PartitionState], now: float) -> None:
         """Update ``waiting_for``, and warn once of each partition that holds a watermark back."""
-        before, self._advanced = self._advanced, {}
+        before, self._standstills = self._standstills, {}
         self.waiting_for.clear()
         for part in parts:
-            watermark, since = before.get(part.index, (None, now))
-            since = since if watermark == part.watermark else now
-            self._advanced[part.index] = part.watermark, since
-            if now - since >= STALLED_S and self._is_awaited(part):
+            standstill, newest = before.get(part.index), self._newest_held_back(part)
+            if standstill is None or standstill.watermark != part.watermark:
+                standstill = _Standstill(part.watermark, now, newest)
+            standstill.note_newest(newest, now)
+            self._standstills[part.index] = standstill
+            if now - standstill.since >= STALLED_S and self._is_awaited(part):
                 self.waiting_for[part.index] = _holder_of(part)
         holders = set(self.waiting_for.values())
         self._named &= holders
@@ -119,35 +149,64 @@ class TimeReport:
             self._named, self._stall_warned_at = holders, now
             self._warn_of_stall(sorted(holders))
 
+    @property
+    def _follows_upstream(self) -> bool:
+        time = self._work.config.event_time
+        return time is not None and time.lateness_ms is None
+
+    def _newest_held_back(self, part: PartitionState) -> int:
+        """Return the highest event time in the inputs that depend on another partition for their watermark."""
+        if self._follows_upstream:
+            return part.newest
+        slowest = _slowest_input(part)
+        return max((each.newest for each in part.inputs if each is not slowest), default=NEVER)
+
+    def warn_of_missing_watermarks(self, parts: Collection[PartitionState]) -> None:
+        """Warn once, at the end of a run, if records have come from upstream but no watermark has."""
+        if self._has_warned_at_end or not self._follows_upstream:
+            return
+        waiting = [part for part in parts if part.watermark == NEVER < part.newest and self._is_awaited(part)]
+        if waiting:
+            self._has_warned_at_end = True
+            log.warning(
+                "group %s: the run has ended without closing a window or firing a timer in %s, because no "
+                "watermark has come from %s: %s",
+                self._work.group,
+                some_of([f"partition {index}" for index in sorted(part.index for part in waiting)]),
+                some_of(sorted({_holder_of(part) for part in waiting})),
+                self._stall_advice(),
+            )
+
     def _is_awaited(self, part: PartitionState) -> bool:
         """Return whether something waits for the partition's watermark, and only new records can move it."""
         time = self._work.config.event_time
         if time is None or time.idle_ms is not None or part.watermark == FOREVER:
             return False
-        if any(each.has_lag for each in part.inputs):
+        if _slowest_input(part).has_lag:
             return False
         return time.forward or self._work.drains or part.store.first_timer(FOREVER) is not None
 
-    def _warn_of_stall(self, holders: Sequence[str]) -> None:
-        time, advice = (
-            self._work.config.event_time,
-            "set EventTime(idle=...) to continue without quiet partitions",
+    def _stall_advice(self) -> str:
+        if not self._follows_upstream:
+            return "set EventTime(idle=...) to continue without quiet partitions"
+        return "run the previous stage with EventTime(forward=True), and " + (
+            "drain it too" if self._work.drains else "give the first stage idle=... if partitions are quiet"
         )
-        if time is not None and time.lateness_ms is None:
-            advice = "run the previous stage with EventTime(forward=True), and " + (
-                "drain it too"
-                if self._work.drains
-                else "give the first stage idle=... if partitions are quiet"
-            )
+
+    def _warn_of_stall(self, holders: Sequence[str]) -> None:
         log.warning(
             "group %s: timers and windows are waiting, because the time of %s has not advanced for "
             "%.0f s: %s",
-            *(self._work.group, some_of(holders), STALLED_S, advice),
+            *(self._work.group, some_of(holders), STALLED_S, self._stall_advice()),
         )
 
 
+def _slowest_input(part: PartitionState) -> Input:
+    return min(part.inputs, key=lambda each: each.limit)
+
+
 def _holder_of(part: PartitionState) -> str:
-    source = min(part.inputs, key=lambda each: each.limit)
+    source = _slowest_input(part)
     if source.upstream is None:
         return f"{source.place.topic}[{part.index}]"
     limits = source.upstream_limits()

@@ -248,4 +248,5 @@ class StateSource:
         for part in parts:
             if part.is_changed or not part.has_ended or part.has_work() or part.overrun is not None:
                 return False
+        self.report.warn_of_missing_watermarks(parts)
         return not self._work.drains or self._drain.is_complete(parts)
