@@ -83,6 +83,8 @@ class TableFollower:
         """Callbacks to call when a position advances."""
         self._taken = 0
         """The total number of records read so far."""
+        self._topic_id: bytes | None = None
+        """The id of the topic that the visible rows come from."""
         self._task = cluster.spawn(self._run())
 
     # -- reading ---------------------------------------------------------------------------------------------
@@ -118,6 +120,12 @@ class TableFollower:
             await core.start()
             core.seek_to_beginning(())
             ends, refreshes_left = await core.assignment.end_offsets(), _END_REFRESHES_MAX
+            topic_id = next((each.view.topic_id for each in core.assignment.partitions.values()), None)
+            if not self._format.follows_recreated_topic and self._topic_id not in (None, topic_id):
+                raise UnknownTopic(
+                    f"topic {self._topic!r} was deleted and recreated since this table was loaded",
+                    hint="open the table again",
+                )
             while not core.lacks_topic:
                 seen = core.arrivals
                 core.read_added()
@@ -131,6 +139,7 @@ class TableFollower:
                     ends |= await compacted_beyond(self._cluster, core.stops_in_compacted_topics(ends))
                 if self._core is None and has_reached(core, ends) and builder.is_consistent:
                     self.rows, self.is_loaded, self._core = builder.rows, True, core
+                    self._topic_id = topic_id
                 self._waiting.wake()
                 if taken:
                     await asyncio.sleep(0)

@@ -70,6 +70,9 @@ class Format:
         ConfigError: ``value_deserializer`` or ``key_serde`` is invalid.
     """
 
+    follows_recreated_topic = True
+    """Whether the table loads a new topic of the same name, instead of raising ``UnknownTopic``."""
+
     def __init__(self, topic: str, value_deserializer: Any, key_serde: Serde[Any] | None) -> None:
         if key_serde is not None and not (
             callable(getattr(key_serde, "serialize", None))

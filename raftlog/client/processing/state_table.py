@@ -38,6 +38,8 @@ class StateFormat(Format):
     A row holds a key's encoded value, or with ``windows`` a dict of the encoded value in each of its slots.
     """
 
+    follows_recreated_topic = False  # after a rewind, every key would silently seem to be absent
+
     def __init__(
         self, group: str, windows: bool, serde: serdes.Serde[Any] | None, key_serde: serdes.Serde[Any] | None
     ) -> None:

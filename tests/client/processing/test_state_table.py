@@ -123,6 +123,22 @@ def test_lookups_fail_once_the_state_is_deleted(world: StateWorld) -> None:
     world.ask(delete)
 
 
+def test_lookups_fail_once_a_rewind_has_replaced_the_state(world: StateWorld) -> None:
+    async def rewind(log: aio.Log) -> None:
+        async with log.state("g") as table:
+            await log.delete_topic("g.state")
+            await log.create_topic("g.state", 2)
+            await asyncio.sleep(15)
+            with pytest.raises(UnknownTopic, match="deleted and recreated"):
+                table.get(b"a")
+        async with log.state("g") as table:
+            assert table == {}
+
+    world.add("a")
+    world.count()
+    world.ask(rewind)
+
+
 def test_only_whole_committed_transactions_are_visible(world: StateWorld) -> None:
     async def follow(log: aio.Log) -> None:
         async with log.state("g") as table, log.producer(transactional_id="worker") as producer:
