@@ -211,6 +211,19 @@ def test_windows_follow_the_clocks_of_a_time_zone(zone, first_day, size, offset,
     assert engine.results == [(b"k", *bounds[n : n + 2], each // 15) for n, each in enumerate(minutes)]
 
 
+@pytest.mark.parametrize("day", ["2024-04-06", "2024-10-05"])
+@pytest.mark.parametrize(("size", "step"), [(60, 60), (20, 20), (30, 30), (60, 20)])
+def test_windows_stay_aligned_when_the_clocks_change_by_half_an_hour(day, size, step):
+    first = int(datetime.fromisoformat(f"{day}T09:00Z").timestamp()) * 1000
+    times = range(first, first + 12 * HOUR, 300_000)
+    window = windows.hopping(f"{size}m", f"{step}m", note, [], timezone="Australia/Lord_Howe")
+    results = Engine(window).feed([(b"k", at) for at in times]).drain().results
+    for _, start, end, seen in results:
+        assert seen == [at for at in times if start <= at < end]
+    if size == step:
+        assert [each[2] for each in results[:-1]] == [each[1] for each in results[1:]]
+
+
 def test_hopping_days_in_a_time_zone():
     noon = int(datetime(2024, 3, 31, 12, tzinfo=ZoneInfo("Europe/Berlin")).timestamp()) * 1000
     window = windows.hopping("2d", "1d", count, 0, timezone=ZoneInfo("Europe/Berlin"))

@@ -8,6 +8,8 @@ from functools import lru_cache
 from zoneinfo import ZoneInfo
 
 HOUR_MS = 3_600_000
+_NEAR_MS = 3 * HOUR_MS
+"""A change of the clocks that is further from a time than this affects none of its short windows."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
 
@@ -16,14 +18,22 @@ def bounds_at(at: int, size: int, step: int, offset: int, zone: str | None) -> l
     """Return the start and end of each window that contains the time ``at``, the earliest first.
 
     In a time zone, a window begins when the local clock first reaches its local start, and likewise ends, so
-    a day may have 23 or 25 hours. Windows that fit into an hour keep their length when the clocks change.
+    a day may have 23 or 25 hours. Windows that fit into an hour keep their length when the clocks change by a
+    multiple of their step.
     """
-    if zone is not None and not (size <= HOUR_MS and HOUR_MS % step == 0):
+    if zone is not None and not _keeps_length(at, size, step, zone):
         return _local_bounds(at, size, step, offset, zone)
     if zone is not None:
         offset -= _utc_offset(at, zone)
     last = at - (at - offset) % step
     return [(start, start + size) for start in reversed(range(last, at - size, -step))]
+
+
+def _keeps_length(at: int, size: int, step: int, zone: str) -> bool:
+    if size > HOUR_MS or HOUR_MS % step:
+        return False
+    # Lord Howe Island changes its clocks by 30 minutes, so hours of full length would overlap there.
+    return (_utc_offset(at + _NEAR_MS, zone) - _utc_offset(at - _NEAR_MS, zone)) % step == 0
 
 
 def _local_bounds(at: int, size: int, step: int, offset: int, zone: str) -> list[tuple[int, int]]:
