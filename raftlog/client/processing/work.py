@@ -24,6 +24,7 @@ class Output:
         headers: pairs of (str, bytes or None).
         partition: the destination partition. By default it is chosen from the key.
         timestamp_ms: milliseconds since the epoch, or -1 for no timestamp. The default is the current time.
+            With ``event_time``, the default is the event time of the input record or of the timer.
     """
 
     value: Any

@@ -61,6 +61,29 @@ def test_late_records_name_their_origin_and_are_logged_without_flooding(world, c
     assert "47 late records have gone to the topic g.late. The last was in[0] offset 51" in rest
 
 
+def test_a_dead_letter_that_is_retried_after_a_drain_is_explained(world, caplog):
+    world.write([(b"k", value, 0) for value in (b"1", b"x", b"1")])
+    world.process(
+        windows.tumbling("1s", lambda n, r: n + int(r.value), 0), "drain", event_time=ON_TIME, retries=0
+    )
+    world.ask(lambda log: log.retry_dead_letters("in", "all", group="g"))
+    assert world.process(COUNT, "drain", event_time=ON_TIME).late == 1
+    (message,) = [each for each in caplog.messages if "late record" in each]
+    assert "after a drain" in message
+    assert "lateness" not in message
+
+
+def test_late_records_after_an_idle_upstream_partition_mention_idle(stages, caplog):
+    stages.write(at(DAY), partition=0)
+    stages.start(regroup, "first", FIRST, event_time=EventTime(0, idle="1s", forward=True))
+    stages.start(COUNT, "second", SECOND, event_time=UPSTREAM)
+    stages.loop.run_for(5.0)
+    stages.write(at(0), partition=1)
+    stages.loop.run_for(2.0)
+    (message,) = [each for each in caplog.messages if "second.late" in each]
+    assert "EventTime(idle=...)" in message
+
+
 @pytest.mark.parametrize("level", [8, 9])
 @pytest.mark.parametrize("size", ["1s", "2s"])
 def test_a_window_that_cannot_be_written_affects_no_other(monkeypatch, level, size):

@@ -118,16 +118,30 @@ class TimeReport:
         """Log the late records that no warning has mentioned yet, if there are any."""
         if (item := self._last_late) is None:
             return
-        copy, time = item.outputs[0], self._work.config.event_time
+        copy = item.outputs[0]
         log.warning(
-            "group %s: %d late %s gone to the topic %s. The last was %s, when the watermark was %s: %s",
+            "group %s: %d late %s gone to the topic %s. The last was %s, %s",
             *(self._work.group, self._late_count, "record has" if self._late_count == 1 else "records have"),
-            *(copy.topic, place_of(item.record), (copy.headers[-1][1] or b"").decode()),
-            "if the previous stage writes outputs with earlier timestamps, set its EventTime(hold=...)"
-            if time is not None and time.lateness_ms is None
-            else "raise EventTime(lateness=...) to wait longer for such records",
+            *(copy.topic, place_of(item.record), self._explain_late(int(copy.headers[-1][1] or b""))),
         )
         self._late_count, self._last_late, self._late_warned_at = 0, None, now
+
+    def _explain_late(self, watermark: int) -> str:
+        """Return why a record was late at this watermark, and what to do about it."""
+        time = self._work.config.event_time
+        if watermark == FOREVER:
+            return "after a drain had closed all windows for good: retry dead letters before you drain a pipeline"
+        if self._follows_upstream:
+            advice = (
+                "if a partition of the first stage was idle and then received old records, raise that stage's "
+                "EventTime(idle=...); if the previous stage writes outputs with earlier timestamps, set its "
+                "EventTime(hold=...)"
+            )
+        else:
+            advice = "raise EventTime(lateness=...) to wait longer for such records"
+            if time is not None and time.idle_ms is not None:
+                advice += ", or idle=... if the partition was idle before them"
+        return f"when the watermark was {watermark}: {advice}"
 
     # -- stalls ----------------------------------------------------------------------------------------------
 
