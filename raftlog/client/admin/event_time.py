@@ -24,8 +24,8 @@ class WatermarkDescription(Description, frozen=True):
     holds it back, such as "clicks[2]".
     """
     is_held_back: bool = False
-    """Whether newer records have kept arriving for over a minute while the watermark was waiting. The value is
-    False if all inputs are merely quiet.
+    """Whether newer records have kept arriving for over a minute while the watermark was waiting. The value
+    is False if all inputs are merely quiet.
     """
 
 

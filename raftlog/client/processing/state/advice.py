@@ -42,7 +42,7 @@ class Advice:
         )
 
     def other_clock(self, *, had_event_time: bool) -> StateMismatch:
-        """Build the error for timers that would fire by another clock than the one for which they were set."""
+        """Build the error for timers that would fire by another clock than they were set for."""
         if had_event_time:
             return self._changed(
                 "timers in event time, but this pipeline has no event_time", "pass event_time again"

@@ -130,10 +130,10 @@ class TimeReport:
         """Return why a record was late at this watermark, and what to do about it."""
         time = self._work.config.event_time
         if watermark == FOREVER:
-            return "after a drain had closed all windows for good: retry dead letters before you drain a pipeline"
+            return "after a drain had closed all windows: retry dead letters before you drain a pipeline"
         if self._follows_upstream:
             advice = (
-                "if a partition of the first stage was idle and then received old records, raise that stage's "
+                "if a partition of the first stage was idle and then received old records, raise its "
                 "EventTime(idle=...); if the previous stage writes outputs with earlier timestamps, set its "
                 "EventTime(hold=...)"
             )
@@ -169,7 +169,7 @@ class TimeReport:
         return time is not None and time.lateness_ms is None
 
     def _newest_held_back(self, part: PartitionState) -> int:
-        """Return the highest event time in the inputs that depend on another partition for their watermark."""
+        """Return the highest event time in the inputs that another partition can hold back."""
         if self._follows_upstream:
             return part.newest
         slowest = _slowest_input(part)
