@@ -512,3 +512,15 @@ def test_a_window_does_not_adopt_the_old_state_of_a_function(world):
     leave_state_of_release_1_1(world, b" 5")
     with pytest.raises(StateMismatch, match="belongs to another function"):
         world.process(COUNT, event_time=ON_TIME)
+
+
+@pytest.mark.parametrize(("before", "after"), [(ON_TIME, None), (None, ON_TIME)])
+def test_the_timers_of_old_state_cannot_change_their_clock(world, before, after):
+    world.add("a")
+    world.process(expire, state=State(), event_time=before)
+    last = world.records("g.state")[-1]
+    old = {name: json.loads(last.value)[name] for name in ("partitions", "watermark", "inputs")}
+    world.write([(b"p", json.dumps(old | {"version": 1}).encode(), last.timestamp_ms)], "g.state")
+    with pytest.raises(StateMismatch, match="has timers"):
+        world.process(expire, state=State(), event_time=after)
+    world.process(expire, state=State(), event_time=before)

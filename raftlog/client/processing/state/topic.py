@@ -60,6 +60,7 @@ _LOAD_POLL_S: Final = 0.05
 _TAIL_OFFSETS: Final = 16
 """How far before the end the search for the last progress record begins."""
 _SAMPLED_ENTRIES: Final = 100
+_OVERDUE_MS: Final = 60_000
 
 
 class _Versioned(msgspec.Struct):
@@ -179,8 +180,11 @@ class StateTopic:
         # This waits for every transaction that can still commit, so the end must be looked up afterwards.
         committed = await member.committed(views)
         end = await self._end_of(index)
-        store, data = await self._read(index, end)
+        store, record = await self._read(index, end)
+        data = None if record is None else record.value
         stored = self._decode_progress(data)
+        if record is not None and stored.identity is None and self._identity == FUNCTION:
+            stored.has_event_time = _guess_event_time(stored, store, record.timestamp_ms, self._work)
         self._check_owner(stored, store)
         await self._check_timers(stored, store)
         inputs = {}
@@ -273,7 +277,7 @@ class StateTopic:
             while await consumer.position(place) < end:
                 yield await consumer.poll(_LOAD_POLL_S, _LOAD_RECORDS)
 
-    async def _read(self, index: int, end: int) -> tuple[Store, bytes | None]:
+    async def _read(self, index: int, end: int) -> tuple[Store, Record | None]:
         """Return the entries and the progress record that were committed below ``end``."""
         store, progress = Store(is_ordered=self._operator.is_ordered), None
         load, repaired = store.load, self._operator.repaired
@@ -282,7 +286,7 @@ class StateTopic:
                 for record in records:
                     key, entry = record.key or b"", record.value
                     if key == PROGRESS_KEY:
-                        progress = entry
+                        progress = record
                     elif key[:1] != KEY_PREFIX:
                         raise self.advice.start_over(
                             f"{self.name!r} holds a record with the foreign key {key!r}"
@@ -353,6 +357,18 @@ class StateTopic:
         if reset is None:
             raise OffsetOutOfRange(f"the group has no offset for {view}, and auto_offset_reset is 'none'")
         return await OffsetFinder(self._cluster).find(view, reset)
+
+
+def _guess_event_time(stored: Progress, store: Store, written_ms: int, work: Work) -> bool | None:
+    """Return whether the timers of release 1.1, which does not record it, follow event time, or None."""
+    if store.first_timer(FOREVER) is None:
+        return None
+    if all(each.watermark == NEVER and each.upstream is None for each in stored.inputs.values()):
+        time = work.config.event_time
+        # A later stage has no watermarks either, until the previous stage has sent some.
+        return None if time is not None and time.lateness_ms is None else False
+    # The watermarks may be from an earlier deployment, but the wall clock would have fired overdue timers.
+    return True if store.first_timer(written_ms - _OVERDUE_MS) else None
 
 
 def _bytes_max(topic: TopicView) -> int:
