@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from raftlog.client.consumer.sync_table import Table
     from raftlog.client.log import Log
     from raftlog.client.processing.outcome import Processing
+    from raftlog.client.processing.retry_later import RetryLater
     from raftlog.client.processing.work import Output, ProcessStats
     from raftlog.client.producer.delivery import BatchDelivery, Delivery
     from raftlog.client.producer.sync_producer import Producer, Transaction
@@ -77,7 +78,7 @@ if TYPE_CHECKING:
     from raftlog.data.typed import OnError
     from raftlog.data.write_result import WriteResult
     from raftlog.environment import Transport
-    from raftlog.errors import RaftlogError, RetryLater
+    from raftlog.errors import RaftlogError
     from raftlog.record.types import BatchRange, Record, RecordMetadata, TopicPartition
     from raftlog.schemas.schema_arguments import ArrowSchema, KeySchema, Schema
     from raftlog.stateful import EventTime, KeyState, State
@@ -189,7 +190,7 @@ _MODULE_BY_NAME = {
     "QueuePartitionDescription": "raftlog.client.admin.queues",
     "QuotaDescription": "raftlog.client.admin.security",
     "RaftlogError": "raftlog.errors",
-    "RetryLater": "raftlog.errors",
+    "RetryLater": "raftlog.client.processing.retry_later",
     "Record": "raftlog.record.types",
     "RecordMetadata": "raftlog.record.types",
     "Run": "raftlog.client.runs.sync_run",

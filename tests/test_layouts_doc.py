@@ -18,6 +18,7 @@ import msgspec
 
 from raftlog.archive import cuts, log_salvage
 from raftlog.broker.replication import message_codec
+from raftlog.client.processing import joins
 from raftlog.net import handshake, rpc
 from raftlog.net.catalogue import ONE_WAY, REQUESTS
 from raftlog.raft.types import AppendRequest, HardState
@@ -98,8 +99,9 @@ INSIDE: Final = {
     SealedSegment,
     _Response,
     message_codec._Rows,
+    joins._Row,
 }
-"""What stays in memory, or between the processes of one broker, or is packed in another way."""
+"""What stays in memory, or between the processes of one broker, or is described in FORMAT.md."""
 
 _PLAIN: Final = {int: "int", str: "str", bytes: "bytes", bool: "bool", float: "float", Any: "any"}
 

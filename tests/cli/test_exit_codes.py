@@ -166,15 +166,15 @@ def test_stray_prints_of_other_code_stay_out_of_the_output() -> None:
         "class Log:\n"
         "    def groups(self):\n"
         "        print('(raylet) a node has died')\n"
-        "        return []\n"
+        "        return ['billing']\n"
         "    close = lambda self: None\n"
         "raftlog.cli.session._connect = lambda name: Log()\n"
-        "sys.argv = ['raftlog', 'groups', 'list', '--json']\n"
+        "sys.argv = ['raftlog', 'groups', 'list', '--quiet']\n"
         "main()"
     )
     result = python(code)
     assert result.returncode == 0, result.stderr
-    assert result.stdout == "[]\n"
+    assert result.stdout == "billing\n"
     assert "a node has died" in result.stderr
 
 

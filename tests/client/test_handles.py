@@ -607,7 +607,7 @@ def test_only_blocking_methods_are_coroutines_in_the_asyncio_api() -> None:
         "queue",
     }
     plain |= {"process", "member", "positions_for_commit", "transport", "run", "finished"}
-    plain |= {"stop", "is_stopped"}
+    plain |= {"stop", "is_stopped", "stale"}
     for cls in (aio.Log, aio.Producer, aio.Transaction, aio.Consumer, aio.Queue, aio.Run):
         for name in surface(cls):
             assert inspect.iscoroutinefunction(getattr(cls, name)) == (name not in plain), (cls, name)

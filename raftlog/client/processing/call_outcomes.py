@@ -26,9 +26,9 @@ from raftlog.client.processing.output_check import (
     OutputCheck,
     UncheckedOutputs,
 )
+from raftlog.client.processing.retry_later import RetryLater
 from raftlog.client.processing.runner import Raised, release_frames
 from raftlog.client.processing.work import ProcessStats, Work
-from raftlog.errors import RetryLater
 from raftlog.record.types import Record
 
 log = logging.getLogger("raftlog.client")

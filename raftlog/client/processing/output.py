@@ -11,11 +11,12 @@ import msgspec
 
 from raftlog.client.processing.item import stored_record
 from raftlog.client.processing.output_check import FailedResult, InvalidReturnValue, OutputCheck
+from raftlog.client.processing.retry_later import RetryLater
 from raftlog.client.processing.runner import Raised, call_guarded
 from raftlog.client.processing.state.layout import WATERMARK_HEADER
 from raftlog.client.processing.work import Output, Work
 from raftlog.client.producer.headers import check_headers
-from raftlog.errors import DeserializationError, InvalidRecord, RetryLater, SerializationError
+from raftlog.errors import DeserializationError, InvalidRecord, SerializationError
 from raftlog.record.rows import as_bytes
 from raftlog.record.task_records import DUE_HEADER, ID_HEADER
 from raftlog.record.types import Record

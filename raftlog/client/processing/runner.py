@@ -17,7 +17,8 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any, Final, TypeAlias, TypeVar
 
-from raftlog.errors import Closed, RetryLater
+from raftlog.client.processing.retry_later import RetryLater
+from raftlog.errors import Closed
 
 T = TypeVar("T")
 

@@ -25,11 +25,12 @@ from weakref import WeakKeyDictionary
 from raftlog.client.cluster.waiting import Call, Waiters
 from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.processing.dead_letters import format_error
+from raftlog.client.processing.retry_later import RetryLater
 from raftlog.client.processing.runner import Raised, await_guarded, call_guarded, release_frames
 from raftlog.client.queue.core import QueueCore
 from raftlog.client.queue.receiver import TaskReceiver
 from raftlog.client.queue.task import ACTIVE, Task
-from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout, RetryLater
+from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout
 from raftlog.util.units import Span, seconds_of
 
 log = logging.getLogger("raftlog.client")

@@ -161,7 +161,7 @@ def check(host: Host, offset: int, term: int) -> int | None:
 def test_divergence_is_found_for_every_offset_and_term_in_memory_and_on_disk() -> None:
     """Records of two terms in small segments, compared with all that a consumer can have read."""
     settings = {"flush": "interval", "flush_interval_ms": INTERVAL_MS, "unclean_leader_election": True}
-    host = Host(22, topic=settings)
+    host = Host(24, topic=settings)
     host.produce(30)
     first = host.leader.node.term
     host.wait(host.is_equal)

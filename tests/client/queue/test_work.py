@@ -9,7 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftlog.errors import ConfigError, RetryLater, TaskFailed, UnknownTopic
+from raftlog.client.processing.retry_later import RetryLater
+from raftlog.errors import ConfigError, TaskFailed, UnknownTopic
 from tests.client.queue.queue_world import TOPIC, QueueWorld
 
 
