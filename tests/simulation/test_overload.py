@@ -6,16 +6,17 @@ import random
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from raftlog.broker.replication.liveness import BrokerLiveness
 from raftlog.client.admin.topics import Admin
 from raftlog.config import BrokerConfig
+from simulator.checks.observed_state import Violation
 from simulator.environment.sim_cluster import SimCluster, broker_name
 from simulator.run import Verdict, run_once
-from simulator.swarm import Profile, draw
-from simulator.workloads.workload import Workload
+from simulator.swarm import Profile
 
 TOPIC = "many"
 PARTITIONS = 60
@@ -132,15 +133,27 @@ def test_without_a_fault_no_leader_is_replaced() -> None:
 
 
 def test_candidate_that_wins_too_late_does_not_count_as_a_replaced_leader() -> None:
-    """Found by seed 225: after a restart of all, another one campaigned in the next term by then."""
-    workload = Workload(replace(draw(225), life=None))
-    try:
-        workload.cluster.invariants.calm = True
-        workload.cluster.start()
-        workload._rush()
-    finally:
-        workload.close()
-    assert workload.cluster.invariants.counts["elected too late"]
+    """A candidate can collect its votes after another replica has already campaigned in the next term."""
+    with SimCluster(1, brokers=1) as cluster:
+        invariants = cluster.invariants
+        invariants.calm = True
+        group = SimpleNamespace(name="orders", leaders={}, ended_term=0, committed={}, commit=0)
+        rival = SimpleNamespace(group=group, term=3)
+        invariants._views = {"rival": {"orders": rival}}
+
+        def elect(replica_id, term):
+            node = SimpleNamespace(id=replica_id, term=term, last_index=0)
+            replica, member = SimpleNamespace(node=node), SimpleNamespace(rows={})
+            invariants._check_election(
+                SimpleNamespace(name="replica", replica=replica, group=group, member=member)
+            )
+
+        elect(0, term=2)
+        assert invariants.counts["elected too late"] == 1
+        elect(1, term=3)
+        with pytest.raises(Violation, match="there was no fault"):
+            elect(0, term=4)
+        invariants._views = {}
 
 
 @pytest.mark.slow
