@@ -171,7 +171,7 @@ def format_row(workload: str, comparison: Comparison, tolerance: float) -> str:
     old, new = (statistics.median(costs) * 1e6 for costs in (comparison.baseline, comparison.current))
     low, high = comparison.interval
     return (
-        f"{workload:14}{comparison.name:8}{old:11.3f}{new:11.3f}{comparison.median:7.2f}"
+        f"{workload:21}{comparison.name:8}{old:11.3f}{new:11.3f}{comparison.median:7.2f}"
         f"{low:7.2f} to {high:4.2f}{len(comparison.ratios):7}  {comparison.verdict(tolerance)}"
     )
 
@@ -207,7 +207,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
 def report(options: argparse.Namespace, baseline: Version, current: Version) -> int:
     """Compare the chosen workloads, print the results, and return the exit status."""
     print(f"Microseconds per record, and the ratio of the working tree to {options.baseline}:")
-    print(f"{'workload':14}{'cost':8}{'baseline':>11}{'current':>11}{'ratio':>7}{'interval':>15}{'pairs':>7}")
+    print(f"{'workload':21}{'cost':8}{'baseline':>11}{'current':>11}{'ratio':>7}{'interval':>15}{'pairs':>7}")
     verdicts: dict[str, list[str]] = {"ok": [], "unclear": [], "SLOWER": []}
     is_processor_time_unclear = False
     for workload in options.workloads:

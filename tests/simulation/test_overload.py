@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -134,7 +135,7 @@ def test_without_a_fault_no_leader_is_replaced() -> None:
 
 def test_candidate_that_wins_too_late_does_not_count_as_a_replaced_leader() -> None:
     """A candidate can collect its votes after another replica has already campaigned in the next term."""
-    with SimCluster(1, brokers=1) as cluster:
+    with closing(SimCluster(1, brokers=1)) as cluster:
         invariants = cluster.invariants
         invariants.calm = True
         group = SimpleNamespace(name="orders", leaders={}, ended_term=0, committed={}, commit=0)

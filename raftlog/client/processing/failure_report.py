@@ -32,7 +32,8 @@ def reason_of(error: BaseException) -> tuple[str, str]:
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith("raftlog."):
         trace = trace.tb_next  # the frames above the user's function would only distract
-    frames = traceback.format_tb(trace, -_FRAMES_MAX)
+    # Unlike format_tb, this does not parse each line to underline the expression, which takes a millisecond.
+    frames = traceback.StackSummary.extract(traceback.walk_tb(trace), limit=-_FRAMES_MAX).format()
     return format_error(error), "\n".join(["", *map(str.rstrip, frames)])
 
 
