@@ -307,15 +307,38 @@ def state(figures: Figures) -> str:
         [title, *(mid(figures["windows"][name][key]) for key in ("per_s", "per_cpu_s"))]
         for name, title in titles.items()
     ]
-    load = figures["load"]["raftlog"]
-    loading = paragraph(
-        "A worker loads a partition's state when it is assigned that partition. With a state of "
-        f"{figures['load_keys']:,} keys and small values, the worker loads {mid(load['per_s'], 2)} keys a "
-        f"second, and needs {mid(load['bytes_per_key'], 2)} bytes of memory for each key."
+    speed = table(["", "records/s", "records per second of the worker's processor time"], rows)
+    workloads = {
+        "tumbling": f"a tumbling window over {figures['release_keys']:,} keys",
+        "hopping": "one key in a 24-hour window that hops each minute",
+        "few open": f"one key that opens {figures['open_windows']:,} tumbling windows",
+        "many open": f"one key that opens {4 * figures['open_windows']:,} tumbling windows",
+    }
+    releases = table(
+        ["records per second of processor time", "this release", "release 1.1"],
+        [
+            [title, *(mid(figures["release"][f"{name}, {each}"]["per_cpu_s"]) for each in ("now", "1.1"))]
+            for name, title in workloads.items()
+        ],
     )
-    return (
-        table(["", "records/s", "records per second of the worker's processor time"], rows) + "\n\n" + loading
+    sizes = {"tenth": figures["load_keys"] // 10, "all": figures["load_keys"]}
+    loading = table(
+        [
+            "keys with a small value and a timer",
+            "seconds of processor time to load",
+            "bytes of memory per key",
+        ],
+        [
+            [
+                f"{keys:,}",
+                mid([keys / each for each in figures["load"][name]["per_cpu_s"]], 2),
+                mid(figures["load"][name]["bytes_per_key"], 2),
+            ]
+            for name, keys in sizes.items()
+        ],
     )
+    note = paragraph("A worker loads a partition's state when it is assigned that partition:")
+    return "\n\n".join([speed, releases, note, loading])
 
 
 def queues(figures: Figures) -> str:

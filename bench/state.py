@@ -1,17 +1,21 @@
-"""Measures keyed state in ``log.process``: ``python bench/state.py windows [KEYS]`` or ``load [KEYS]``.
+"""Measures keyed state in ``log.process``: ``python bench/state.py windows|release|load [KEYS]``.
 
 ``windows`` runs the same tumbling window in raftlog and in Quix Streams (``pip install quixstreams``), both
-exactly once and on the same broker. ``load`` measures how fast a worker loads its state, and its memory. Each
-contender runs in a process of its own, whose processor time is reported beside the elapsed time.
-Without an argument, both are measured.
+exactly once and on the same broker. ``release`` compares the cost of windows with that in release 1.1.
+``load`` measures how fast a worker loads keys with timers, and its memory, for a tenth of the keys and for
+all of them. Each contender runs in a process of its own, whose processor time is reported.
+Without an argument, all three are measured.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import pickle
 import random
 import re
+import subprocess
+import sys
 import tempfile
 import time
 from functools import partial
@@ -31,6 +35,17 @@ QUIX_SHARE = 0.25
 """Quix Streams stops after this share of the records, to keep the run short."""
 PARTITIONS = 4
 BATCH_RECORDS = 500
+ROOT = Path(__file__).parents[1]
+RELEASE_1_1 = "96d80f66"
+RECORDS_PER_OPEN_WINDOW = 100
+"""Scales the workloads with open windows to ``--records``."""
+IN_RELEASE = """
+import json, pickle, sys
+sys.path.append(sys.argv[1])
+import state
+contender, log, arguments = pickle.load(sys.stdin.buffer)
+print(json.dumps(getattr(state, contender)(log, *arguments)))
+"""
 
 
 class Stopwatch:
@@ -81,6 +96,24 @@ def raftlog_window(log: Log, records: int) -> Metrics | None:
     return watch.result
 
 
+def count_in_window(log: Log, topic: str, records: int, size: str, lateness: str) -> Metrics:
+    """Count the records of one key in windows that begin every minute. The last record ends the clock."""
+    times = []
+
+    def timestamp(record: raftlog.Record) -> int:
+        if record.offset in (0, records):
+            times.append((time.process_time(), time.perf_counter()))
+        if record.offset == records:
+            measured.update(rates(records, *times[0]))
+        return record.timestamp_ms
+
+    measured: Metrics = {}
+    window = raftlog.windows.hopping(size, "1m", lambda count, _: count + 1, 0)
+    event_time = raftlog.EventTime(lateness, timestamp)
+    log.process(topic, "out", uuid4().hex, window, until="end", event_time=event_time).wait()
+    return measured
+
+
 def quix_window(log: Log, records: int) -> Metrics | None:
     """Sum the same field for each key and minute in Quix Streams."""
     from quixstreams import Application
@@ -114,56 +147,111 @@ def peak_resident_bytes() -> int:
     return int(re.findall(r"VmHWM:\s*(\d+) kB", Path("/proc/self/status").read_text())[0]) * 1024
 
 
-def load_state(log: Log, keys: int) -> Metrics:
+def load_state(log: Log, group: str, keys: int) -> Metrics:
     """Start a worker that has to load all keys before it can process one record in each partition."""
     before = resident_bytes(os.getpid())
     cpu, wall = time.process_time(), time.perf_counter()
     stats = log.process(
-        "in", "out", "load", lambda _, state: b"%d" % state.value, until="end", state=raftlog.State()
+        group, "out", group, lambda _, state: b"%d" % state.value, until="end", state=raftlog.State()
     ).wait()
     measured = rates(keys, cpu, wall)
     assert stats.records_out == PARTITIONS, "each record has found the state of its key"
     return measured | {"bytes_per_key": (peak_resident_bytes() - before) / keys}
 
 
-def compare_windows(log: Log, keys: int, records: int, rounds: int) -> Rounds:
-    """Fill the source with JSON records of about 100 bytes, and run all contenders on it."""
+def fill(log: Log, keys: int, records: int) -> None:
+    """Fill the source with JSON records of about 100 bytes."""
     rng, start_ms = random.Random(1), int(time.time() * 1000) - records * 10
     with log.producer() as producer:
         for number in range(records):
             value = json.dumps({"n": number, "text": rng.randbytes(40).hex()}).encode()
             producer.send("in", value, key=b"k%d" % rng.randrange(keys), timestamp_ms=start_ms + number)
+
+
+def compare_windows(log: Log, keys: int, records: int, rounds: int) -> Rounds:
+    """Run all contenders on the same records."""
+    fill(log, keys, records)
     contenders = {"copy": raftlog_copy, "window": raftlog_window, "quix": quix_window}
     runs = {name: partial(in_new_process, each, log, records) for name, each in contenders.items()}
     return alternate("windows", runs, rounds)
 
 
-def time_loading(log: Log, keys: int) -> Rounds:
-    """Write a state topic with a small integer for each key, and let a worker load it."""
-    log.create_topic("load.state", PARTITIONS, config={"cleanup_policy": "compact"})
+def in_release(code: Path, contender: str, log: Log, *given: Any) -> Metrics:
+    """Run a contender in a new process that imports raftlog from the folder ``code``."""
+    done = subprocess.run(
+        [sys.executable, "-P", "-c", IN_RELEASE, str(ROOT / "bench")],
+        input=pickle.dumps((contender, log, given)),
+        env=os.environ | {"PYTHONPATH": str(code)},
+        stdout=subprocess.PIPE,
+        check=True,
+    )
+    measured: Metrics = json.loads(done.stdout)
+    return measured
+
+
+def compare_with_release(log: Log, keys: int, records: int, rounds: int) -> Rounds:
+    """Run tumbling windows, hopping windows and many open windows with this code and with release 1.1."""
+    fill(log, keys, records)
+    sources = {  # the number of records in each topic, and the milliseconds between them
+        "day": (records // 20, 100),
+        "short-day": (records // 1000, 100),
+        "few": (2 * records // RECORDS_PER_OPEN_WINDOW, 30_000),
+        "many": (8 * records // RECORDS_PER_OPEN_WINDOW, 30_000),
+    }
     with log.producer() as producer:
-        for number, first in enumerate(range(0, keys, chunk := 10_000)):
-            names = [b"kuser-%08d" % each for each in range(first, first + chunk)]
-            producer.send_batch("load.state", [b" 42"] * chunk, names, partition=number % PARTITIONS)
-            if number < PARTITIONS:
-                producer.send("in", b"", key=names[0][1:], partition=number)
-    return alternate("load", {"raftlog": partial(in_new_process, load_state, log, keys)}, 1)
+        for topic, (count, apart_ms) in sources.items():
+            log.create_topic(topic)
+            for number in range(count + 1):
+                producer.send(topic, b"", key=b"k", timestamp_ms=10**12 + number * apart_ms)
+    with tempfile.TemporaryDirectory() as folder:
+        packed = subprocess.check_output(["git", "-C", ROOT, "archive", RELEASE_1_1, "raftlog"])
+        subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
+        runs = {}
+        # Release 1.1 would need minutes for as many hopping records as this code gets.
+        for release, code, day in (("now", ROOT, "day"), ("1.1", Path(folder), "short-day")):
+            count_in = partial(in_release, code, "count_in_window", log)
+            runs |= {
+                f"tumbling, {release}": partial(in_release, code, "raftlog_window", log, records),
+                f"hopping, {release}": partial(count_in, day, sources[day][0], "24h", "0s"),
+                f"few open, {release}": partial(count_in, "few", sources["few"][0], "1m", "30d"),
+                f"many open, {release}": partial(count_in, "many", sources["many"][0], "1m", "30d"),
+            }
+        return alternate("release", dict(sorted(runs.items())), rounds)
+
+
+def time_loading(log: Log, keys: int) -> Rounds:
+    """Write a state topic with a small integer and a timer for each key, and let a worker load it."""
+    runs, rng, tomorrow_ms = {}, random.Random(1), int(time.time() + 86_400) * 1000
+    with log.producer() as producer:
+        for group, count in (("tenth", keys // 10), ("all", keys)):
+            log.create_topic(f"{group}.state", PARTITIONS, config={"cleanup_policy": "compact"})
+            log.create_topic(group, PARTITIONS)
+            chunk = min(10_000, count // PARTITIONS)
+            for number, first in enumerate(range(0, count, chunk)):
+                names = [b"kuser-%08d" % each for each in range(first, first + chunk)]
+                entries = [b"%d 42" % (tomorrow_ms + rng.getrandbits(26)) for _ in names]
+                producer.send_batch(f"{group}.state", entries, names, partition=number % PARTITIONS)
+                if number < PARTITIONS:
+                    producer.send(group, b"", key=names[0][1:], partition=number)
+            runs[group] = partial(in_new_process, load_state, log, group, count)
+    return alternate("load", runs, 1)
 
 
 def main() -> None:
     """Measure and report."""
     parser = arguments(__doc__)
-    parser.add_argument("name", nargs="?", choices=["windows", "load"])
-    parser.add_argument("keys", nargs="?", type=int, help="default: 1,000 for windows, a million for load")
-    parser.add_argument("--records", type=int, default=200_000, help="for windows")
-    parser.add_argument("--rounds", type=int, default=1, help="for windows")
-    parser.add_argument("--load-keys", type=int, default=1_000_000, help="for load, if KEYS is not given")
+    parser.add_argument("name", nargs="?", choices=["windows", "release", "load"])
+    parser.add_argument("keys", nargs="?", type=int, help="default: 1,000, but ten million for load")
+    parser.add_argument("--records", type=int, default=200_000, help="for windows and release")
+    parser.add_argument("--rounds", type=int, default=1, help="for windows and release")
+    parser.add_argument("--load-keys", type=int, default=10_000_000, help="for load, if KEYS is not given")
     options = parser.parse_args()
     measurements = {
         "windows": (partial(compare_windows, records=options.records, rounds=options.rounds), 1000),
+        "release": (partial(compare_with_release, records=options.records, rounds=options.rounds), 1000),
         "load": (time_loading, options.load_keys),
     }
-    results = {}
+    results: dict[str, Any] = {"open_windows": options.records // RECORDS_PER_OPEN_WINDOW}
     for name in [options.name] if options.name else measurements:
         run, default_keys = measurements[name]
         keys = options.keys or default_keys
