@@ -67,6 +67,7 @@ PARTS: Final = {
         "state.py --rounds 3 --records 100000",
         "--rounds 1 --records 8000 --load-keys 40000",
         ("quixstreams",),
+        600,
         libraries=(QUIX,),
     ),
     "sizing": Part("sizing.py", "--seconds 0.5", ("ray",)),
