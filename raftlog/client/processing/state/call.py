@@ -49,7 +49,8 @@ class StateCall:
         self._outputs_of = self._effect_of
         self._check = check
         self._event_time = config.event_time
-        self._time_max = FOREVER - 1
+        self.time_max = FOREVER - 1
+        """The highest valid event time."""
         self._bytes_max = 0
         self._has_slots = isinstance(function, Operator)
         self.operator: Operator
@@ -65,7 +66,7 @@ class StateCall:
         """Take note of the worker's clock, and of the current size limit of the state topic."""
         self._bytes_max = record_bytes_max - RECORD_OVERHEAD_BYTES
         if self._event_time is not None and self._event_time.lateness_ms is not None:
-            self._time_max = now_ms + AHEAD_MS
+            self.time_max = now_ms + AHEAD_MS
 
     # -- records ---------------------------------------------------------------------------------------------
 
@@ -76,23 +77,25 @@ class StateCall:
 
     def time_error(self, at: int) -> InvalidRecord | None:
         """Return the reason why no record can have this time, or None if the time is valid."""
-        if 0 <= at <= self._time_max:
+        if 0 <= at <= self.time_max:
             return None
         problem = "is negative" if at < 0 else "is more than a minute ahead of the worker's clock"
         return InvalidRecord(f"the record's time {at} {problem}")
 
-    def call(self, part: PartitionState, record: Record, at: int) -> Effect:
-        """Return the effect of a record with this event time, or of a timer."""
+    def call(self, part: PartitionState, record: Record, at: int | None = None) -> Effect:
+        """Return the effect of a timer, or of a record whose event time is ``at`` or else its timestamp."""
         scope = Scope(part, record.key or b"", self._bytes_max, self._deserialized, self._outputs_of)
         if type(record) is TimerRecord:
-            effect = self._effect_of(self.operator.on_timer(scope, record.slot, at), record)
+            effect = self._effect_of(self.operator.on_timer(scope, record.slot, record.timestamp_ms), record)
             if (address := address_of(scope.key, record.slot)) not in scope.changes:
                 value = scope.get(record.slot)
                 scope.changes[address] = None if value is None else b" " + value
         else:
-            if at != record.timestamp_ms:
+            if at is not None and at != record.timestamp_ms:
                 record = msgspec.structs.replace(record, timestamp_ms=at)
-            if (made := self.operator.on_record(scope, record)) is LATE:
+            if (made := self.operator.on_record(scope, record)) is None:
+                return scope
+            if made is LATE:
                 effect = Effect()
                 effect.changes, effect.ran_user_code = None, False
                 return effect

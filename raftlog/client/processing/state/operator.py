@@ -27,23 +27,15 @@ class Effect(list[Output]):
     """The new entry of each address, or None if the record was late."""
 
 
-class Scope:
+class Scope(Effect):
     """The state of one key during one call.
 
     Reads return the state as it was before the call. Writes are collected in ``changes``, which the engine
-    applies only if the call succeeds and is not a trial.
+    applies only if the call succeeds and is not a trial. A call without outputs returns it as its effect.
     """
 
-    __slots__ = (
-        "_bytes_max",
-        "changes",
-        "deserialized",
-        "key",
-        "outputs_of",
-        "part",
-        "ran_user_code",
-        "watermark",
-    )
+    __slots__ = ("_bytes_max", "deserialized", "key", "outputs_of", "part", "watermark")
+    changes: dict[bytes, bytes | None]
 
     def __init__(
         self,
@@ -63,7 +55,7 @@ class Scope:
         """Converts what user code has returned for a record. An operator may return the result as it is."""
         self.ran_user_code = True
         """Whether a success of this call shows the failure policy that the user's code works."""
-        self.changes: Final[dict[bytes, bytes | None]] = {}
+        self.changes = {}
         self._bytes_max = bytes_max
 
     def get(self, slot: bytes) -> bytes | None:
@@ -88,11 +80,14 @@ class Scope:
         Raises:
             RecordTooLarge: the entry does not fit in a record of the state topic.
         """
-        address = address_of(self.key, slot)
         if timer is None:
             entry = b"" if value is None else b" " + value
         else:
             entry = b"%d" % timer if value is None else b"%d %s" % (timer, value)
+        self.put_entry(address_of(self.key, slot), entry)
+
+    def put_entry(self, address: bytes, entry: bytes) -> None:
+        """Do the same as :meth:`put` for an address and an entry that are already encoded."""
         if len(entry) + len(address) > self._bytes_max:
             raise RecordTooLarge(
                 f"the key and its state have {len(entry) + len(address)} bytes, but the limit is "

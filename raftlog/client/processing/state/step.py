@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -80,6 +81,7 @@ class Step:
         self._room = config.batch_records
         self._permits = 0
         self._converts = False
+        self._call_in_partition: Callable[..., Effect]
         self._watch: CallWatch
 
     @property
@@ -104,12 +106,14 @@ class Step:
         """Process a partition's timers and records, and return whether none are left."""
         items, inputs, first_timer = self.items[part], part.inputs, part.store.first_timer
         self._converts = self._operator.converts_main_entries and part.version >= NEW_FORMAT
+        self._call_in_partition = partial(self._state_call.call, part)
+        only = inputs[0] if len(inputs) == 1 else None
         while self._room > 0 and self.successes < self._permits and not self.is_cut_short:
             item: Item[Record] | None
             if (timer := first_timer(part.watermark)) is not None:
                 item = self._fire(part, *timer)
-            elif len(inputs) == 1 and inputs[0].waiting and part.overrun is None:
-                item = self._consume(part, inputs[0])
+            elif only is not None and only.waiting and part.overrun is None:
+                item = self._consume(part, only)
             elif part.has_next_record():
                 item = self._consume(part, min((each for each in inputs if each.waiting), key=self._age))
             else:
@@ -134,12 +138,12 @@ class Step:
             return None
         elif self._event_time is None:
             self._call(part, item, record.timestamp_ms)
-        elif not isinstance(at := self._time_of(source), int):
+        elif not isinstance(at := self._time_of(source) if self._extracts_time else record.timestamp_ms, int):
             if not self._adopt_verdict(part, item):
                 source.first_time = None
                 self.current, self.failure = item, at
                 raise _Paused
-        elif (error := self._state_call.time_error(at)) is not None:
+        elif not 0 <= at <= self._state_call.time_max and (error := self._state_call.time_error(at)):
             self._reject(item, error)
         elif self._operator.advances_first:
             part.note_time(source, at, self._lateness_ms)
@@ -147,8 +151,8 @@ class Step:
                 return None
             self._call(part, item, at)
         else:
-            if self._converts:
-                self._convert(part, record.key or b"")
+            if self._converts and KEY_PREFIX + (key := record.key or b"") in part.store.entries:
+                self._convert(part, key)
             self._call(part, item, at)
             part.note_time(source, at, self._lateness_ms)
         source.waiting.popleft()
@@ -227,7 +231,13 @@ class Step:
             effect = known.outputs
             assert isinstance(effect, Effect), "every call with state returns an Effect"
         else:
-            effect = self._run(lambda record: call.call(part, record, at), item, call.checked)
+            self.current = item
+            function = (
+                partial(self._call_in_partition, at=at) if self._extracts_time else self._call_in_partition
+            )
+            effect = self._watch.call(function, item.record, call.checked)
+            if effect is None:  # see _run, which is too slow for every record
+                raise _Paused
             if type(effect) is Raised:
                 if isinstance(effect.error, NeedsNewFormat):
                     raise effect.error.error from None
@@ -239,7 +249,11 @@ class Step:
             return
         if effect:
             item.outputs = effect
-        self._apply(part, item.record.key or b"", effect.changes)
+        if self._verdicts.is_empty:
+            for address, entry in effect.changes.items():
+                part.store.put(address, entry)
+        else:
+            self._apply(part, item.record.key or b"", effect.changes)
 
     def _apply(self, part: PartitionState, key: bytes, changes: dict[bytes, bytes | None]) -> None:
         store = part.store

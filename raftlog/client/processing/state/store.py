@@ -10,6 +10,8 @@ from typing import Final
 from raftlog.client.processing.state.layout import split_address, timer_of
 
 _STALE_TIMERS_MIN: Final = 10_000
+_TIMER_BYTES: Final = 14
+"""The length of a timer before the year 2286, with the space that follows it."""
 _SPACE: Final = ord(" ")
 
 
@@ -31,8 +33,17 @@ class Store:
     def put(self, address: bytes, entry: bytes | None) -> None:
         """Replace or delete an entry, so that :meth:`roll_back` can undo the change."""
         if entry != (old := self.entries.get(address)):
-            self.undo.setdefault(address, old)
-            self._replace(address, old, entry)
+            if address not in self.undo:
+                self.undo[address] = old
+            if (
+                old
+                and entry
+                and (start := old[:_TIMER_BYTES])[-1] == _SPACE
+                and entry[:_TIMER_BYTES] == start
+            ):
+                self.entries[address] = entry  # only the value has changed
+            else:
+                self._replace(address, old, entry)
 
     def load(self, address: bytes, entry: bytes | None) -> None:
         """Apply a committed record of the state topic."""

@@ -29,7 +29,8 @@ _SCALARS: Final = frozenset({type(None), bool, int, float, str})
 _ONLY_STRINGS: Final = frozenset({str})
 _MAPPINGS: Final[dict[type, str]] = {Counter: "Counter", OrderedDict: "OrderedDict"}
 _encode_json: Final = serdes.json.serialize
-_decode_json: Final = msgspec.json.decode
+_encode_plain_json: Final = msgspec.json.Encoder().encode
+_decode_json: Final = msgspec.json.Decoder().decode
 
 
 class NeedsNewFormat(Exception):
@@ -66,9 +67,20 @@ def encode(value: Any, version: int) -> bytes:
     return TYPED + _encode_json(tree) if found else _encode_json(_from_tree(tree))
 
 
+def encode_list(items: list[Any]) -> bytes:
+    """Encode a list for the new format, faster than :func:`encode` if it holds only scalars."""
+    if len(items) == 1 and type(items[0]) is int:
+        return _encode_plain_json(items)
+    if _SCALARS.issuperset(map(type, items)):
+        data = _encode_plain_json(items)
+        if data.find(b"null") < 0:  # otherwise it may stand for NaN or infinity
+            return data
+    return encode(items, NEW_FORMAT)
+
+
 def decode(data: bytes) -> Any:
     """Decode a value of either format."""
-    return _from_tree(_decode_json(data[1:])) if data[:1] == TYPED else _decode_json(data)
+    return _from_tree(_decode_json(data[1:])) if data and data[0] == TYPED[0] else _decode_json(data)
 
 
 def serde_for(serde: serdes.Serde[Any], version: int = NEW_FORMAT) -> serdes.Serde[Any]:

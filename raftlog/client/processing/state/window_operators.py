@@ -14,7 +14,7 @@ import msgspec
 
 from raftlog import serde as serdes
 from raftlog.client.processing.state import values
-from raftlog.client.processing.state.layout import MAIN, NEW_FORMAT, time_slot
+from raftlog.client.processing.state.layout import MAIN, NEW_FORMAT, SLOT_PREFIX, address_of, time_slot
 from raftlog.client.processing.state.operator import LATE, Operator, Scope
 from raftlog.client.processing.state.window_blocks import BlockCodec, Rows, by_end, header_of
 from raftlog.client.processing.state.window_bounds import bounds_at
@@ -186,8 +186,15 @@ class _Share(NamedTuple):
 
     slot: bytes
     bounds: _Bounds
-    header: bytes
-    """The header of the block if it has exactly these windows."""
+    address_end: bytes
+    """What follows the key in the block's address."""
+    entry_start: bytes
+    """The timer and the header with which the block's entry begins if it has exactly these windows."""
+
+    @classmethod
+    def of(cls, slot: bytes, bounds: _Bounds) -> _Share:
+        address_end = address_of(b"", slot).removeprefix(SLOT_PREFIX)
+        return cls(slot, bounds, address_end, b"%d %s" % (bounds[0][1] - 1, header_of(bounds)))
 
 
 class FixedWindows(_WindowOperator):
@@ -237,7 +244,7 @@ class FixedWindows(_WindowOperator):
                 self._plans.clear()
             span = self._block_ms
             blocks = [list(some) for _, some in groupby(self._bounds_at(at), lambda each: each[1] // span)]
-            plan = [_Share(self._slot_of(each[0][1]), each, header_of(each)) for each in blocks]
+            plan = [_Share.of(self._slot_of(each[0][1]), each) for each in blocks]
             self._plans[grain] = plan
         return plan
 
@@ -268,31 +275,43 @@ class FixedWindows(_WindowOperator):
 
     def on_record(self, scope: Scope, record: Record) -> Any:
         """Add a record to those of its windows that are open. It is late if there is none."""
-        plan, watermark, codec, add = self._plan(record.timestamp_ms), scope.watermark, self._codec, self._add
-        if plan[-1].bounds[-1][1] <= watermark:
+        plan = self._plans.get(record.timestamp_ms // self._grain_ms) or self._plan(record.timestamp_ms)
+        if plan[-1].bounds[-1][1] <= scope.watermark:
             return LATE
-        record = scope.deserialized(record)
-        if scope.part.version < NEW_FORMAT:
-            plan = [
-                _Share(MAIN, plan[0].bounds if len(plan) == 1 else [b for s in plan for b in s.bounds], b";")
-            ]
-        changed: Rows = []
-        for slot, bounds, header in plan:
-            data = scope.get(slot)
-            if data is not None and data.startswith(header) and not self._early:
-                # The usual case. The block has exactly the record's windows, so all of them are open.
-                stored = codec.decode_list(data[len(header) :])
-                if codec.is_default:
-                    stored = [add(each, record) for each in stored]
-                else:
-                    stored = [codec.dump(add(codec.load(each), record)) for each in stored]
-                scope.put(slot, header + codec.encode_list(stored), bounds[0][1] - 1)
-            elif bounds[-1][1] > watermark:
-                still_open = bounds if bounds[0][1] > watermark else [b for b in bounds if b[1] > watermark]
-                rows = codec.decode(slot, data)
-                changed += self._add_to(rows, still_open, record, codec.load, codec.dump)
-                self._store(scope, slot, rows)
-        return self._early_results(scope.key, changed, codec.load) if changed else None
+        record, part, add = scope.deserialized(record), scope.part, self._add
+        if part.version < NEW_FORMAT:
+            changed = self._add_to_block(
+                scope, MAIN, [each for share in plan for each in share.bounds], record
+            )
+            return self._early_results(scope.key, changed, self._codec.load)
+        changed = []
+        for slot, bounds, address_end, entry_start in plan:
+            # Usually the block has exactly the record's windows, so all of them are open, and only the
+            # aggregates change. This path is most of the cost of a record, so it works on the raw entry.
+            entry = part.store.entries.get(address := SLOT_PREFIX + scope.key + address_end)
+            if entry is None or self._early or (data := entry.removeprefix(entry_start)) == entry:
+                changed += self._add_to_block(scope, slot, bounds, record)
+            elif not self._is_json:
+                codec = self._codec
+                stored = [codec.dump(add(codec.load(each), record)) for each in codec.decode_list(data)]
+                scope.put_entry(address, entry_start + codec.encode_list(stored))
+            else:
+                stored = values.decode(data)
+                for position, each in enumerate(stored):
+                    stored[position] = add(each, record)
+                scope.put_entry(address, entry_start + values.encode_list(stored))
+        return self._early_results(scope.key, changed, self._codec.load) if changed else None
+
+    def _add_to_block(self, scope: Scope, slot: bytes, bounds: _Bounds, record: Record) -> Rows:
+        """Add a record to those of these windows that are open, and return their rows."""
+        if bounds[0][1] <= scope.watermark:
+            bounds = [each for each in bounds if each[1] > scope.watermark]
+        if not bounds:
+            return []
+        rows = self._codec.decode(slot, scope.get(slot))
+        changed = self._add_to(rows, bounds, record, self._codec.load, self._codec.dump)
+        self._store(scope, slot, rows)
+        return changed
 
 
 class SessionWindows(_WindowOperator):
