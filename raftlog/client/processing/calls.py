@@ -226,7 +226,8 @@ class Calls:
         )
         self._collect(begun, watch.results, ticket)
         failed = [begun.popleft()] if watch.results else []
-        self._queue.put_back([item for item in (*begun, *left) if not item.is_discarded])
+        if begun or left:
+            self._queue.put_back([item for item in (*begun, *left) if not item.is_discarded])
         if failed:
             if len(items) > 1:  # the failed call began later than its sequence
                 ticket = Ticket(ticket.number, asyncio.get_running_loop().time() - watch.mean_call_s())
@@ -251,7 +252,9 @@ class Calls:
         count = len(results)
         if count and type(results[count - 1]) is Raised:
             count -= 1
-        if count:
+        if count == 1:
+            self.outcomes.accept([begun.popleft()], [results.popleft()], ticket)
+        elif count:
             items = list(starmap(begun.popleft, repeat((), count)))
             self.outcomes.accept(items, list(starmap(results.popleft, repeat((), count))), ticket)
 

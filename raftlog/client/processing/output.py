@@ -80,7 +80,8 @@ class Converter:
         self._deserializer = config.value_deserializer
         self._serializer = config.value_serializer
         self._inherits = config.inherit_metadata
-        self._keeps_bytes = self._serializer is None and not self._inherits
+        self.keeps_bytes = self._serializer is None and not self._inherits
+        """Whether plain bytes need no conversion, and stand for one output with the input's key."""
         self._has_seen_pair = False
 
     def input_of(self, record: Record) -> Record:
@@ -116,7 +117,7 @@ class Converter:
         Raises:
             InvalidReturnValue, FailedResult, UncheckedOutputs.
         """
-        if type(made) is bytes and self._keeps_bytes and self._check.sink_accepts(made, record.key):
+        if type(made) is bytes and self.keeps_bytes and self._check.sink_accepts(made, record.key):
             return made
         return self._check.checked(self.outputs_of(made, record))
 

@@ -95,7 +95,11 @@ class OutputCheck:
             UncheckedOutputs: pass this exception to :meth:`check_after_lookup`.
         """
         for each in outputs:
-            size = RECORD_OVERHEAD + _size_of(each.value, "value") + _size_of(each.key, "key")
+            value, key = each.value, each.key
+            if type(value) is bytes and type(key) is bytes:
+                size = RECORD_OVERHEAD + len(value) + len(key)
+            else:
+                size = RECORD_OVERHEAD + _size_of(value, "value") + _size_of(key, "key")
             topic = each.topic or self._sink
             if topic is None:
                 raise InvalidReturnValue("an output without a topic, but no sink is set")

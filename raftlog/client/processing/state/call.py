@@ -108,6 +108,9 @@ class StateCall:
             return Effect()
         if type(made) is Effect:
             return made
+        if type(made) is bytes and self._converter.keeps_bytes:  # the usual case, so it takes a shortcut
+            time = None if self._event_time is None else record.timestamp_ms
+            return Effect((Output(made, record.key, None, (), None, time),))
         outputs = self._converter.outputs_of(made, record)
         if self._event_time is None:
             return Effect(outputs)
