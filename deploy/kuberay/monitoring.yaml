@@ -233,7 +233,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The processor of group {{ $labels.group }} is waiting out failures"
-            runbook: docs/MONITORING.md#what-is-a-processor-doing
+            runbook: docs/MONITORING.md#the-status-of-a-processor
             description: >-
               Its function keeps failing. `raftlog groups describe GROUP` shows the last error. Fix the cause, and the
               processor resumes by itself.
@@ -243,7 +243,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The processor of group {{ $labels.group }} is stuck in a call"
-            runbook: docs/MONITORING.md#what-is-a-processor-doing
+            runbook: docs/MONITORING.md#the-status-of-a-processor
             description: >-
               A call of its function does not return. `raftlog groups describe GROUP` names the worker and the record.
         - alert: RaftlogDeadLetters

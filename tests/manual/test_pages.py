@@ -48,7 +48,7 @@ def test_the_site_keeps_the_addresses_of_earlier_releases(site):
 
 @pytest.mark.slow
 def test_the_site_shows_warnings_as_boxes(site):
-    assert '<div class="admonition warning">' in manual.read(site / "docs" / "RECORDS.html")
+    assert '<div class="admonition warning">' in manual.read(site / "docs" / "EXACTLY_ONCE.html")
     assert [page.name for page in site.rglob("*.html") if "<p>[!" in manual.read(page)] == []
 
 
