@@ -58,5 +58,5 @@ def describe_event_time(status: TimeStatus) -> EventTimeDescription:
 
 
 def has_many_late_records(time: EventTimeDescription) -> bool:
-    """Return whether so many recent records were late that the health check reports it."""
+    """Return whether the share of late records is high enough for the health check to report it."""
     return time.recent_late >= max(LATE_RECORDS_MIN, LATE_SHARE_MAX * time.recent_records)

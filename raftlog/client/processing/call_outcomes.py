@@ -275,7 +275,7 @@ class CallOutcomes:
         release_frames(signal)
 
     def _check_threads(self, record: Record) -> None:
-        """Stop the worker if so many abandoned calls are hanging that its process should be replaced."""
+        """Warn of the first thread that hangs after ``time_limit``, and stop the worker if too many do."""
         abandoned = self._abandoned_threads()
         if abandoned > 0 and not self._has_warned_of_threads:
             self._has_warned_of_threads = True

@@ -136,7 +136,7 @@ class ThreadPool:
 
     @property
     def busy(self) -> int:
-        """The number of jobs that have not returned, including those that nobody waits for any longer."""
+        """The number of jobs that are still running, including abandoned jobs."""
         return len(self._inboxes) - len(self._idle)
 
     def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
