@@ -740,6 +740,45 @@ class TaskCancelled(RaftlogError):
     """
 
 
+# -- deployments ---------------------------------------------------------------------------------------------
+
+
+class UnknownDeployment(RaftlogError, LookupError):
+    """There is no deployment with this name."""
+
+    hint = "`raftlog deployments list` shows the existing deployments"
+
+
+class DeployInProgress(RaftlogError):
+    """Another version of this deployment is being deployed, or the deployment is being deleted."""
+
+    hint = "wait until that has ended; replace=True (--replace) abandons a deploy that is in progress"
+
+
+class DeployFailed(RaftlogError):
+    """A new version of a deployment did not start, or failed before it had processed a record.
+
+    Remedy: Correct the cause that the message names, and deploy again. ``raftlog deployments logs`` shows the
+    program's output.
+    """
+
+
+class DeploymentsUnavailable(RaftlogError):
+    """The deployment supervisor cannot reach the brokers or Ray's dashboard. Running programs continue.
+
+    Remedy: Correct the cause that the message names. Deployments need the extra ``deployments`` on every
+    node, and a Ray head that runs its dashboard.
+    """
+
+    retriable = True
+
+
+class PackageUnreadable(RaftlogError):
+    """The stored code of a deployment is missing, or has been altered."""
+
+    hint = "deploy the program again"
+
+
 # -- handles -------------------------------------------------------------------------------------------------
 
 

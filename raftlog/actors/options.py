@@ -45,6 +45,11 @@ def broker_name(cluster: str, broker_id: int) -> str:
     return f"{cluster}:broker-{broker_id}"
 
 
+def supervisor_name(cluster: str) -> str:
+    """Return the name of a cluster's deployment supervisor."""
+    return f"{cluster}:deployments"
+
+
 def metadata_options(cluster: str) -> dict[str, Any]:
     """Return the Ray options of the metadata actor, which runs on the head node and is restarted by Ray."""
     return {

@@ -1,0 +1,178 @@
+"""Calls a cluster's deployment supervisor, for the Python API, the commands and deployed programs."""
+
+from __future__ import annotations
+
+import time
+import uuid
+from typing import Any, Final
+
+import ray
+from ray.exceptions import GetTimeoutError, RayActorError, RayTaskError
+
+from raftlog.actors import launch
+from raftlog.actors.options import NAMESPACE, Actor, supervisor_name
+from raftlog.deployment.declaration import PREPARE_TIMEOUT_S, Package, Program
+from raftlog.deployment.protocol import Instruction, ProgramReport
+from raftlog.deployment.status import DeploymentStatus, DeployTicket
+from raftlog.errors import IncompatibleVersion, NotRunning, RaftlogError, UnknownDeployment
+
+_TIMEOUT_S: Final = 120.0
+_UPLOAD_TIMEOUT_S: Final = 600.0
+_REPORT_TIMEOUT_S: Final = 5.0
+_POLL_S: Final = 0.2
+
+
+class SupervisorClient:
+    """The blocking methods of one cluster's deployment supervisor.
+
+    Every method except ``report`` attaches to Ray if necessary, and waits while Ray restarts the supervisor.
+    They raise NotRunning if the cluster is not running or the supervisor does not respond, and
+    DeploymentsUnavailable if the supervisor cannot reach the brokers or Ray's dashboard.
+
+    Args:
+        cluster: The name of the raftlog cluster.
+    """
+
+    def __init__(self, cluster: str) -> None:
+        self._cluster = cluster
+        self._actor: Actor | None = None
+
+    def check_deploy(self, name: str, program: Program, *, replace: bool = False) -> None:
+        """Raise the error with which ``deploy`` would be rejected, so that nothing is uploaded in vain.
+
+        Raises:
+            ConfigError: The name or the program is invalid, or the cluster has too many deployments.
+            DeployInProgress: Another version is being deployed, and ``replace`` is false.
+            IncompatibleVersion: The cluster's feature level is too low.
+        """
+        self._call("check_deploy", name, program, replace, creates=True)
+
+    def deploy(
+        self,
+        name: str,
+        program: Program,
+        package: Package,
+        *,
+        timeout_s: float = PREPARE_TIMEOUT_S,
+        stop_first: bool = False,
+        replace: bool = False,
+    ) -> DeployTicket:
+        """Store a version and begin to deploy it. Its outcome later appears in ``status(name).versions``.
+
+        Raises the same errors as ``check_deploy``.
+        """
+        arguments = (name, program, package, timeout_s, stop_first, replace, uuid.uuid4().hex)
+        ticket: DeployTicket = self._call("deploy", *arguments, creates=True, timeout=_UPLOAD_TIMEOUT_S)
+        return ticket
+
+    def rollback(
+        self,
+        name: str,
+        to: int | None = None,
+        *,
+        timeout_s: float = PREPARE_TIMEOUT_S,
+        stop_first: bool = False,
+        replace: bool = False,
+    ) -> DeployTicket:
+        """Begin to deploy a stored version again, under its old number.
+
+        Args:
+            to: The version. The default is the newest one below the current version that has not failed.
+        """
+        arguments = (name, to, timeout_s, stop_first, replace, uuid.uuid4().hex)
+        ticket: DeployTicket = self._call("rollback", *arguments, about=name)
+        return ticket
+
+    def pause(self, name: str) -> None:
+        """Pause a deployment, and wait until its programs have stopped. A deploy in progress fails."""
+        self._call("pause", name, about=name)
+
+    def resume(self, name: str) -> None:
+        """Start a deployment that is paused, held or failed. Do not wait until it is running."""
+        self._call("resume", name, about=name)
+
+    def resume_held(self) -> list[str]:
+        """Release all held deployments, and return their names. Those that were paused stay paused."""
+        names: list[str] = self._call("resume_held") or []
+        return names
+
+    def delete(self, name: str) -> None:
+        """Stop a deployment's programs and delete it, and wait until both have happened."""
+        self._call("delete", name, about=name)
+
+    def status(self, name: str) -> DeploymentStatus:
+        """Return the status of one deployment, or raise UnknownDeployment."""
+        status: DeploymentStatus = self._call("status", name, about=name)
+        return status
+
+    def statuses(self, timeout: float = _TIMEOUT_S) -> list[DeploymentStatus]:
+        """Return the status of every deployment, sorted by name."""
+        statuses: list[DeploymentStatus] = self._call("statuses", timeout=timeout) or []
+        return statuses
+
+    def report(self, report: ProgramReport, timeout: float = _REPORT_TIMEOUT_S) -> Instruction | None:
+        """Send a program's report. Return None if the supervisor is down, or this process is not attached to
+        Ray.
+        """
+        if not ray.is_initialized():
+            return None
+        try:
+            self._actor = self._actor or ray.get_actor(supervisor_name(self._cluster), namespace=NAMESPACE)
+            instruction: Instruction = ray.get(self._actor.report.remote(report), timeout=timeout)
+        except (ValueError, ray.exceptions.RayError):  # ValueError means that no actor has this name
+            self._actor = None
+            return None
+        return instruction
+
+    def _call(
+        self,
+        method: str,
+        *arguments: object,
+        creates: bool = False,
+        about: str | None = None,
+        timeout: float = _TIMEOUT_S,
+    ) -> Any:
+        """Call a method of the supervisor, and repeat the call if the supervisor dies meanwhile.
+
+        Args:
+            creates: Whether to create the supervisor if the cluster has no deployments. Otherwise the result
+                is None in that case.
+            about: The deployment that must exist.
+        """
+        launch.attach_ray()
+        deadline = time.monotonic() + timeout
+        while True:
+            remaining_s = max(deadline - time.monotonic(), _POLL_S)
+            try:
+                self._actor = self._actor or self._find(creates, remaining_s)
+                if self._actor is None and about is not None:
+                    raise UnknownDeployment(f"there is no deployment {about!r}")
+                if self._actor is None:
+                    return None
+                return ray.get(getattr(self._actor, method).remote(*arguments), timeout=remaining_s)
+            except RayTaskError as error:
+                if isinstance(error.cause, RaftlogError):
+                    raise error.cause from None
+                raise
+            except (RayActorError, GetTimeoutError) as error:
+                self._actor = None
+                if time.monotonic() >= deadline:
+                    raise NotRunning(
+                        f"the deployment supervisor of cluster {self._cluster!r} did not respond within "
+                        f"{timeout:g} s",
+                        hint="check its log on Ray's head node",
+                        indeterminate=True,
+                    ) from error
+                time.sleep(_POLL_S)
+
+    def _find(self, creates: bool, timeout: float) -> Actor | None:
+        """Return the supervisor, or None if the cluster has no deployments and ``creates`` is false."""
+        metadata = launch.metadata_actor(self._cluster)
+        if not hasattr(metadata, "deployment_supervisor"):
+            if not creates:
+                return None
+            raise IncompatibleVersion(
+                f"cluster {self._cluster!r} was started by a release that does not support deployments",
+                hint="upgrade raftlog on all nodes, restart the cluster, and run `raftlog upgrade`",
+            )
+        return ray.get(metadata.deployment_supervisor.remote(creates), timeout=timeout)

@@ -1,0 +1,208 @@
+"""The declaration of a deployment: what should run, and how far a deploy has come.
+
+A declaration is stored as JSON in the cluster's metadata, where it is opaque to the brokers. Field names are
+therefore part of the stored format. A new field needs a default, and a change that an older supervisor would
+misread needs the next :data:`FORMAT`.
+"""
+
+# ruff: noqa: RUF012  (these are structs, and msgspec copies an empty default for each instance)
+
+from __future__ import annotations
+
+import re
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from raftlog.compat.growing_struct import GrowingStruct
+from raftlog.deployment.protocol import LoopId
+from raftlog.errors import ConfigError, IncompatibleVersion
+
+FORMAT: Final = 1
+DEPLOYMENTS_MAX: Final = 100
+REPLICAS_MAX: Final = 100
+VERSIONS_KEPT: Final = 5
+PROGRAM_BYTES_MAX: Final = 8192
+"""The maximum size of a command and its options, encoded as JSON."""
+PREPARE_TIMEOUT_S: Final = 600.0
+"""The default for how long a new version may take to reach the gate."""
+_NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
+
+Outcome: TypeAlias = Literal["deploying", "succeeded", "failed", "stored"]
+"""How the latest deploy of a version has ended. It is "stored" if the deployment was paused or held."""
+Phase: TypeAlias = Literal["preparing", "handing_over", "confirming", "withdrawing"]
+"""The step of a deploy. While "withdrawing", a failed version is stopped so that the old one can return."""
+Mode: TypeAlias = Literal["active", "paused", "failed", "deleting"]
+
+
+class Program(GrowingStruct, frozen=True):
+    """A command, and what each copy of it reserves in Ray."""
+
+    command: tuple[str, ...]
+    """The program and its arguments. No shell interprets them."""
+    replicas: int = 1
+    num_cpus: float = 0.0
+    num_gpus: float = 0.0
+    memory: int = 0
+    """The reserved memory in bytes."""
+    resources: dict[str, float] = {}
+
+
+class Package(GrowingStruct, frozen=True):
+    """The code of a version, as it travels from the deploying process to the supervisor and on to Ray."""
+
+    runtime_env: bytes
+    """Ray's ``runtime_env`` as JSON with sorted keys. It does not refer to any local file."""
+    files: bytes | None
+    """A zip file of the working directory, or None if the version has none."""
+
+
+class PackageRef(GrowingStruct, frozen=True):
+    """Says where a package is stored, and how to decrypt it."""
+
+    id: str
+    key: bytes
+    digest: str
+    """A hash of the package's contents, which shows whether a deploy changes anything."""
+    size: int
+    """The size of the package in bytes."""
+
+
+class Version(GrowingStruct, frozen=True):
+    """One version of a deployment."""
+
+    number: int
+    program: Program
+    package: PackageRef
+    created_ms: int
+    outcome: Outcome = "deploying"
+    error: str | None = None
+    """Why the latest deploy of this version failed, or why it could not be confirmed."""
+    has_opened_gate: bool = False
+    """Whether the latest deploy of this version got as far as letting it take records."""
+    loops: tuple[LoopId, ...] = ()
+    """The loops that the program has reported. They give the lag while the program is not running."""
+
+
+class Rollout(GrowingStruct, frozen=True):
+    """A deploy that is in progress."""
+
+    version: int
+    phase: Phase
+    since_ms: int
+    """When the phase began."""
+    timeout_s: float = PREPARE_TIMEOUT_S
+    stop_first: bool = False
+    error: str | None = None
+    """Why the version is being withdrawn."""
+
+
+class Run(GrowingStruct, frozen=True):
+    """A Ray job that should exist for one replica of a version."""
+
+    version: int
+    replica: int
+    attempt: int
+    """A number that is never reused within the deployment, so that each run has a job id of its own."""
+    not_before_ms: int = 0
+    """When the backoff ends, and the job may be submitted."""
+    backoff_s: float = 0.0
+    """The backoff that preceded this run, or 0 if this run is not a restart."""
+    broken_runs: int = 0
+    """How many runs in a row before this one wrote dead letters and had no successful record."""
+
+
+class Failure(GrowingStruct, frozen=True):
+    """The most recent end of a run that was not asked to stop, or the most recent failed deploy."""
+
+    at_ms: int
+    version: int
+    error: str
+    job_id: str | None = None
+
+
+class Declaration(GrowingStruct, frozen=True):
+    """Everything that is stored about one deployment."""
+
+    name: str
+    uid: str
+    """A random id, which tells this deployment from an earlier one of the same name."""
+    cluster_id: str
+    """The cluster in which the deployment may run. In any other cluster, it is held."""
+    versions: tuple[Version, ...] = ()
+    """The stored versions, oldest first."""
+    current: int | None = None
+    """The version that runs when no deploy is in progress, or None if no deploy has succeeded yet."""
+    rollout: Rollout | None = None
+    mode: Mode = "active"
+    runs: tuple[Run, ...] = ()
+    next_attempt: int = 1
+    restarts: int = 0
+    last_failure: Failure | None = None
+    format: int = FORMAT
+
+    def version(self, number: int) -> Version:
+        """Return the stored version with this number."""
+        return next(each for each in self.versions if each.number == number)
+
+    def job_id(self, run: Run) -> str:
+        """Return the id of a run's Ray job."""
+        return f"raftlog-{self.name}-{self.uid}-v{run.version}-r{run.replica}-a{run.attempt}"
+
+
+class _Format(msgspec.Struct):
+    format: int
+
+
+def encode(declaration: Declaration) -> bytes:
+    """Return the value that the metadata stores for a declaration."""
+    return msgspec.json.encode(declaration)
+
+
+def decode(name: str, value: bytes) -> Declaration:
+    """Decode a stored declaration. Raise IncompatibleVersion if a newer release has written it."""
+    found = msgspec.json.decode(value, type=_Format).format
+    if found > FORMAT:
+        raise IncompatibleVersion(
+            f"deployment {name!r} is stored in format {found}, but this release reads formats up to {FORMAT}",
+            hint="upgrade raftlog on Ray's head node",
+        )
+    return msgspec.json.decode(value, type=Declaration)
+
+
+def check_name(name: str) -> None:
+    """Raise ConfigError unless ``name`` is a valid name for a deployment."""
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        raise ConfigError(
+            "a deployment's name must have 1 to 63 characters from [a-zA-Z0-9._-] and begin with a letter "
+            f"or a digit, got {name!r}"
+        )
+
+
+def check_program(program: Program) -> None:
+    """Raise ConfigError unless a program's command and options are valid."""
+    command = program.command
+    if (
+        not command
+        or not all(isinstance(each, str) and "\0" not in each for each in command)
+        or not command[0]
+    ):
+        raise ConfigError(
+            f"the command must be a list of strings, such as ['python', 'a.py'], got {command!r}"
+        )
+    if type(program.replicas) is not int or not 1 <= program.replicas <= REPLICAS_MAX:
+        raise ConfigError(f"replicas must be an integer from 1 to {REPLICAS_MAX}, got {program.replicas!r}")
+    amounts = {"num_cpus": program.num_cpus, "num_gpus": program.num_gpus, "memory": program.memory}
+    for what, amount in (amounts | {f"resource {k!r}": v for k, v in program.resources.items()}).items():
+        if isinstance(amount, bool) or not isinstance(amount, int | float) or not 0 <= amount < float("inf"):
+            raise ConfigError(f"{what} must be a number that is not negative, got {amount!r}")
+    try:
+        encoded = msgspec.json.encode(program)
+        msgspec.json.decode(encoded, type=Program)
+    except (UnicodeEncodeError, TypeError, msgspec.ValidationError) as error:
+        raise ConfigError(f"the command and its options cannot be stored: {error}") from None
+    if len(encoded) > PROGRAM_BYTES_MAX:
+        raise ConfigError(
+            f"the command and its options have {len(encoded)} bytes, but at most {PROGRAM_BYTES_MAX} are "
+            "allowed: put long arguments into a file"
+        )
