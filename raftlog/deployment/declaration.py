@@ -66,6 +66,8 @@ class PackageRef(GrowingStruct, frozen=True):
     """A hash of the package's contents, which shows whether a deploy changes anything."""
     size: int
     """The size of the package in bytes."""
+    offset: int = 0
+    """The offset of the package's first record, so that other packages need not be read."""
 
 
 class Version(GrowingStruct, frozen=True):
