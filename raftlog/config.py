@@ -896,6 +896,12 @@ class BrokerConfig(Settings):
     """The maximum number of time series that a broker exposes for one metric. If topics, groups and
     partitions would need more, their values are aggregated.
     """
+    native_port: Annotated[int, Field(ge=0, le=65535)] | None = None
+    """The port on which a broker accepts raftlog's own clients and the other brokers. Set it so that clients
+    outside Ray can connect to one name, such as a Kubernetes Service. If the port is not set, is 0, or is in
+    use (for example by another broker on the same node), the broker reuses its previous port or picks a free
+    one.
+    """
     kafka_port: Annotated[int, Field(ge=0, le=65535)] | None = None
     """The port on which a broker accepts Kafka clients (docs/KAFKA_CLIENTS.md). By default, Kafka clients
     cannot connect. If the port is 0, or is in use (for example by another broker on the same node), the
@@ -956,6 +962,8 @@ class BrokerConfig(Settings):
                 "kafka_host and kafka_advertised need kafka_port: without it, brokers do not listen for "
                 "Kafka clients"
             )
+        if self.native_port and self.native_port == self.kafka_port:
+            raise ConfigError(f"native_port and kafka_port must differ, got {self.native_port} for both")
         if (self.tls_cert_file is None) != (self.tls_key_file is None):
             raise ConfigError("tls_cert_file and tls_key_file must be set together: set both or neither")
         self.advertise(0, "", 1)

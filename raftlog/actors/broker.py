@@ -11,6 +11,7 @@ import gc
 import logging
 import os
 import shutil
+import socket
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -236,6 +237,14 @@ def _load_kafka() -> Callable[[Broker], Coroutine[Any, Any, None]]:
     return start_listener
 
 
+def _pod_name() -> str:
+    """Return the name of the Kubernetes pod in which this process runs, or "" outside Kubernetes."""
+    if "KUBERNETES_SERVICE_HOST" not in os.environ and "KUBERAY_GEN_RAY_START_CMD" not in os.environ:
+        return ""  # `ray up` sets RAY_CLOUD_INSTANCE_ID too, to the id of a virtual machine.
+    # KubeRay sets the variable to the pod's name. Without KubeRay, a pod's host name defaults to its name.
+    return os.environ.get("RAY_CLOUD_INSTANCE_ID") or socket.gethostname()
+
+
 class _RayHostedBroker(Broker):
     def open_bucket(self, url: str) -> Bucket:
         """Open the cluster's archive folder, which must already exist.
@@ -390,6 +399,8 @@ class BrokerHost:
                 node_id=ray.get_runtime_context().get_node_id(),
                 zone=launch.zone,
                 is_transient=launch.is_transient,
+                pod=_pod_name(),
+                worker_group=os.environ.get("RAY_NODE_TYPE_NAME", ""),
             )
             broker = await start_broker(
                 real_runtime(),

@@ -14,16 +14,15 @@ from raftlog.cli.durations import duration_option
 from raftlog.cli.flags import flag_option
 from raftlog.cli.health import DESCRIBE_TIMEOUT_S
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
-from raftlog.cli.status import brokers_table
+from raftlog.cli.status import brokers_table, format_pod
 from raftlog.cli.tables import Table
 from raftlog.cli.topics import parse_settings
 from raftlog.errors import ConfigError
 from raftlog.util.units import format_rounded_size
 
 if TYPE_CHECKING:
-    from raftlog.client.admin.descriptions import ClusterDescription
+    from raftlog.client.admin.descriptions import ClusterDescription, TopicDescription
     from raftlog.client.admin.health import Problem
-    from raftlog.client.log import Log
 
 
 def start(
@@ -233,29 +232,36 @@ def drain(
     """Move all leaders, and then all replicas, off brokers that you want to remove. `raftlog status` shows
     what they still hold.
     """
+    from raftlog.client.admin.health import look_at
+
     with connected(ctx, cluster) as log:
         log.drain(brokers, undo=undo)
-        stuck = [] if undo else _drain_problems(log, brokers)
+        described, topics = look_at(log, DESCRIBE_TIMEOUT_S)
+    stuck = [] if undo else _drain_problems(described, topics, brokers)
     if len(brokers) == 1:
         told = "stays" if undo else "is draining: it is empty when it holds 0 replicas"
         console().print(f"broker {brokers[0]} {told}")
     else:
         told = "stay" if undo else "are draining: they are empty when they hold 0 replicas"
         console().print(f"brokers {', '.join(map(str, brokers))} {told}")
+    for broker in described.brokers:
+        if broker.id in brokers and (place := format_pod(broker)):
+            console().print(f"broker {broker.id} belongs to {place}", markup=False)
     for problem in stuck:
         say(str(problem))
 
 
-def _drain_problems(log: Log, draining: list[int]) -> list[Problem]:
+def _drain_problems(
+    described: ClusterDescription, topics: list[TopicDescription], draining: list[int]
+) -> list[Problem]:
     """Return the problems that prevent moving all replicas off the given brokers (draining them).
 
     The brokers are treated as draining even if they do not report that state yet.
     """
     import msgspec
 
-    from raftlog.client.admin.health import judge, look_at
+    from raftlog.client.admin.health import judge
 
-    described, topics = look_at(log, DESCRIBE_TIMEOUT_S)
     brokers = [
         msgspec.structs.replace(each, state="draining") if each.id in draining else each
         for each in described.brokers

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
     from raftlog.client.admin.descriptions import (
+        BrokerDescription,
         ClusterDescription,
         DeadLetterCount,
         GroupDescription,
@@ -275,20 +276,25 @@ def _watch(out: Console, watcher: Watcher) -> None:
 
 def brokers_table(described: ClusterDescription, rates: dict[int, Rates] | None = None) -> Table:
     """Build the table of brokers, including their rates if ``rates`` is given."""
-    names = ["broker", "state", "address", "node", "pid", "replicas held", "leads"]
+    from rich.markup import escape
+
     has_kafka = any(broker.kafka for broker in described.brokers)
-    if has_kafka:
-        names.insert(3, "for Kafka clients")
+    has_pods = any(broker.pod for broker in described.brokers)
+    has_groups = any(broker.worker_group for broker in described.brokers)
+    names = ["broker", "state", *["pod"] * has_pods, *["worker group"] * has_groups, "address"]
+    names += [*["for Kafka clients"] * has_kafka, "node", "pid", "replicas held", "leads"]
     if rates is not None:
         names += ["records/s", "MB/s in", "MB/s out", "elections"]
-    rows = Table(
-        *names, right=_NUMERIC_COLUMNS, optional=("pid", "node", "replicas held", "for Kafka clients")
-    )
+    # On a narrow terminal, a pod's name is worth more than its address.
+    optional = ("pid", "node", "replicas held", "for Kafka clients", *["address"] * has_pods)
+    rows = Table(*names, right=_NUMERIC_COLUMNS, optional=optional)
     for broker in described.brokers:
         colour = {"alive": "green", "draining": "yellow"}.get(broker.state, "red")
         rows.add_row(
             str(broker.id),
             f"[{colour}]{broker.state}[/{colour}]",
+            *([escape(broker.pod)] if has_pods else []),
+            *([escape(broker.worker_group)] if has_groups else []),
             str(broker.address),
             *([broker.kafka] if has_kafka else []),
             broker.node_id[:12],
@@ -298,6 +304,12 @@ def brokers_table(described: ClusterDescription, rates: dict[int, Rates] | None 
             *([] if rates is None else _rate_cells(rates.get(broker.id))),
         )
     return rows
+
+
+def format_pod(broker: BrokerDescription) -> str:
+    """Name a broker's pod and worker group, as far as they are known. Return "" if neither is."""
+    parts = [("pod", broker.pod), ("worker group", broker.worker_group)]
+    return " of ".join(f"{kind} {name}" for kind, name in parts if name)
 
 
 def _rate_cells(rates: Rates | None) -> list[str]:

@@ -28,7 +28,7 @@ from raftlog.client.cluster.transports import network_for, transport_of
 from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.log import Log
 from raftlog.environment import Environment, Transport
-from raftlog.errors import ConfigError, NotRunning
+from raftlog.errors import ConfigError, ConnectionLost, NotRunning, RequestTimeout
 from raftlog.net.network import real_runtime
 from raftlog.net.tls import CLUSTER_NAME, trust
 from raftlog.security.credentials import Credentials, check_credentials
@@ -38,6 +38,10 @@ from raftlog.util.names import parse_servers
 logger = logging.getLogger("raftlog.client")
 
 _LOOKUP_TIMEOUT_S: Final = 2.0
+_SERVERS_ATTEMPTS: Final = 8
+"""How often ``connect`` dials the addresses in ``servers``. A load balancer sends each connection to a random
+broker, and may take a while to notice that one of them is down.
+"""
 _lock = threading.Lock()
 _returned_logs: WeakSet[Log] = WeakSet()
 """The Logs that ``start`` and ``connect`` have returned to programs in the Ray cluster."""
@@ -263,8 +267,17 @@ async def reach(bootstrap: Bootstrap, timeout: float) -> str:
     runtime = replace(real_runtime(), network=network_for(bootstrap))
     connections = Connections(runtime, bootstrap, process_client_id(), None, lambda: None)
     try:
-        connection = await connections.any(deadline=asyncio.get_running_loop().time() + timeout)
-        return connection.peer.cluster_id
+        deadline = asyncio.get_running_loop().time() + timeout
+        failures: list[ConnectionLost | RequestTimeout] = []
+        for _ in range(_SERVERS_ATTEMPTS if bootstrap.servers else 1):
+            try:
+                return (await connections.any(deadline=deadline)).peer.cluster_id
+            except ConnectionLost as error:
+                failures.append(error)
+            except RequestTimeout as error:
+                failures.append(error)
+                break
+        raise failures[0]
     finally:
         await connections.close()
 

@@ -42,6 +42,8 @@ async def broker(request: web.Request) -> web.Response:
             "address": found.address,
             "kafka": found.kafka,
             "node": found.node_id,
+            "pod": found.pod,
+            "worker_group": found.worker_group,
             "free_bytes": found.free_bytes,
             "storage_fault": found.storage_fault,
             "holds": len(of_topics),

@@ -78,6 +78,8 @@ def _broker(broker: BrokerDescription, sample: Sample, behind: list[LagCause]) -
         "id": broker.id,
         "state": broker.state,
         "node": broker.node_id,
+        "pod": broker.pod,
+        "worker_group": broker.worker_group,
         "address": broker.address,
         "kafka": broker.kafka,
         "free_bytes": broker.free_bytes,

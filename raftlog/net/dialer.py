@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
-from raftlog.errors import TlsRequired
+from raftlog.errors import TlsRequired, UntrustedCertificate
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import Network, Runtime
-from raftlog.net.tls import ClientTls
+from raftlog.net.tls import ClientTls, is_name_mismatch
 from raftlog.security.credentials import Credentials
 
 
@@ -22,6 +24,8 @@ class Dialer:
         secret: The cluster's secret.
         uses_tls: Whether to use TLS from the start.
         credentials: A user's credentials. With these, no secret is needed.
+        servers: The hosts that the user gave for the cluster. A certificate for one of them is accepted from
+            every broker.
 
     Attributes:
         uses_tls: Becomes True, permanently, when a broker rejects a connection without TLS.
@@ -34,16 +38,20 @@ class Dialer:
         *,
         uses_tls: bool = False,
         credentials: Credentials | None = None,
+        servers: Sequence[str] = (),
     ) -> None:
         self.uses_tls = uses_tls
         self._runtime = runtime
         self._secret = secret
         self._credentials = credentials
+        self._servers = servers
         if credentials is None:
             self._tls = ClientTls.by_secret(secret)
         else:
             self._tls = ClientTls(lambda: credentials.authority, credentials.server_name)
             self.uses_tls = uses_tls or credentials.needs_tls or credentials.authority is not None
+        self._last_accepted = self._tls
+        """The settings with which a certificate was last accepted. The next connection tries them first."""
 
     def over(self, network: Network) -> Dialer:
         """Return a copy of this dialer that uses another network."""
@@ -55,11 +63,28 @@ class Dialer:
         """Open a connection to a broker. See :meth:`RpcConnection.open` for the options and errors."""
         if self._credentials is not None:
             options["credentials"] = await self._credentials.renew(self._runtime.compute)
+        attempt = partial(RpcConnection.open, self._runtime, host, port, local, self._secret, **options)
         if not self.uses_tls:
             try:
-                return await RpcConnection.open(self._runtime, host, port, local, self._secret, **options)
+                return await attempt()
             except TlsRequired:
                 self.uses_tls = True
-        return await RpcConnection.open(
-            self._runtime, host, port, local, self._secret, tls=self._tls, **options
-        )
+        first = self._last_accepted
+        try:
+            return await attempt(tls=first)
+        except UntrustedCertificate as error:
+            if first is self._tls and not is_name_mismatch(error):
+                raise
+            rejection = error
+        for tls in (self._tls, *self._tls.alternatives(each for each in self._servers if each != host)):
+            if tls is first:
+                continue
+            try:
+                connection = await attempt(tls=tls)
+            except UntrustedCertificate as error:
+                if tls is self._tls:  # Report the error for the dialed host, whichever name came first.
+                    rejection = error
+            else:
+                self._last_accepted = tls
+                return connection
+        raise rejection

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias
 
 from raftlog.errors import ConnectionLost
+from raftlog.net.addresses import connect_to_name, is_ip_address
 from raftlog.net.first_byte import FirstByteListener, listening_sockets
 from raftlog.net.tls import ClientTls, ServerTls, untrusted
 
@@ -166,7 +167,10 @@ class RealNetwork:
         with connecting(host, port):
             async with asyncio.timeout(timeout):
                 options = {} if tls is None else await tls.options(host)
-                return await loop.create_connection(protocol_factory, host, port, **options)
+                if is_ip_address(host):
+                    return await loop.create_connection(protocol_factory, host, port, **options)
+                connected = await connect_to_name(host, port)
+                return await loop.create_connection(protocol_factory, sock=connected, **options)
 
 
 @contextmanager

@@ -283,6 +283,10 @@ class BrokerRow(Struct, frozen=True):
     """The broker's "host:port" for Kafka clients, or an empty string if it has none or that is not
     known yet.
     """
+    pod: str = ""
+    """The name of the broker's Kubernetes pod, or an empty string if it has none or that is not known."""
+    worker_group: str = ""
+    """The Ray worker group of the broker's node, or an empty string if it has none or that is not known."""
 
 
 class PartitionRow(Struct, frozen=True):
@@ -907,6 +911,8 @@ class Addresses(Struct, frozen=True):
     """The last ``journal_synced`` that the sender has received from the recipient, or 0 if there is none. It
     is sent in the first message on a connection.
     """
+    pod: tuple[str, str] | None = None
+    """The sender's pod and worker group. Only the first message on a connection has them."""
 
     api: ClassVar[int] = 30
 

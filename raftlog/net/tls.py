@@ -20,6 +20,7 @@ import ssl
 import tempfile
 import time
 from collections.abc import Callable, Iterable
+from copy import copy
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftlog.net")
 
 CLUSTER_NAME: Final = "broker.raftlog.internal"
+_AUTHORITY_PREFIX: Final = "raftlog cluster "
+"""How the common name of a cluster's own certificate authority begins."""
 CHECK_S: Final = 1.0
 """The minimum interval between checks whether the certificate files have changed. A check runs when a client
 connects.
@@ -310,6 +313,32 @@ class ClientTls:
 
         return cls(authority, CLUSTER_NAME)
 
+    def alternatives(self, servers: Iterable[str]) -> list[ClientTls]:
+        """Return settings that check for other names, after a certificate did not match the dialed host.
+
+        A client reaches one cluster both under the names that its user gave, such as that of a Kubernetes
+        Service, and at each broker's own address. A certificate rarely lists all of these. It also proves the
+        broker's identity if it has one of the user's names, or if the cluster's own authority has issued it.
+
+        Args:
+            servers: The hosts that the user gave for the cluster.
+        """
+        if self._name or self._context is None:
+            return []
+        subjects: list[Any] = [each.get("subject", ()) for each in self._context.get_ca_certs()]
+        trusts_cluster = any(
+            key == "commonName" and value.startswith(_AUTHORITY_PREFIX)
+            for subject in subjects
+            for part in subject
+            for key, value in part
+        )
+        found = []
+        for name in dict.fromkeys([*servers, *([CLUSTER_NAME] if trusts_cluster else [])]):
+            other = copy(self)  # The copy shares the context, and so still checks the validity dates.
+            other._name = name
+            found.append(other)
+        return found
+
     async def options(self, host: str) -> dict[str, Any]:
         """Return the TLS keyword arguments for ``loop.create_connection``."""
         if self._context is None:
@@ -347,6 +376,11 @@ def trust(authority: bytes) -> ssl.SSLContext:
         raise ValueError(
             f"there are no certificates in the certificate authority's PEM data: {error}"
         ) from error
+
+
+def is_name_mismatch(error: UntrustedCertificate) -> bool:
+    """Return whether a certificate was rejected because it was issued for another name."""
+    return getattr(error.__cause__, "verify_code", None) in _HOST_MISMATCH_CODES
 
 
 def untrusted(error: ssl.SSLCertVerificationError, host: str, port: int) -> UntrustedCertificate:

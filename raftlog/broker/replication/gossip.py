@@ -36,11 +36,23 @@ class Gossip:
         contacts: The brokers that it stays connected to.
         leaders: The broker's table of leaders.
         old_copies: Exchanges its reminders in the first message on each connection.
+        pod: This broker's pod and worker group. Either is an empty string if it is unknown.
+
+    Attributes:
+        pods: The pod and worker group that each other broker last reported, by broker id. They are kept after
+            a broker is lost, because an operator then needs them most.
     """
 
     def __init__(
-        self, peers: Peers, contacts: Contacts, leaders: LeaderTable, old_copies: OldCopyDetector
+        self,
+        peers: Peers,
+        contacts: Contacts,
+        leaders: LeaderTable,
+        old_copies: OldCopyDetector,
+        pod: tuple[str, str],
     ) -> None:
+        self.pods: dict[int, tuple[str, str]] = {}
+        self._own_pod = pod
         self._old_copies = old_copies
         self._peers = peers
         self._contacts = contacts
@@ -66,6 +78,8 @@ class Gossip:
     def heard(self, broker_id: int, incarnation: int, message: Addresses) -> None:
         """Handle an update about addresses and leaders from another broker."""
         self._old_copies.check(broker_id, message.your_journal_synced)
+        if message.pod is not None:
+            self.pods[broker_id] = message.pod
         if broker_id == self._contacts.leader:
             self._peers.learn(message.brokers)
         else:
@@ -82,7 +96,9 @@ class Gossip:
     def connected(self, broker_id: int) -> None:
         """Send a newly connected broker all the addresses and leaders that it may have missed."""
         reminder = self._old_copies.reminder_for(broker_id)
-        self._peers.tell(broker_id, Addresses(self._peers.addresses, your_journal_synced=reminder))
+        self._peers.tell(
+            broker_id, Addresses(self._peers.addresses, your_journal_synced=reminder, pod=self._own_pod)
+        )
         if self._leaders.is_open:
             self._peers.tell(broker_id, self._leaders.describe())
         needs_relay = self._contacts.is_hub and broker_id not in self._contacts.voters

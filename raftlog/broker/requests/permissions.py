@@ -372,7 +372,9 @@ def _filter_topic(user: UserAccess, row: rpc.TopicRow) -> rpc.TopicRow:
 
 
 def _filter_broker(user: UserAccess, row: rpc.BrokerRow) -> rpc.BrokerRow:
-    return row if user.allows(DESCRIBE, Resource.CLUSTER) else replace(row, node_id="", pid=0)
+    if user.allows(DESCRIBE, Resource.CLUSTER):
+        return row
+    return replace(row, node_id="", pid=0, pod="", worker_group="")
 
 
 def _filter_created_topic(

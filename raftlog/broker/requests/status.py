@@ -32,8 +32,18 @@ def broker_row(broker: Broker) -> BrokerRow:
     known = broker.image.brokers.get(broker.broker_id)
     state = "alive" if known is None else _state(known)
     kafka = broker.leaders.kafka_server(broker.broker_id)
+    place = broker.place
     return BrokerRow(
-        broker.broker_id, host, port, incarnation, broker.place.node_id, state, broker.process_id, kafka
+        broker.broker_id,
+        host,
+        port,
+        incarnation,
+        place.node_id,
+        state,
+        broker.process_id,
+        kafka,
+        place.pod,
+        place.worker_group,
     )
 
 
@@ -47,7 +57,20 @@ def broker_rows(broker: Broker) -> list[BrokerRow]:
         incarnation, host, port = broker.peers.addresses.get(broker_id, (0, "", 0))
         state = _state(known) if broker.contacts.is_alive(broker_id) else "lost"
         kafka = broker.leaders.kafka_server(broker_id)
-        rows.append(BrokerRow(broker_id, host, port, incarnation, known.node_id, state, kafka=kafka))
+        pod, group = broker.gossip.pods.get(broker_id, ("", ""))
+        rows.append(
+            BrokerRow(
+                broker_id,
+                host,
+                port,
+                incarnation,
+                known.node_id,
+                state,
+                kafka=kafka,
+                pod=pod,
+                worker_group=group,
+            )
+        )
     return rows
 
 

@@ -161,6 +161,12 @@ class BrokerDescription(Description, frozen=True):
     """
     mixed_partitioners: list[str] = []
     """The topics in which the broker has recently seen producers choose partitions by different hashes."""
+    pod: str = ""
+    """The name of the broker's Kubernetes pod. For a lost broker, this is the pod in which it last ran. The
+    name is empty outside Kubernetes, or if it is unknown.
+    """
+    worker_group: str = ""
+    """The Ray worker group of the broker's node, or an empty string if it has none or that is unknown."""
 
     _first_fields = 16
 
@@ -533,6 +539,8 @@ def describe_brokers(
                 settings=None if status is None else status.settings,
                 disk_full_in_s=None if status is None or status.disk_full_in_s < 0 else status.disk_full_in_s,
                 mixed_partitioners=[] if status is None else status.mixed_partitioners,
+                pod=shown.pod,
+                worker_group=shown.worker_group,
             )
         )
     return described

@@ -3,6 +3,9 @@
 Addresses can change. The client starts with the bootstrap addresses and learns newer ones from the metadata,
 where the address with the highest incarnation (the broker's epoch, which increases when it restarts) is the
 valid one. Only the handshake proves which broker is at an address.
+
+A bootstrap address may be a name that stands for all brokers, such as a Kubernetes Service. The client never
+replaces such a name with the addresses behind it, and dials it again whenever it has no open connection.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -19,9 +22,11 @@ from raftlog.client.cluster import forks
 from raftlog.client.cluster.retry import is_retriable
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import (
+    AuthenticationFailed,
     Closed,
     ConnectionLost,
     IncompatibleVersion,
+    ProtocolError,
     RaftlogError,
     RequestTimeout,
     UntrustedCertificate,
@@ -39,6 +44,8 @@ log = logging.getLogger("raftlog.client")
 DIAL_TIMEOUT_S: Final = 3.0
 CONCURRENT_DIALS_MAX: Final = 3
 _DIAL_ATTEMPTS_DURING_FORKS_MAX: Final = 3
+_STALE_ADDRESS_ERRORS: Final = (ConnectionLost, AuthenticationFailed, ProtocolError, UntrustedCertificate)
+"""The errors that a broker's former address can cause. Another cluster or program may listen there now."""
 
 Address = tuple[str, int]
 
@@ -63,6 +70,11 @@ class Bootstrap(msgspec.Struct, frozen=True):
 
     credentials: Credentials | None = None
     """The user's login credentials. A client with credentials does not need the cluster's secret."""
+
+    @property
+    def servers(self) -> tuple[Address, ...]:
+        """The addresses that the user passed as ``servers``. There are none if Ray supplied the addresses."""
+        return self.addresses if self.credentials is not None and self.transport is None else ()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Leave the TLS and credential fields out of the pickle if they are unset.
@@ -122,7 +134,11 @@ class Connections:
         self._refresh = refresh
         self._on_change = changed
         self._dialer = Dialer(
-            runtime, bootstrap.secret, uses_tls=bootstrap.uses_tls, credentials=bootstrap.credentials
+            runtime,
+            bootstrap.secret,
+            uses_tls=bootstrap.uses_tls,
+            credentials=bootstrap.credentials,
+            servers=[host for host, _ in bootstrap.servers],
         )
         self._local_identity = LocalIdentity(cluster_id=bootstrap.cluster_id, role=role, client_id=client_id)
         self._dials: dict[Address, asyncio.Task[RpcConnection]] = {}
@@ -241,7 +257,7 @@ class Connections:
         preferred = [connection for connection in opened if connection.peer.broker_id not in avoid]
         if not preferred and avoid:
             others = [link.address for broker_id, link in self.links.items() if broker_id not in avoid]
-            with contextlib.suppress(ConnectionLost):
+            with contextlib.suppress(*_STALE_ADDRESS_ERRORS):
                 return await self._connect_to_first(others)
         if opened:
             return self._runtime.random.choice(preferred or opened)
@@ -264,8 +280,10 @@ class Connections:
         again.
         """
         try:
-            return await self._connect_to_first(self._addresses())
-        except ConnectionLost:
+            return await self._connect_to_first(
+                self._addresses(), self._bootstrap.servers if self.links else ()
+            )
+        except _STALE_ADDRESS_ERRORS:  # If this client really is rejected, the second attempt says so.
             if self._refresh is None:
                 raise
         self._bootstrap = await self._refresh()
@@ -275,17 +293,26 @@ class Connections:
         known = [link.address for link in self.links.values()]
         return [*dict.fromkeys([*known, *self._bootstrap.addresses])]
 
-    async def _connect_to_first(self, addresses: list[Address]) -> RpcConnection:
+    async def _connect_to_first(
+        self, addresses: list[Address], servers: Sequence[Address] = ()
+    ) -> RpcConnection:
         """Dial the addresses a few at a time, and return the first connection that succeeds.
 
         Version and certificate errors are raised only if no other broker responds. During an upgrade, only
         some brokers may be incompatible with this client, and a bad certificate may affect a single broker.
+
+        Args:
+            addresses: The addresses to try, each at least once.
+            servers: One of these is added to every batch. After all brokers have moved, a name that the user
+                gave is then not kept waiting by the timeouts of many former addresses.
         """
         error: RaftlogError = ConnectionLost(f"no address of cluster {self._bootstrap.name!r} is known")
         handshake_error: IncompatibleVersion | UntrustedCertificate | None = None
         self._runtime.random.shuffle(addresses)
         for start in range(0, len(addresses), CONCURRENT_DIALS_MAX):
             pending = {self._dial(address) for address in addresses[start : start + CONCURRENT_DIALS_MAX]}
+            if servers:
+                pending.add(self._dial(self._runtime.random.choice(servers)))
             while pending:
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
@@ -381,10 +408,13 @@ class Connections:
 
     def _on_connection_lost(self, connection: RpcConnection, error: Exception | None) -> None:
         link = self.links.get(connection.peer.broker_id)
-        if link is not None and link.connection is connection:
-            link.connection = None
-            if not self._closed:
-                log.debug("connection to broker %d ended: %s", link.broker_id, error)
+        if link is None or link.connection is not connection:
+            # The connection was a duplicate, for example because its broker has taken over another broker's
+            # address. Reporting it would make the cluster client dial that address again without backoff.
+            return
+        link.connection = None
+        if not self._closed:
+            log.debug("connection to broker %d ended: %s", link.broker_id, error)
         self._on_change()
 
     async def close(self) -> None:

@@ -165,8 +165,7 @@ def refresh_through_ray(bootstrap: Bootstrap) -> Callable[[], Awaitable[Bootstra
     attach_late = attach  # capture the global now, because it may be reset while this client lives
 
     def find() -> Bootstrap:
-        is_outside = bootstrap.credentials is not None and bootstrap.transport is None
-        if is_outside or (attach_late is None and not is_attached()):
+        if bootstrap.servers or (attach_late is None and not is_attached()):
             return bootstrap
         try:
             if attach_late is not None:

@@ -108,3 +108,30 @@ def test_closing_ends_the_search_for_new_addresses(world: SimWorld) -> None:
             await asking
 
     world.run(work())
+
+
+def test_address_that_now_belongs_to_another_broker_is_redialed_with_backoff(
+    world: SimWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With a fixed port, a dead leader's address may lead to another broker. Each dial costs a login."""
+    world.cluster.create(TOPIC)
+
+    async def work() -> int:
+        client = ClusterClient(world.runtime("client"), world.cluster.bootstrap, "client")
+        view = (await client.topic(TOPIC, timeout=5)).partitions[0]
+        connection = await client.seek_leader(view)
+        links, dials = client.connections.links, []
+        links[view.leader].address = next(
+            each.address for each in links.values() if each.broker_id != view.leader
+        )
+        register = client.connections._register_connection
+        monkeypatch.setattr(
+            client.connections, "_register_connection", lambda *args: dials.append(args) or register(*args)
+        )
+        connection.close()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(client.seek_leader(view), 10)
+        await client.close()
+        return len(dials)
+
+    assert world.run(work()) < 100

@@ -13,7 +13,7 @@ export function open(view) {
   const list = new List(view, "state");
   list.refresh = view.live(async () => {
     const broker = await view.get(`brokers/${encodeURIComponent(id)}`, { ...list.query, rows: 10 });
-    const places = [["at", broker.address], ["Kafka clients at", broker.kafka], ["node", broker.node.slice(0, 12)]].filter(([, place]) => place);
+    const places = [["at", broker.address], ["Kafka clients at", broker.kafka], ["node", broker.node.slice(0, 12)], ["pod", broker.pod], ["worker group", broker.worker_group]].filter(([, place]) => place);
     view.show(
       h("nav", { class: "trail", "aria-label": "Breadcrumb" }, h("a", { href: "/" }, "Overview")),
       h("header", {}, h("h1", {}, `Broker ${id}`), places.map(([what, place]) => h("span", { class: "muted" }, `${what} `, h("code", {}, place)))),
