@@ -20,27 +20,28 @@ from simulator.workloads.workload import Workload
 
 SHRINK_RUNS_MAX: Final = 40
 CPU_SECONDS_MAX: Final = 120.0
-"""A run takes 2 to 20 seconds, and as much more for every 15 brokers. The limit ends a run whose code loops
-within a single callback."""
+"""The CPU time limit, which ends a run that loops forever within a single callback. A run normally takes 2 to
+20 seconds for every 15 brokers."""
 TOTAL_LOSS_CPU_FACTOR: Final = 4
 """Runs with a total loss get this multiple of the limit. Their clients commit transactions without a pause,
 so a cluster with fast disks does much more work in the same virtual time."""
 
 
 class CpuTimeExceeded(KeyboardInterrupt):
-    """A run takes too much CPU time. The code under test cannot catch this with ``except Exception``."""
+    """A run exceeded its CPU time limit. The code under test cannot catch this with ``except Exception``."""
 
 
 @contextmanager
 def cpu_limit(cpu_seconds: float) -> Iterator[None]:
-    """Raise CpuTimeExceeded in the block once this process has spent that much CPU time in it. Main thread
-    only."""
+    """Raise CpuTimeExceeded if the block uses more than ``cpu_seconds`` of CPU time. This works only in the
+    main thread."""
 
     def over(_signal: int, _frame: object) -> None:
-        raise CpuTimeExceeded(f"no end after {cpu_seconds:g} s of CPU time")
+        raise CpuTimeExceeded(f"the run did not end within {cpu_seconds:g} s of CPU time")
 
     before = signal.signal(signal.SIGVTALRM, over)
-    signal.setitimer(signal.ITIMER_VIRTUAL, cpu_seconds, 1.0)  # repeats: one may get lost in C code
+    # The timer repeats every second, because C code may swallow the exception.
+    signal.setitimer(signal.ITIMER_VIRTUAL, cpu_seconds, 1.0)
     try:
         yield
     finally:
@@ -53,7 +54,7 @@ class Verdict(Enum):
 
     GOOD = "good"
     CRASH = "crash"
-    """An unexpected error."""
+    """The run raised an unexpected error."""
     LIVENESS = "liveness"
     """The cluster made no progress, or the run did not end."""
     CORRECTNESS = "correctness"
@@ -67,11 +68,11 @@ class Result:
     profile: Profile
     verdict: Verdict = Verdict.GOOD
     text: str = ""
-    """What is wrong, in one line."""
+    """A one-line description of the failure."""
     faults: Counter[str] = field(default_factory=Counter)
     counts: Counter[str] = field(default_factory=Counter)
     seconds: float = 0.0
-    """Virtual time."""
+    """The duration of the run in virtual time."""
     cpu_seconds: float = 0.0
     steps: int = 0
     trace: int = 0
@@ -83,7 +84,8 @@ class Result:
 
     @property
     def kind(self) -> tuple[Verdict, str]:
-        """Two failures of the same kind are taken for the same bug."""
+        """The verdict and the prefix of the message. Shrinking treats failures of one kind as the same
+        bug."""
         return self.verdict, self.text.split(":")[0]
 
 
@@ -102,7 +104,7 @@ def run_once(profile: Profile) -> Result:
         _judge(result, Verdict.CRASH, error)
     except (SimulationError, CpuTimeExceeded) as error:
         _judge(result, Verdict.LIVENESS, error)
-    except Exception as error:  # noqa: BLE001 - whatever code under test raises is what we look for
+    except Exception as error:  # noqa: BLE001 - any error from the code under test is a finding
         _judge(result, Verdict.CRASH, error)
     cluster = workload.cluster
     for broker_id in sorted(cluster.brokers):
@@ -144,7 +146,8 @@ def _judge(result: Result, verdict: Verdict, error: BaseException) -> None:
 
 
 def shrink(failed: Result, runs_max: int = SHRINK_RUNS_MAX) -> Result:
-    """Leave out faults while the run still fails in the same way: first half of them, then fewer."""
+    """Remove faults for as long as the run still fails in the same way. Try half of the faults first, then
+    smaller and smaller groups."""
     best = failed
     kept = [number for number in failed.profile.numbers if number not in failed.profile.skip]
     runs, size = 0, max(1, len(kept) // 2)

@@ -28,18 +28,19 @@ EXIT_MUTANT_SURVIVED: Final = 7
 EXIT_INTERRUPTED: Final = 130
 EXIT_USAGE: Final = 2
 MUTATION_SEEDS: Final = 120
-"""How many seeds to try for a planted bug that no kept seed finds."""
+"""The number of seeds to try for a planted bug if none of the saved seeds finds it."""
 COVERAGE_SEEDS_MIN: Final = 50
-"""From this many seeds on, every kind of fault and event must have happened."""
+"""With at least this many seeds, every kind of fault and event must occur in some run."""
 STEPS_SEEDS_MIN: Final = 400
-"""From this many on, so must every step of a life: few seeds have one."""
+"""With at least this many seeds, every kind of lifecycle step must occur too. This threshold is higher
+because few seeds include a lifecycle run."""
 REPEAT_EVERY: Final = 25
-"""One seed in so many runs twice, and both runs must be the same."""
+"""One in this many seeds runs twice, to check that the simulation is deterministic."""
 EVENTS_SHOWN: Final = 40
 """How many events of a failure are shown without ``--trace``."""
 COLLECT_EVERY: Final = 25
 REPLACED: Final = ("joined", "forgotten")
-"""Counted when a broker is replaced whose data was lost."""
+"""The events that are counted when a broker that lost its data is replaced."""
 EVENTS_EXPECTED: Final = (
     "elections",
     "truncations",
@@ -99,7 +100,7 @@ class Report:
     Args:
         trace: print the trace of every run, and the stack of a failure.
         shrinks: reduce each failure to the faults that it needs.
-        like: the planted bug whose runs these are, if any.
+        like: the name of the planted bug whose profile these runs use (``--like``), if any.
     """
 
     def __init__(self, *, trace: bool, shrinks: bool, like: str | None = None) -> None:
@@ -158,7 +159,7 @@ class Report:
         self.counts.update(saved["events"])
 
     def never_happened(self) -> list[str]:
-        """Kinds of faults and events that never happened, although there were enough seeds."""
+        """Return the kinds of faults and events that never occurred, provided that enough seeds have run."""
         if self.results < COVERAGE_SEEDS_MIN:
             return []
         faults = (*FAULTS, *CLIENT_FAULTS, *ELASTIC_FAULTS, *CLOCK_FAULTS, *ISOLATED_LEADER, *REPLACED)
@@ -176,7 +177,7 @@ class Report:
         return EXIT_NOT_COVERED if self.unrepeatable or self.never_happened() else 0
 
     def summary(self) -> str:
-        """The text at the end of the output."""
+        """Return the summary that is printed after the last run."""
         per_minute = self.seconds / 3600 / max(self.cpu_seconds / 60, 1e-9)
         lines = [
             f"{self.results} seeds, {len(self.failed)} failed; {self.seconds / 3600:.2f} simulated hours in "
@@ -186,7 +187,10 @@ class Report:
             f"worst time from acknowledgement to visibility: {self.lag_seconds:.2f} s",
         ]
         lines += [f"never happened: {name}" for name in self.never_happened()]
-        lines += [f"seed {seed} did not repeat its run" for seed in self.unrepeatable]
+        lines += [
+            f"seed {seed} did not repeat its run: the simulation is not deterministic"
+            for seed in self.unrepeatable
+        ]
         lines += [f"failed: seed {each.profile.seed}: {each.verdict.value}" for each in self.failed]
         return "\n".join(lines)
 
@@ -196,7 +200,7 @@ def _listed(counter: Counter[str]) -> str:
 
 
 def simulate(profiles: Sequence[Profile], report: Report, *, progress: bool = True, jobs: int = 1) -> None:
-    """Run all profiles in ``jobs`` processes, some of them twice."""
+    """Run all profiles in ``jobs`` processes. Some run twice, to check that they are deterministic."""
     begin = time.monotonic()
     numbers = range(1, len(profiles) + 1)
     with ExitStack() as stack:
@@ -216,7 +220,7 @@ def simulate(profiles: Sequence[Profile], report: Report, *, progress: bool = Tr
 
 
 def _outcome(number: int, profile: Profile) -> tuple[Result, bool]:
-    """Run a profile. Returns the result, and False if a second run differed."""
+    """Run a profile. Return the result and a flag that is False if a second run differed."""
     result = run_once(profile)
     repeats = number % REPEAT_EVERY != 1 or run_once(profile).trace == result.trace
     if number % COLLECT_EVERY == 0:
@@ -286,7 +290,7 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
         help="how many seeds to run (default: 50; 1 with --seed; 120 for a planted bug)",
     )
     add("--seed", type=int, metavar="SEED", help="the first seed (default: 0)")
-    add("--jobs", type=int, default=1, metavar="N", help="run in so many processes (default: 1)")
+    add("--jobs", type=int, default=1, metavar="N", help="the number of processes (default: 1)")
     add("--trace", action="store_true", help="print the last events of each run, also of successful ones")
     add(
         "--skip",
@@ -295,14 +299,14 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
         metavar="1,4,5",
         help="leave out the faults with these numbers",
     )
-    add("--no-shrink", action="store_true", help="do not look for the faults that a failure needs")
+    add("--no-shrink", action="store_true", help="do not reduce a failure to the faults that it needs")
     add(
         "--mutations", action="store_true", help="plant bugs in the source, one at a time; each must be found"
     )
     add("--only", default="", metavar="TEXT", help="with --mutations: only bugs with this text in their name")
     add("--part", type=_part, default="1/1", metavar="I/N", help="with --mutations: only the I-th of N parts")
-    add("--like", metavar="NAME", help="run seeds as for this planted bug, but without it")
-    add("--keep", action="store_true", help="with --mutations: write down which seeds find them")
+    add("--like", metavar="NAME", help="use the faults and settings of this planted bug, but do not plant it")
+    add("--keep", action="store_true", help="with --mutations: save the seeds that find the bugs")
     add("--save-counts", type=Path, metavar="FILE", help="write how often each fault and event happened")
     add(
         "--check-counts",
@@ -313,7 +317,7 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     )
     arguments = parser.parse_args(argv)
     if arguments.keep and not arguments.mutations:
-        parser.error("--keep goes with --mutations")
+        parser.error("--keep requires --mutations")
     if arguments.like is not None:
         from simulator.planted.catalogue import MUTATIONS  # imports every module with a planted bug
 
@@ -329,7 +333,7 @@ def _plant_bugs(arguments: argparse.Namespace) -> int:
     try:
         wrong = run_all(seeds, arguments.only, jobs=arguments.jobs, keep=arguments.keep, part=arguments.part)
     except KeyboardInterrupt:
-        print("interrupted: the same command goes on from here", file=sys.stderr)
+        print("interrupted: run the same command again to resume", file=sys.stderr)
         return EXIT_INTERRUPTED
     return EXIT_MUTANT_SURVIVED if wrong else 0
 
@@ -345,7 +349,7 @@ def _check_counts(paths: Sequence[Path]) -> int:
 
 
 def _profile(arguments: argparse.Namespace, seed: int) -> Profile:
-    """What to run for a seed."""
+    """Return the profile of a seed, adjusted for ``--like`` and ``--skip``."""
     profile = draw(seed)
     if arguments.like is not None:
         from simulator.planted.catalogue import MUTATIONS, shaped  # imports every module with a planted bug

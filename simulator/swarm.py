@@ -54,35 +54,42 @@ FAULTS: Final[dict[str, float]] = {
 """Every kind of fault, and how often it happens relative to the others in a run that has it. Profiles are
 drawn in this order, so a change of the order changes what every seed means."""
 ELASTIC_FAULTS: Final = {"kill controller": 1.0, "two controllers": 0.4, "drain": 1.0, "add broker": 0.6}
-"""For runs in which brokers join and leave."""
+"""Faults that are added to runs in which brokers join and leave."""
 CLOCK_FAULTS: Final = {"clock leap": 2.0, "clocks set right": 0.7, "rest": 1.5}
-"""Added to three runs of ten. In these, producers and transactional ids are forgotten after a minute."""
+"""Faults that are added to 30 % of runs. In those runs, producer ids and transactional ids expire after a
+minute."""
 ISOLATED_LEADER: Final = {"stale leader": 2.0}
-"""Added to half of the runs that have several brokers."""
+"""A fault that is added to half of the runs that have several brokers."""
 LOST_DATA: Final = {"lost file system": 1.0, "older copy": 0.5, "damaged last write": 1.0}
-"""Added to a fifth of the runs that have several brokers."""
+"""Faults that are added to a fifth of the runs that have several brokers."""
 
 LAST_VOTERS: Final = 0.16
-"""How many runs with at least three brokers take groups to the limit of their voters: a seventh of all."""
+"""The probability that a run with at least three brokers includes the scenario of ``faults.last_voters``.
+That is about a seventh of all runs."""
 
 TOTAL_LOSS: Final = 0.05
-"""How many runs begin with other clusters, each of which is lost at once."""
+"""The probability that a run begins with the scenario of ``faults.total_loss``."""
 
 LARGE_EVERY: Final = 25
 LARGE_BROKERS: Final = (12, 30, 8, 100)
-"""Every so many seeds have a cluster of these sizes in turn, in which not all brokers know each other."""
+"""One in ``LARGE_EVERY`` seeds has a large cluster, in which not all brokers know each other. Those seeds
+cycle through these sizes."""
 NODES_TAKEN: Final = {"nodes taken": 3.0}
 
 SEGMENT_BYTES_MIN: Final = 64 << 10
 EXPIRY: Final = {"producer_expiry_ms": 60_000, "transactional_id_expiry_ms": 60_000}
-"""Longer than a client is away while the brokers run."""
+"""These expiry times are longer than any client is absent while the brokers are running."""
 NEVER_MS: Final = 1 << 40
 WORK_SECONDS_MAX: Final = 0.001
-"""For an election timeout of a second. A vote must be answered within about that time, also when all brokers
-restart: Raft elects reliably only if messages take much less than an election timeout (section 5.6). At twice
-this price a vote request waits for longer behind other messages, and some groups elect a second leader."""
+"""The highest simulated cost of one unit of work, for an election timeout of one second.
+
+Raft elects a leader reliably only if messages take much less than an election timeout (section 5.6), even
+when all brokers restart. At twice this cost, vote requests queue behind other messages for too long, and some
+groups hold a second election.
+"""
 SMALL_UNCOMMITTED_LIMIT: Final = {"uncommitted_bytes_max": 16 << 10}
-"""Less than users may set, because a run does not write enough to reach their minimum."""
+"""This limit is below the minimum that users may set, because a run writes too little to reach that
+minimum."""
 
 
 @dataclass(frozen=True)
@@ -103,16 +110,17 @@ class Profile:
     clocks_ahead_ms: tuple[int, ...] = ()
     """How far the clocks of the first brokers are ahead at the start."""
     clock_drifts: tuple[float, ...] = ()
-    """How much too fast they run from then on: 0.01 is 1 %."""
+    """The drift of each broker's clock. A drift of 0.01 means that the clock runs 1 % fast."""
     unflushed_bytes_max: int = 0
-    """Brokers take no records while more than this is in memory alone; 0: that never happens."""
+    """Brokers stop accepting records while more than this many bytes are unflushed. With 0, they never
+    stop."""
     last_voters: bool = False
-    """Groups are taken to the limit of their voters before the first client starts."""
+    """Whether the scenario of ``faults.last_voters`` runs before the first client starts."""
     work_seconds: float = 0.0
-    """What work costs before the first fault, while there is more to do than brokers can; see
-    :class:`SimCluster`. 0: there is not."""
+    """The simulated cost of one unit of work (see :class:`SimCluster`) during the overload phase before the
+    first fault. With 0, the run has no overload phase."""
     large_values: float = 0.03
-    """Share of values that are padded, to at most ``value_bytes_max``."""
+    """The fraction of values that are padded, to at most ``value_bytes_max`` bytes."""
     value_bytes_max: int = 20_000
     topic: dict[str, Any] = field(default_factory=lambda: {"segment_bytes": SEGMENT_BYTES_MIN})
     """Settings of the topic."""
@@ -123,7 +131,8 @@ class Profile:
         )
     )
     liveness: bool = False
-    """Before the end, heal only a random quorum, which must then make progress."""
+    """Whether the run includes a liveness check, which heals only a random quorum and requires it to make
+    progress."""
     pipeline: PipelineProfile | None = None
     """Groups and transactions, if the run has any."""
     kafka: KafkaProfile | None = None
@@ -135,24 +144,25 @@ class Profile:
     processors: ProcessorsProfile | None = None
     """Workers of ``log.process``, if the run has any."""
     is_restricted: bool = False
-    """There are ACLs, and a user whom they permit nothing tries everything."""
+    """Whether the cluster has ACLs, and a user without any permissions tries every kind of request."""
     policy: Policy = field(default_factory=Policy)
-    """How the controller moves replicas."""
+    """The controller's policy for moving replicas."""
     total_loss: bool = False
-    """Before all that, another cluster loses all of its brokers, a few times."""
+    """Whether the run begins with a separate cluster that loses all of its brokers several times."""
     life: LifeProfile | None = None
-    """Before that, another cluster is administered, if the run has a life. The numbers of its steps follow
-    those of the faults."""
+    """The settings of the lifecycle run, if there is one. It uses a separate cluster, before the main run.
+    Its steps are numbered after the faults."""
     skip: frozenset[int] = frozenset()
 
     @property
     def numbers(self) -> range:
-        """Of all faults and steps."""
+        """The numbers of all faults and lifecycle steps, as used in ``skip``."""
         return range(self.fault_count + (0 if self.life is None else self.life.steps))
 
     @property
     def is_large(self) -> bool:
-        """Whether brokers are in zones, and a third of them on nodes that may be taken away."""
+        """Whether the cluster is large. Its brokers are then in zones, and a third of them are on preemptible
+        nodes."""
         return self.brokers >= min(LARGE_BROKERS)
 
     @property
@@ -166,7 +176,7 @@ class Profile:
         return self.topic.get("flush") == "interval"
 
     def without(self, faults: frozenset[int]) -> Profile:
-        """The same profile, also without these faults."""
+        """Return a copy of the profile that also skips these faults."""
         return replace(self, skip=self.skip | faults)
 
 
@@ -283,7 +293,8 @@ def is_large(seed: int) -> bool:
 
 
 def _enlarged(profile: Profile) -> Profile:
-    """Leave out what takes a cluster of its own, or counts on every broker being a voter."""
+    """Turn the profile into one for a large cluster. Disable the scenarios that need a separate cluster or
+    assume that every broker is a voter."""
     brokers = LARGE_BROKERS[profile.seed // LARGE_EVERY % len(LARGE_BROKERS)]
     return replace(
         profile,

@@ -16,22 +16,22 @@ GC_THRESHOLD: Final = (50_000, 20, 100)
 
 
 def worker_pool(jobs: int) -> Executor:
-    """Return a pool of so many processes, which begin without anything from this one."""
+    """Return a pool of ``jobs`` processes. They are spawned, so they inherit no state from this process."""
     return ProcessPoolExecutor(jobs, get_context("spawn"), _prepare)
 
 
 def _prepare() -> None:
     """Set up a process of the pool."""
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # otherwise Ctrl-C ends only the present seed
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # otherwise Ctrl-C ends only the current seed
     logging.disable(logging.CRITICAL)  # faults make brokers log a lot
     gc.set_threshold(*GC_THRESHOLD)
     end_with_parent()
 
 
 def end_with_parent() -> None:
-    """End this process when the one that started it has ended, however that was: nobody waits for its run."""
+    """Exit this process when its parent ends for any reason, because its result is then no longer needed."""
     parent = parent_process()
-    assert parent is not None, "called in the process that the user has started"
+    assert parent is not None, "end_with_parent() must be called in a worker process"
 
     def wait() -> None:
         parent.join()

@@ -7,8 +7,6 @@ from enum import Enum
 
 
 class Kind(Enum):
-    """Kinds of anomalies."""
-
     INCONSISTENT_OFFSETS = "inconsistent offsets"
     DUPLICATE = "duplicate"
     LOST_WRITE = "lost write"
@@ -39,5 +37,5 @@ class Anomaly:
 
 
 def show(value: bytes) -> str:
-    """The beginning of a value, for messages."""
+    """Format a value for a message, truncated to 40 bytes."""
     return repr(value if len(value) <= 40 else value[:40] + b"...")

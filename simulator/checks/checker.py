@@ -74,7 +74,7 @@ def check(history: History, *, writes_interleave: bool = True) -> list[Anomaly]:
 
 
 def _reads(history: History) -> Iterator[tuple[str, Place, int, bytes]]:
-    """Yield (reader, place, offset, value) of every read."""
+    """Yield (reader, partition, offset, value) for every record that was read."""
     for source in (history.polls, history.finals):
         for (reader, place), row in source.items():
             for offset, value in row:
@@ -82,7 +82,8 @@ def _reads(history: History) -> Iterator[tuple[str, Place, int, bytes]]:
 
 
 def _claims(history: History) -> Iterator[tuple[str, Place, int, bytes]]:
-    """Yield (who, place, offset, value) of everything that proves a record."""
+    """Yield (source, partition, offset, value) for every acknowledgement and read. Each proves that a record
+    exists."""
     for send in history.sends.values():
         if send.outcome is Outcome.OK:
             yield f"acknowledgement to {send.producer}", send.place, send.offset, send.value
@@ -95,7 +96,7 @@ def _check_versions(history: History) -> list[Anomaly]:
     for who, place, offset, value in _claims(history):
         known_who, known = first.setdefault((place, offset), (who, value))
         if known != value and (place, offset) not in found:
-            text = f"{place}@{offset} is {show(known)} ({known_who}), {show(value)} ({who})"
+            text = f"{place}@{offset} holds both {show(known)} ({known_who}) and {show(value)} ({who})"
             found[place, offset] = Anomaly(Kind.INCONSISTENT_OFFSETS, text)
     return list(found.values())
 
@@ -106,13 +107,14 @@ def _check_duplicates(history: History) -> list[Anomaly]:
     for who, place, offset, value in _claims(history):
         known_who, known_place, known = first.setdefault(value, (who, place, offset))
         if (known_place, known) != (place, offset) and value not in found:
-            text = f"{show(value)} stands at {known_place}@{known} ({known_who})"
+            text = f"{show(value)} is at {known_place}@{known} ({known_who})"
             found[value] = Anomaly(Kind.DUPLICATE, f"{text} and at {place}@{offset} ({who})")
     return list(found.values())
 
 
 def _check_writes(history: History, committed: Committed) -> list[Anomaly]:
-    """Every acknowledged or observed value must be in each final read that can show it."""
+    """Check that every acknowledged or observed value appears in each final read whose isolation level allows
+    it."""
     known: dict[Place, dict[int, bytes]] = defaultdict(dict)
     for _, place, offset, value in _claims(history):
         known[place].setdefault(offset, value)
@@ -130,7 +132,7 @@ def _check_writes(history: History, committed: Committed) -> list[Anomaly]:
                 kind = Kind.LOST_WRITE if offset < end else Kind.UNSEEN
                 text = f"{show(value)} was committed at {place}@{offset}; {reader} read up to {end}"
                 found.append(Anomaly(kind, f"{text} without it"))
-                break  # later values say nothing new about this reader
+                break  # one missing value per reader is enough
     return found
 
 
@@ -144,7 +146,9 @@ def _check_reads(history: History) -> list[Anomaly]:
         if send is None or send.place != place:
             found[value] = Anomaly(Kind.GARBAGE_READ, f"{at} was never sent there")
         elif send.transaction is None and send.outcome is Outcome.FAILED:
-            found[value] = Anomaly(Kind.ABORTED_READ, f"{at} certainly failed, as {send.producer} was told")
+            found[value] = Anomaly(
+                Kind.ABORTED_READ, f"{at} should not exist: {send.producer} was told that its send had failed"
+            )
     return list(found.values())
 
 
@@ -169,23 +173,26 @@ def _check_polls(history: History, committed: Committed) -> list[Anomaly]:
 def _check_row(
     who: str, place: Place, begin: int, row: Sequence[Read], starts: Container[int], passed: Container[int]
 ) -> Iterator[Anomaly]:
-    """Check that a reader's records follow one another, except for offsets that it must skip and log
-    starts."""
+    """Check that a reader's offsets are consecutive. A reader may skip the offsets in ``passed``, and may
+    jump to a log start offset."""
     for before, after in pairwise((begin - 1, *(offset for offset, _ in row))):
         if after <= before:
             yield Anomaly(Kind.NON_MONOTONIC_POLL, f"{who} polled {place}@{after} after {before}")
             return
-        between = range(before + 1, after)  # a gap has 2**37
+        between = range(before + 1, after)  # Keep this lazy: a gap can span 2**37 offsets.
         last = next((each for each in reversed(between) if each not in passed), None)
         if last is not None and not any(start in starts for start in range(last + 1, after + 1)):
             missing = list(islice((each for each in between if each not in passed), 5))
-            yield Anomaly(Kind.POLL_SKIP, f"{who} polled {place}@{after} after {before}: {missing}")
+            yield Anomaly(Kind.POLL_SKIP, f"{who} polled {place}@{after} after {before}, skipping {missing}")
             return
 
 
 def _check_ends(history: History) -> Iterator[Anomaly]:
-    """The end offset for read_committed readers is the start of the first open transaction, or the end of
-    the log."""
+    """Check that no end offset excludes a record that was committed before the offset was requested.
+
+    For read_committed readers, the end offset is the start of the first open transaction, or else the end of
+    the log.
+    """
     values = {(place, offset): value for _, place, offset, value in _claims(history)}
     for place, end, asked in history.ends:
         send = history.sends.get(values.get((place, end), b""))
@@ -196,8 +203,11 @@ def _check_ends(history: History) -> Iterator[Anomaly]:
         else:
             since = history.transactions[send.transaction].committed
         if since is not None and since < asked:
-            text = f"asked at {asked:.3f} s, {place} ended before {end}: {show(send.value)}, there since"
-            yield Anomaly(Kind.STALE_END, f"{text} {since:.3f} s")
+            text = (
+                f"the end offset of {place} requested at {asked:.3f} s was {end}, which excludes "
+                f"{show(send.value)}"
+            )
+            yield Anomaly(Kind.STALE_END, f"{text}, committed at {since:.3f} s")
 
 
 def _check_send_order(history: History) -> list[Anomaly]:
@@ -205,8 +215,8 @@ def _check_send_order(history: History) -> list[Anomaly]:
     found = []
     for before, after in _sent_in_a_row(history, offsets):
         if offsets[after.value] <= offsets[before.value]:
-            text = f"{after.producer} sent {show(before.value)} ({offsets[before.value]}) before"
-            text = f"{text} {show(after.value)} ({offsets[after.value]})"
+            text = f"{after.producer} sent {show(before.value)} (offset {offsets[before.value]}) before"
+            text = f"{text} {show(after.value)} (offset {offsets[after.value]})"
             found.append(Anomaly(Kind.NON_MONOTONIC_SEND, text))
     return found
 
@@ -227,18 +237,18 @@ def _check_send_skips(history: History) -> list[Anomaly]:
             text = (
                 f"{after.producer} wrote {after.place}@{offsets[before.value]}, then {offsets[after.value]}"
             )
-            found.append(Anomaly(Kind.SEND_SKIP, f"{text}: nothing is at {some[at]}"))
+            found.append(Anomaly(Kind.SEND_SKIP, f"{text}, but there is no record at {some[at]}"))
     return found
 
 
 def _holes(filled: Iterable[int], start: int) -> list[int]:
-    """The first offset of each run of those from ``start`` on that have nothing."""
+    """Return the first offset of each gap in ``filled``, from ``start`` on."""
     row = [start - 1, *sorted(each for each in filled if each >= start)]
     return [before + 1 for before, after in pairwise(row) if after > before + 1]
 
 
 def _offsets(history: History) -> dict[bytes, int]:
-    """The offset of each value, as far as it is known."""
+    """Return the offset of each value that was acknowledged or read."""
     offsets: dict[bytes, int] = {}
     for _, _, offset, value in _claims(history):
         offsets.setdefault(value, offset)

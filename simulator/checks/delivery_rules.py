@@ -18,7 +18,7 @@ AT_MOST_ONCE = "at-most-once"
 
 
 def check_delivery(history: History) -> Iterator[Anomaly]:
-    """Find broken guarantees of these groups, at most one for each partition."""
+    """Yield the violations of each group's at-least-once or at-most-once guarantee."""
     for group, promise in history.promises.items():
         times: dict[Place, dict[int, int]] = {}
         for who, place, offset, value in history.processed:

@@ -25,16 +25,16 @@ if TYPE_CHECKING:
     from raftlog.broker.replication.replica import Replica
 
 SLACK_MS: Final = 2
-"""Brokers count whole milliseconds."""
+"""The tolerance for rounding, because brokers measure time in whole milliseconds."""
 
 
 class Expiry:
-    """Checks every committed command that removes something for its age.
+    """Checks every committed command that expires something.
 
     Args:
-        now: for how long brokers have run, in seconds.
-        fail: takes a Violation that was found within the code under test.
-        counts: what was removed, for reports.
+        now: returns the total time for which any broker has been running, in seconds.
+        fail: records a Violation that is found during a call from the code under test.
+        counts: counters of what has expired, for reports.
 
     Attributes:
         deleted_groups: groups that users delete, wholly or in part, whatever their age.
@@ -48,12 +48,12 @@ class Expiry:
         self._now = now
         self._fail = fail
         self._used: defaultdict[str, dict[Any, float]] = defaultdict(dict)
-        """Partition of an internal topic -> what is in it -> when that was last used."""
+        """For each partition of an internal topic, the time at which each of its items was last used."""
         self._staged: defaultdict[int, set[str]] = defaultdict(set)
-        """Producer -> groups for which its open transaction has offsets."""
+        """For each producer id, the groups for which its open transaction has staged offsets."""
 
     def proposed(self, view: View) -> None:
-        """A replica may have new entries. If it leads, they are from now."""
+        """Record the current time as the creation time of a leader's new entries."""
         core = view.replica.node
         if core.role is Role.LEADER:
             for index in range(view.proposed + 1, core.last_index + 1):
@@ -61,10 +61,10 @@ class Expiry:
         view.proposed = core.last_index
 
     def committed(self, group: Group, row: LoggedEntry, config: BrokerConfig) -> None:
-        """An entry was committed for the first time.
+        """Check an entry that has been committed for the first time.
 
         Raises:
-            Violation: it removes something that is not old enough.
+            Violation: the entry removes something that is not old enough.
         """
         if row.kind != FrameKind.COMMAND or row.content is None:
             return
@@ -99,7 +99,7 @@ class Expiry:
             for group_id in self._staged.pop(command.producer_id, ()):
                 used[group_id] = row.created
         elif isinstance(command, groups.KeepOffsets):
-            # Only the creation of a group counts as a use.
+            # KeepOffsets counts as a use only if it creates the group.
             used.setdefault(command.group_id, row.created)
         else:
             used[command.group_id] = row.created
@@ -120,7 +120,7 @@ class Expiry:
             used[command.transaction.transactional_id] = row.created
 
     def watch_compaction(self, replica: Replica[Any], group: Group) -> None:
-        """Check what the replica compacts, which is in no log."""
+        """Wrap the replica's compaction to check it, because compaction leaves no entry in the log."""
         if not isinstance(replica, PartitionReplica):
             return
         volumes = replica.log.volumes
@@ -134,7 +134,7 @@ class Expiry:
                 self._fail(violation)
             return await compact(segments, **options)
 
-        setattr(volumes, "compact", checked)  # noqa: B010 - a method, to type checkers
+        setattr(volumes, "compact", checked)  # noqa: B010 - mypy rejects assignment to a method
 
     def _check_compaction(self, group: Group, end: int, tombstones_below: int) -> None:
         newest, settled = 0.0, None
@@ -145,24 +145,33 @@ class Expiry:
                 settled = row.created if settled is None else min(settled, row.created)
         policy, now = group.policy, self._now()
         if (now - newest) * 1000 < policy.min_compaction_lag_ms - SLACK_MS:
-            raise Violation(f"expiry: records of {group.name} are compacted after {now - newest:.3f} s")
+            raise Violation(
+                f"expiry: records of {group.name} were compacted at an age of {now - newest:.3f} s, before "
+                "min_compaction_lag_ms had passed"
+            )
         if settled is None or not tombstones_below:
             return
         if (now - settled) * 1000 < policy.delete_retention_ms - SLACK_MS:
-            raise Violation(f"expiry: {group.name} loses tombstones after {now - settled:.3f} s")
+            raise Violation(
+                f"expiry: {group.name} removed tombstones after {now - settled:.3f} s, before "
+                "delete_retention_ms had passed"
+            )
 
 
 def _check_age(group: Group, row: LoggedEntry, since: float | None, what: str, span_ms: int) -> None:
     if since is not None and (row.created - since) * 1000 < span_ms - SLACK_MS:
         raise Violation(
-            f"expiry: {group.name} forgets {what} after {row.created - since:.3f} s instead of "
+            f"expiry: {group.name} expired {what} after {row.created - since:.3f} s, expected at least "
             f"{span_ms / 1000:g} s"
         )
 
 
 def _check_before(group: Group, row: LoggedEntry, before_ms: int, what: str, span_ms: int) -> None:
-    """Everything with a leader time below ``before_ms`` expires. Check the newest record or command of
-    these. A time to come is no age: tests forget everything so."""
+    """Check a command that expires everything with a leader time below ``before_ms``.
+
+    The newest such record or command must be old enough. A time in the future is not checked, because tests
+    use one to expire everything.
+    """
     if before_ms > row.leader_time_ms:
         return
     for known in group.log_below(row.index - 1, row.prev_crc):

@@ -11,22 +11,22 @@ from enum import Enum
 from typing import TypeAlias
 
 Place: TypeAlias = str
-"""``"topic/partition"``."""
+"""A partition, written as ``"topic/partition"``."""
 Read: TypeAlias = tuple[int, bytes]
-"""(offset, value)."""
+"""A record that was read, as (offset, value)."""
 Reader: TypeAlias = tuple[str, Place]
-"""(reader's name, what it reads). A reader that restarts, or is assigned a partition again, gets a new name.
-"""
+"""A pair of (reader name, partition). A reader gets a new name when it restarts or is assigned the partition
+again."""
 
 
 class Outcome(Enum):
     """How a send or a transaction ended."""
 
     OPEN = "open"
-    """The producer died before it heard anything."""
+    """The producer died before it learned the outcome."""
     OK = "ok"
     FAILED = "failed"
-    """Certainly not written, or aborted."""
+    """The record was definitely not written, or the transaction was aborted."""
     UNKNOWN = "unknown"
     """The producer cannot know whether it was written."""
 
@@ -40,10 +40,10 @@ class Send:
     value: bytes
     outcome: Outcome = Outcome.OPEN
     offset: int = -1
-    """The offset of the acknowledgement."""
+    """The offset that the acknowledgement reported."""
     ended: float = 0.0
     transaction: str | None = None
-    """The transaction that it belongs to, whose outcome then decides."""
+    """The name of the send's transaction, if any. The transaction's outcome then overrides the send's."""
 
 
 @dataclass(slots=True)
@@ -55,14 +55,15 @@ class Transaction:
     group: str | None = None
     outcome: Outcome = Outcome.OPEN
     end_asked: float | None = None
-    """When its producer first asked for a commit. None: it never did, so nobody may see any of it."""
+    """The time at which the producer first requested a commit. If None, it never did, and no read_committed
+    reader may see the records."""
     sent: list[bytes] = field(default_factory=list)
     polled: list[tuple[Place, int, bytes]] = field(default_factory=list)
     """The (place, offset, value) of everything that it consumed."""
     offsets: dict[Place, int] = field(default_factory=dict)
     """The group's offsets that are committed with it. Everything that it consumed is below them."""
     committed: float | None = None
-    """When its producer was told that it is committed."""
+    """The time at which the producer learned that the transaction was committed."""
 
 
 @dataclass
@@ -70,33 +71,37 @@ class History:
     """What all clients did."""
 
     sends: dict[bytes, Send] = field(default_factory=dict)
-    """By value, in the order sent."""
+    """All sends by value, in the order in which they were sent."""
     transactions: dict[str, Transaction] = field(default_factory=dict)
-    """By name."""
+    """All transactions by name."""
     polls: dict[Reader, list[Read]] = field(default_factory=dict)
     """What each reader polled, in order."""
     finals: dict[Reader, list[Read]] = field(default_factory=dict)
-    """Everything from the beginning, read after all faults have ended. Each replica is a reader."""
+    """The full contents of each partition, read after all faults have ended. Each replica counts as a
+    reader."""
     committed_only: set[str] = field(default_factory=set)
     """Readers with ``isolation=read_committed``. The others also see records of aborted transactions."""
     begins: dict[Reader, int] = field(default_factory=dict)
-    """The offset at which a reader was told to start. Missing: at the beginning."""
+    """The offset at which each reader was told to start. Readers without an entry start at the beginning."""
     starts: dict[Place, list[int]] = field(default_factory=dict)
-    """Every log start that was committed, ascending. Missing: always 0."""
+    """The committed log start offsets of each partition, in ascending order. A partition without an entry has
+    always started at 0."""
     markers: dict[Place, set[int]] = field(default_factory=dict)
     """Offsets of transaction markers, as found in the replicas' logs."""
     groups: dict[tuple[str, Place], int] = field(default_factory=dict)
-    """(group, place) -> the group's committed offset at the end of the run."""
+    """Each group's committed offset at the end of the run, by (group, partition)."""
     promises: dict[str, str] = field(default_factory=dict)
-    """Groups that commit offsets without transactions -> at-least-once or at-most-once."""
+    """The guarantee (at-least-once or at-most-once) of each group that commits offsets without
+    transactions."""
     ends: list[tuple[Place, int, float]] = field(default_factory=list)
-    """(place, its end offset for read_committed readers, when a client asked for it)."""
+    """The end offsets that read_committed clients received, as (partition, end offset, time of the
+    request)."""
     processed: list[tuple[str, Place, int, bytes]] = field(default_factory=list)
-    """(group, place, offset, value) of each record that such a group processed."""
+    """The (group, partition, offset, value) of each record that a group in ``promises`` processed."""
     seen_at: dict[bytes, float] = field(default_factory=dict)
-    """Value -> when a consumer first polled it."""
+    """The time at which any consumer first polled each value."""
     shown_at: dict[bytes, float] = field(default_factory=dict)
-    """The same for ``read_committed`` readers only."""
+    """The time at which a ``read_committed`` consumer first polled each value."""
 
     def start(self, place: Place) -> int:
         """The log start of a partition at the end of the run."""

@@ -90,7 +90,7 @@ if TYPE_CHECKING:
 from raftlog.broker.replication.replica import Replica
 
 _PROPOSED: Final = (FrameKind.BATCH, FrameKind.COMMAND)
-"""Entries that a leader may refuse. Its own entries and configurations are always appended."""
+"""The kinds of entries that a leader may reject. It always appends its own entries and configurations."""
 EVENTS_MAX: Final = 400
 """How many events the trace of a failure has."""
 
@@ -101,7 +101,8 @@ class InvariantChecker:
     Attributes:
         counts: elections, truncations and the like, for reports.
         events: the last events.
-        calm: there was no fault yet, so no leader may be replaced. Whoever injects faults says so.
+        calm: True while no leader may be replaced, because there has been no fault yet. The code that injects
+            faults sets and clears this flag.
     """
 
     def __init__(self, loop: SimLoop) -> None:
@@ -111,14 +112,14 @@ class InvariantChecker:
         self.ownership = Ownership()
         self._ends = TransactionEnds()
         self._rested = 0.0
-        """For how long no broker has run."""
+        """The total time during which no broker was running, in seconds."""
         self.expiry = Expiry(self._age, self.fail, self.counts)
         self.calm = False
         self._loop = loop
         self._rests_since = loop.time()
         self._brokers: dict[str, tuple[Broker, SimDisk]] = {}
         self._refusals: dict[int, int] = {}
-        """Broker -> how many syncs its device had lost when the broker last started."""
+        """For each broker, the number of syncs that its device had lost when the broker last started."""
         self._views: dict[int, dict[int, View]] = {}
         self._votes: dict[tuple[int, int], int] = {}
         self._handed_over: set[tuple[int, int]] = set()
@@ -131,7 +132,7 @@ class InvariantChecker:
     # -- brokers come and go ---------------------------------------------------------------------------------
 
     def started(self, broker: Broker, disk: SimDisk) -> None:
-        """A broker has recovered its disk."""
+        """Begin to observe a broker that has recovered its disk."""
         if not self._brokers:
             self._rested += self._loop.time() - self._rests_since
         self._brokers[f"broker-{broker.broker_id}"] = (broker, disk)
@@ -139,25 +140,28 @@ class InvariantChecker:
         if disk.lost_syncs != self._refusals.get(broker.broker_id, 0):
             self._refusals[broker.broker_id] = disk.lost_syncs
             self._mark_amnesiac(broker.broker_id)
-        if self._loop.on_step is not None:  # otherwise nobody keeps the views that it needs
+        if self._loop.on_step is not None:  # the observer needs the views, which only _after_step maintains
             _StoreObserver(self, broker, disk)
 
     def ends(self, broker_id: int) -> None:
-        """A broker's process is about to end. Others may lead its groups from now on."""
+        """Record that a broker's process is about to end, so that its groups may elect other leaders."""
         for view in self._views.get(broker_id, {}).values():
             term = max(view.group.leaders, default=0)
             if view.group.leaders.get(term) == view.member.replica_id:
                 view.group.ended_term = term
 
     def ended(self, broker_id: int, *, power: bool = False) -> None:
-        """A broker's process has ended. Writes in flight may be on the disk later or not; after a power cut
-        (``power``) the same holds for writes that were not synced."""
+        """Record that a broker's process has ended.
+
+        Writes in flight may or may not have reached the disk. After a power cut (``power``), the same holds
+        for writes that were not synced.
+        """
         self.ends(broker_id)
         running = self._brokers.pop(f"broker-{broker_id}", None)
         if running is not None and not self._brokers:
             self._rests_since = self._loop.time()
         repair = None if running is None else getattr(running[0], "replica_repair", None)
-        if repair is not None:  # otherwise its start had not got that far
+        if repair is not None:  # a broker that ends early in its startup has none
             self.counts["repairs"] += repair.completed
         for view in self._views.pop(broker_id, {}).values():
             view.member.unsynced.clear()
@@ -166,26 +170,29 @@ class InvariantChecker:
         self.note(f"broker {broker_id} ended")
 
     def _mark_amnesiac(self, broker_id: int) -> None:
-        """The broker may have lost what it wrote and did not sync."""
+        """Record that the broker may have lost its unsynced writes to topics with ``flush=interval``."""
         for group in self.groups.values():
             for member in group.members.values():
                 member.may_be_amnesiac |= member.flushes_by_interval and member.broker_id == broker_id
 
     def rots(self, broker_id: int) -> None:
-        """A fault has damaged what this broker had synced last, which may be gone, but not unnoticed."""
+        """Record that a fault has damaged the broker's last synced write. Its replicas may lose that write,
+        but must detect the loss."""
         for group in self.groups.values():
             for member in group.members.values():
                 member.may_be_amnesiac |= member.broker_id == broker_id
 
     def distrust(self, broker_id: int) -> None:
-        """A fault, not the code under test, may have taken synced data from this disk."""
+        """Stop checking this broker's durability, because an injected fault may have destroyed synced
+        data."""
         for group in self.groups.values():
             for member in group.members.values():
                 if member.broker_id == broker_id:
                     member.trusted = False
 
     def _age(self) -> float:
-        """For how long brokers have run, in seconds. By this time things may get old, and by no other."""
+        """Return the total time for which any broker has been running, in seconds. All ages are measured with
+        this clock."""
         return self._loop.time() - self._rested
 
     def note(self, what: str, group: Group | None = None) -> None:
@@ -208,7 +215,7 @@ class InvariantChecker:
         self._broken = self._broken or violation
 
     def marked(self, replica: Replica[Any]) -> None:
-        """A replica has news for its disk or for others."""
+        """Record the creation time of new entries when a replica is marked as having work to do."""
         view = self.view(replica.host.broker_id, replica.replica_id)
         if view is not None:
             self.expiry.proposed(view)
@@ -216,7 +223,8 @@ class InvariantChecker:
     # -- what leaves a replica -------------------------------------------------------------------------------
 
     def appended(self, view: View, disk: SimDisk, commit: int, append: Append) -> None:
-        """A replica hands entries to its disk, which writes them with its commit of this number."""
+        """Record entries that a replica passes to its disk. ``commit`` is the number of the disk commit that
+        will write them."""
         member, group = view.member, view.group
         first, last = append.entries[0].index, append.entries[-1].index
         member.settle(disk)
@@ -225,8 +233,8 @@ class InvariantChecker:
             known = member.rows.get(first)
             if known is not None and known.crc == append.entries[0].crc:
                 raise Violation(
-                    f"truncate on conflict: {view.name} replaced entry {first} by the same one, and dropped "
-                    "what followed"
+                    f"truncate on conflict: {view.name} replaced entry {first} with an identical entry, and "
+                    "dropped the entries after it"
                 )
             member.cut(first - 1)
         member.appended = last
@@ -238,7 +246,7 @@ class InvariantChecker:
         self._check_uncommitted(view, [entry.index for entry in append.entries if entry.kind in _PROPOSED])
 
     def _check_uncommitted(self, view: View, proposed: list[int]) -> None:
-        """A leader accepts no more than its limit of uncommitted bytes, except for a single entry."""
+        """Check that a leader stays within its limit of uncommitted bytes. A single entry may exceed it."""
         core, member = view.replica.node, view.member
         if core.role is not Role.LEADER or not proposed:
             return
@@ -249,22 +257,25 @@ class InvariantChecker:
             raise Violation(f"bounds: {view.name} has {sum(sizes)} uncommitted bytes, the limit is {limit}")
 
     def _configured(self, view: View, index: int, conf: ConfState) -> None:
-        """A configuration takes effect in this log."""
+        """Check and record a configuration that takes effect in this replica's log."""
         group, confs = view.group, view.member.confs
         before_index, before = confs[-1]
         if index > group.inherited and not overlap(before, conf):
-            raise Violation(f"joint overlap: {view.name} went from {before} to {conf} at index {index}")
+            raise Violation(
+                f"joint overlap: {view.name} went from {before} to {conf} at index {index}, but their "
+                "quorums do not overlap"
+            )
         if view.replica.node.role is Role.LEADER:
             self._settle(group)
             if not group.has_quorum(before, before_index):
                 raise Violation(
-                    f"joint overlap: {view.name} began {conf} at index {index}, and {before} of index "
-                    f"{before_index} is not committed"
+                    f"joint overlap: {view.name} began {conf} at index {index} before {before} at index "
+                    f"{before_index} was committed"
                 )
         confs.append((index, conf))
 
     def sent(self, broker: Broker, message: Message) -> None:
-        """A broker sends a message."""
+        """Check a message that a broker sends."""
         try:
             self._check_sent(broker, message)
         except Violation as violation:
@@ -300,8 +311,8 @@ class InvariantChecker:
         member.settle(disk)
         if member.trusted and index > member.durable:
             raise Violation(
-                f"durable before acknowledged: {view.name} acknowledged index {index}, but has "
-                f"synced {member.durable}"
+                f"durable before acknowledged: {view.name} acknowledged index {index}, but has synced only "
+                f"up to {member.durable}"
             )
 
     def _check_window(self, broker: Broker, message: AppendRequest) -> None:
@@ -322,7 +333,10 @@ class InvariantChecker:
         config = broker.config
         # A single message is always allowed, however large its first entry is.
         if messages > config.inflight_messages_max or (messages > 1 and size > config.inflight_bytes_max):
-            raise Violation(f"bounds: {messages} messages, {size} bytes to {progress} of {replica.name}")
+            raise Violation(
+                f"bounds: {replica.name} exceeds its in-flight limit, with {messages} messages and {size} "
+                f"bytes to {progress}"
+            )
 
     # -- after every event -----------------------------------------------------------------------------------
 
@@ -342,8 +356,9 @@ class InvariantChecker:
                 _check_fault(replica, replica.fault)
                 continue
             if replica.is_marked:
-                continue  # it is processed at the end of this turn of the event loop
-            core = replica.node._node  # not through properties: this runs a million times per minute
+                continue  # the broker will process the replica at the end of this iteration of the event loop
+            # Bypass the properties for speed: this line runs a million times per minute.
+            core = replica.node._node
             log = core.log
             state = (
                 log.commit,
@@ -377,7 +392,9 @@ class InvariantChecker:
             group.crcs.get((recovered, _term(log, recovered)), log.recovered.last_crc)
             != log.recovered.last_crc
         ):
-            raise Violation(f"log matching: {view.name} restarted with another entry at index {recovered}")
+            raise Violation(
+                f"log matching: {view.name} restarted with a different entry at index {recovered}"
+            )
         self.check_start(view)
         member.durable = member.appended = recovered
         member.sync_floor = 0
@@ -395,11 +412,13 @@ class InvariantChecker:
         core, member = view.replica.node, view.member
         if recovered < member.durable and not member.may_be_amnesiac:
             raise Violation(
-                f"durability: {view.name} restarted with entries up to {recovered}, but had synced "
+                f"durability: {view.name} restarted with entries up to {recovered}, but had synced up to "
                 f"{member.durable}"
             )
         if recovered < member.durable and not view.replica.log.amnesiac:
-            raise Violation(f"amnesia: {view.name} lost entries, does not know it, and would vote and lead")
+            raise Violation(
+                f"amnesia: {view.name} lost entries without detecting it, so it could still vote and lead"
+            )
         term, candidate = self._last_vote.get(member.replica_id, (0, 0))
         if core.term < term or (core.term == term and core.vote != candidate):
             raise Violation(
@@ -408,8 +427,12 @@ class InvariantChecker:
             )
 
     def check_start(self, view: View) -> None:
-        """No replica drops records above the highest log start that any replica applied, unless it has
-        volumes that replace them. One that was repaired with a peer's snapshot knows that it lacks them."""
+        """Check that the replica has dropped no records above the highest applied log start, unless its
+        volumes hold them.
+
+        A replica that was repaired from a peer's snapshot is exempt while it knows that its volumes are
+        incomplete.
+        """
         log, start = view.replica.log, view.group.starts[-1]
         self._check_archived(view)
         if not cover(log.volumes.listed, start, log.start_offset) and not log.volumes.is_incomplete:
@@ -419,7 +442,7 @@ class InvariantChecker:
             )
 
     def _check_archived(self, view: View) -> None:
-        """The archive has the volumes that replace what a replica has dropped."""
+        """Check that the archive has the volumes that hold the records which the replica has dropped."""
         log, start = view.replica.log, view.group.starts[-1]
         archive = getattr(view.replica.host, "archive", None)
         if archive is None:
@@ -434,7 +457,7 @@ class InvariantChecker:
                 )
 
     def removed_from_archive(self, name: str) -> None:
-        """An object of the archive was removed."""
+        """Check that no replica still needs an object that was just removed from the archive."""
         if "/volumes/" not in name:
             return
         try:
@@ -446,7 +469,7 @@ class InvariantChecker:
             self.fail(violation)
 
     def _has_topic(self, view: View) -> bool:
-        """Whether no broker knows that the topic is deleted."""
+        """Return whether the replica's topic still exists in the metadata of every running broker."""
         images = [getattr(broker, "metadata", None) for broker, _ in self._brokers.values()]
         topic_id = view.replica.log.spec.topic_id
         return all(each is None or each.image.topic_by_id(topic_id) is not None for each in images)
@@ -463,7 +486,7 @@ class InvariantChecker:
             if replica.node.last_index == last_index:
                 self.counts["duplicates recognised"] += 1
 
-        setattr(replica, "produce", counted)  # noqa: B010 - a method, to type checkers
+        setattr(replica, "produce", counted)  # noqa: B010 - mypy rejects assignment to a method
 
     def _changed(self, view: View) -> None:
         core, group = view.replica.node, view.group
@@ -504,7 +527,9 @@ class InvariantChecker:
             raise Violation(f"election safety: {other} and {core.id} lead {group.name} in term {core.term}")
         before = max((term for term in group.leaders if term != core.term), default=0)
         if self.calm and before > group.ended_term and (core.id, core.term) not in self._handed_over:
-            raise Violation(f"calm: {view.name} leads in term {core.term}, and there was no fault")
+            raise Violation(
+                f"calm: {view.name} replaced the leader in term {core.term}, although there was no fault"
+            )
         views = (each for broker in self._views.values() for each in broker.values())
         if self.calm and any(each.group is group and each.term > core.term for each in views):
             self.counts["elected too late"] += 1
@@ -517,28 +542,31 @@ class InvariantChecker:
         if group.commit > core.last_index:
             raise Violation(
                 f"leader completeness: {view.name} leads in term {core.term} with entries up to "
-                f"{core.last_index}, committed are {group.commit}"
+                f"{core.last_index}, but the group has committed up to {group.commit}"
             )
         has = view.member.rows.get(group.commit)
         if has is not None and wanted is not None and has != wanted:
             raise Violation(
-                f"leader completeness: {view.name} leads in term {core.term} with another entry at committed "
-                f"index {group.commit}"
+                f"leader completeness: {view.name} leads in term {core.term} with a different entry at "
+                f"committed index {group.commit}"
             )
 
     def _check_commit(self, view: View, conf_before: ConfState) -> None:
         core, group, member = view.replica.node, view.group, view.member
         if core.commit < view.commit:
-            raise Violation(f"high watermark: {view.name} went from {view.commit} to {core.commit}")
+            raise Violation(
+                f"high watermark: the commit index of {view.name} went back from {view.commit} to "
+                f"{core.commit}"
+            )
         for index in range(view.commit + 1, core.commit + 1):
             row = member.rows.get(index)
             if row is None:
-                continue  # it came with a snapshot
+                continue  # the replica received this entry as part of a snapshot
             known = group.committed.setdefault(index, row)
             if known != row:
                 raise Violation(
-                    f"state machine safety: {view.name} committed term {row.term} at index {index}, another "
-                    f"term {known.term}"
+                    f"state machine safety: {view.name} committed an entry of term {row.term} at index "
+                    f"{index}, where a different entry of term {known.term} was already committed"
                 )
         view.commit = core.commit
         if core.commit > group.commit:
@@ -546,15 +574,15 @@ class InvariantChecker:
             self._committed(view)
 
     def _check_quorum(self, view: View, conf_before: ConfState) -> None:
-        """An entry that is committed for the first time has been synced by a majority, in the configuration
-        from before or after this event."""
+        """Check that a majority has synced a newly committed entry. The majority may be of the configuration
+        before or after this event."""
         core, group = view.replica.node, view.group
         self._settle(group)
         if not (group.has_quorum(conf_before, core.commit) or group.has_quorum(core.conf, core.commit)):
             durable = {replica_id: member.durable for replica_id, member in group.members.items()}
             raise Violation(
-                f"durable before acknowledged: {view.name} committed {core.commit} in {core.conf}, "
-                f"synced are {durable}"
+                f"durable before acknowledged: {view.name} committed index {core.commit} in {core.conf}, but "
+                f"the replicas have synced only up to {durable}"
             )
 
     def _settle(self, group: Group) -> None:
@@ -569,7 +597,7 @@ class InvariantChecker:
         if core.role is Role.LEADER and last is not None and last.term != core.term:
             raise Violation(
                 f"commit rule: {view.name} leads in term {core.term} and committed index {core.commit} of "
-                f"term {last.term} by counting"
+                f"term {last.term} by counting replicas"
             )
         for index in range(group.commit + 1, core.commit + 1):
             row = group.committed.get(index)
@@ -583,7 +611,10 @@ class InvariantChecker:
     def _check_applied(self, view: View) -> None:
         core, group = view.replica.node, view.group
         if core.applied < view.applied or core.applied > core.commit:
-            raise Violation(f"applied of {group.name} went from {view.applied} to {core.applied}")
+            raise Violation(
+                f"the applied index of {group.name} went from {view.applied} to {core.applied}, which is "
+                "backwards or beyond the commit index"
+            )
         view.applied = core.applied
         if isinstance(view.replica, GroupReplica):
             self.ownership.applied(view.replica)
@@ -594,7 +625,7 @@ class InvariantChecker:
         if known != end:
             raise Violation(
                 f"state machine safety: {view.name} holds offsets [start, end) {end} at index "
-                f"{core.applied}, another {known}"
+                f"{core.applied}, but another replica held {known}"
             )
         if end[0] > group.starts[-1]:
             group.log_start_moved(end[0])
@@ -602,12 +633,12 @@ class InvariantChecker:
 
     def _check_serving(self, view: View) -> None:
         core, group = view.replica.node, view.group
-        # a leader that was paused may start to serve although a later term has a leader
+        # A leader that was paused may start to serve although a later term already has a leader.
         is_newest = core.term >= max(group.leaders)
         if is_newest and _next_offset(view.replica) < group.served:
             raise Violation(
-                f"high watermark: replica {core.id} serves {group.name} up to {_next_offset(view.replica)}, "
-                f"{group.served} was served before"
+                f"high watermark: replica {core.id} serves {group.name} up to offset "
+                f"{_next_offset(view.replica)}, but offsets up to {group.served} were served before"
             )
         self.note(f"replica {core.id} serves in term {core.term}", group)
 
@@ -641,7 +672,8 @@ class _StoreObserver:
         self._append(log, append, done)
 
     async def install_snapshot(self, log: ReplicaLog, snapshot: LogSnapshot, accept: ConfirmInstall) -> bool:
-        """A snapshot replaces the log, so everything below it counts as synced."""
+        """Install a snapshot and record it. The snapshot replaces the log, so all entries up to its index
+        count as synced."""
         view = self._view(log)
         assert view is not None
         member = view.member
@@ -677,8 +709,8 @@ class _StoreObserver:
 
 
 def _check_fault(replica: Replica[Any], fault: RaftlogError) -> None:
-    """A replica stops only because its disk failed or it was deleted, never because it cannot apply an entry
-    or handle a message."""
+    """Check why a replica has stopped. A disk failure or a deletion is a valid reason, but an entry or a
+    message that the replica cannot handle is not."""
     if "cannot apply" in str(fault) or "cannot take" in str(fault):
         raise Violation(f"halted: replica {replica.replica_id} on broker {replica.host.broker_id}: {fault}")
 
@@ -689,7 +721,7 @@ def _term(log: ReplicaLog, index: int) -> int:
 
 
 def _next_offset(replica: Replica[Any]) -> int:
-    """The end of the committed records; 0 for groups that are not partitions."""
+    """Return the offset after the last committed record, or 0 if the group is not a partition."""
     return int(getattr(replica.machine, "next_offset", 0))
 
 

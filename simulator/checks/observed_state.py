@@ -29,17 +29,17 @@ if TYPE_CHECKING:
     from simulator.environment.disk import SimDisk
 
 GroupKey: TypeAlias = tuple[bytes, int]
-"""(topic id, partition)."""
+"""Identifies a Raft group, as (topic id, partition)."""
 _BASE_OFFSET: Final = struct.Struct(">Q")
 _DECODERS: Final[Mapping[str, Callable[[Buffer], Any]]] = {
     GROUPS_TOPIC: groups.CODEC.decode,
     TRANSACTIONS_TOPIC: transactions.decode_command,
 }
-"""Internal topic whose commands are checked -> decodes them."""
+"""The command decoder of each internal topic whose commands are checked."""
 
 
 def _read_nothing(_: Buffer) -> None:
-    """Commands of the metadata."""
+    """Decode nothing. This is the decoder for metadata commands, which are not checked."""
 
 
 class Violation(AssertionError):
@@ -62,7 +62,7 @@ class LoggedEntry:
     """The base offset of a batch, a configuration, the offset of a SetLogStart, or another command. None for
     other entries."""
     created: float
-    """For how long brokers had run when its leader made it."""
+    """The time at which the leader created the entry, measured as the brokers' total running time."""
 
     @classmethod
     def of(cls, entry: Entry, decode: Callable[[Buffer], Any], created: float) -> LoggedEntry:
@@ -73,7 +73,7 @@ class LoggedEntry:
         elif entry.kind == FrameKind.CONF:
             says = decode_conf(entry.payload)
         elif entry.kind == FrameKind.COMMAND:
-            with suppress(UnknownCommand):  # of a newer release
+            with suppress(UnknownCommand):  # the command may come from a newer release
                 says = decode(entry.payload)
             if isinstance(says, SetLogStart):
                 says = says.offset
@@ -92,36 +92,36 @@ class LoggedEntry:
 
 @dataclass(slots=True)
 class Member:
-    """What is known of one replica, across restarts of its broker."""
+    """The observed state of one replica, which is kept across restarts of its broker."""
 
     replica_id: int
     broker_id: int
     durable: int = 0
     """Every entry up to here has been synced."""
     unsynced: deque[list[int]] = field(default_factory=deque)
-    """[number of the disk's commit that writes it, last index], oldest first: entries that are not synced
-    yet."""
+    """The entries that are not synced yet, as [disk commit number, last index], oldest first."""
     synced: deque[list[int]] = field(default_factory=deque)
-    """[number of the disk's commit, last index]: entries that this commit synced, and no later one has
-    confirmed."""
+    """The entries that are synced but that no later commit has recorded as synced, as [disk commit number,
+    last index]."""
     sync_floor: int = 0
-    """Entries up to here are known to be synced from the journal itself, because a later sync wrote its sync
-    floor."""
+    """The journal itself proves that entries up to this index are synced, because a later commit wrote its
+    sync floor."""
     appended: int = 0
     """The last index that was handed to the disk."""
     rows: dict[int, LoggedEntry] = field(default_factory=dict)
-    """Its log by index, without what was dropped."""
+    """The replica's log entries by index."""
     confs: list[tuple[int, ConfState]] = field(default_factory=list)
     """The configurations in its log, oldest first."""
     trusted: bool = True
-    """False after a fault that may take synced data: a failed sync, a wipe, or bit rot."""
+    """False after a fault that may destroy synced data: a failed sync, a wipe, or bit rot."""
     flushes_by_interval: bool = False
     """With ``flush=interval``, written entries count as synced until the power is cut."""
     may_be_amnesiac: bool = False
-    """Since it was last seen, it lost power or its device lost a write."""
+    """Whether the replica may have lost entries since it last started, through a power cut or a lost
+    write."""
 
     def settle(self, disk: SimDisk) -> None:
-        """Update this from what the disk has synced by now."""
+        """Advance ``durable`` and ``sync_floor`` to what the disk has synced by now."""
         flights = self.unsynced
         commits_done = disk.commits_written if self.flushes_by_interval else disk.commits_done
         while flights and flights[0][0] <= commits_done:
@@ -131,7 +131,7 @@ class Member:
             self.sync_floor = max(self.sync_floor, self.synced.popleft()[1])
 
     def cut(self, last: int) -> None:
-        """The log was truncated and now ends at ``last``."""
+        """Record that the log was truncated and now ends at index ``last``."""
         self.durable = min(self.durable, last)
         self.sync_floor = min(self.sync_floor, last)
         for flight in (*self.unsynced, *self.synced):
@@ -142,7 +142,7 @@ class Member:
 
 @dataclass(slots=True)
 class Group:
-    """What is known of one Raft group."""
+    """The observed state of one Raft group."""
 
     name: str
     partition: int = 0
@@ -150,22 +150,22 @@ class Group:
     policy: TopicConfig = field(default_factory=TopicConfig)
     members: dict[int, Member] = field(default_factory=dict)
     leaders: dict[int, int] = field(default_factory=dict)
-    """term -> replica id."""
+    """The replica id of each term's leader."""
     ended_term: int = 0
-    """The last term whose leader's broker has ended or was asked to, or which was over before it had a
-    leader."""
+    """The last term whose leader may be replaced without a fault. Either the leader's broker has ended or is
+    stopping, or a later term had begun before the leader was elected."""
     rows: dict[tuple[int, int], LoggedEntry] = field(default_factory=dict)
-    """(index, crc) -> every entry that was handed to any disk."""
+    """Every entry that was passed to any disk, by (index, crc)."""
     crcs: dict[tuple[int, int], int] = field(default_factory=dict)
-    """(index, term) -> checksum."""
+    """The checksum of each entry, by (index, term)."""
     created: dict[tuple[int, int], float] = field(default_factory=dict)
-    """(index, term) -> for how long brokers had run when that term's leader made the entry."""
+    """The creation time of each entry by (index, term), measured as the brokers' total running time."""
     committed: dict[int, LoggedEntry] = field(default_factory=dict)
-    """index -> the entry that some replica considered committed there."""
+    """The entries that any replica has considered committed, by index."""
     commit: int = 0
-    """The highest of these indexes."""
+    """The highest committed index."""
     ends: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """applied index -> (log start, next offset)."""
+    """The (log start, next offset) at each applied index."""
     starts: list[int] = field(default_factory=lambda: [0])
     """Every log start that any replica applied, in order."""
     requested_starts: set[int] = field(default_factory=set)
@@ -173,14 +173,14 @@ class Group:
     served: int = 0
     """The highest offset that a leader has reported as committed."""
     inherited: int = 0
-    """The last index of the log that it has got from an archive. Configurations up to there are those of
-    other clusters."""
+    """The last index of the log that the group restored from an archive. Configurations up to this index
+    belong to earlier clusters."""
 
     def record_entry(self, entry: Entry, now: float) -> LoggedEntry:
-        """Record an entry that is handed to a disk, when brokers have run for ``now`` seconds.
+        """Record an entry that is passed to a disk. ``now`` is the brokers' total running time.
 
         Raises:
-            Violation: log matching. Another log has a different entry with this index and term.
+            Violation: another log has a different entry with this index and term.
         """
         key = (entry.index, entry.crc)
         row = self.rows.get(key)
@@ -190,8 +190,8 @@ class Group:
             known = self.crcs.setdefault((row.index, row.term), row.crc)
             if known != row.crc:
                 raise Violation(
-                    f"log matching: {self.name} has entries {row.crc:08x} and {known:08x} at index "
-                    f"{row.index} of term {row.term}"
+                    f"log matching: {self.name} has two different entries, with checksums {row.crc:08x} and "
+                    f"{known:08x}, at index {row.index} of term {row.term}"
                 )
         return row
 
@@ -214,15 +214,15 @@ class Group:
         return is_quorum(conf, holders)
 
     def confs_in_force(self) -> list[ConfState]:
-        """The last configurations of the members' logs, as far as they are not older than the last committed
-        one."""
+        """Return the latest configuration in each member's log, except those that are older than the last
+        committed configuration."""
         confs = {index: conf for member in self.members.values() for index, conf in member.confs}
         committed = max((index for index in confs if index <= self.commit), default=0)
         ends = [member.confs[-1] for member in self.members.values() if member.confs]
         return [conf for index, conf in ends if index >= committed]
 
     def log_start_moved(self, start: int) -> None:
-        """A replica has applied a new log start.
+        """Check and record a log start that a replica has applied.
 
         Raises:
             Violation: no SetLogStart entry justifies it, or neither the topic's retention nor a client has
@@ -235,19 +235,23 @@ class Group:
         ]
         if not any(start in self.requested_starts or self._may_drop(row) for row in commands):
             raise Violation(
-                f"retention: the log of {self.name} begins at {start}, was {self.starts[-1]}: more than "
-                f"retention_bytes={self.policy.retention_bytes} or "
+                f"retention: the log of {self.name} begins at {start} instead of {self.starts[-1]}, which "
+                f"drops more than retention_bytes={self.policy.retention_bytes} or "
                 f"retention_ms={self.policy.retention_ms} allow"
             )
         self.starts.append(start)
 
     def _may_drop(self, command: LoggedEntry) -> bool:
-        """Whether the newest dropped record is old enough, or enough bytes stay above it. Entries without
-        records may make a small difference."""
+        """Return whether retention allows this SetLogStart command.
+
+        Either the newest dropped record must be old enough, or enough bytes must remain after it. The byte
+        count is approximate, because it includes entries without records.
+        """
         policy, kept = self.policy, 0
         for row in self.log_below(command.index - 1, command.prev_crc):
             if row.kind == FrameKind.BATCH and row.content < command.content:
-                age_ms = (command.created - row.created) * 1000  # whatever the brokers' clocks say
+                # true time, independent of the brokers' clocks
+                age_ms = (command.created - row.created) * 1000
                 is_old = policy.retention_ms is not None and age_ms > policy.retention_ms - 1
                 return is_old or (policy.retention_bytes is not None and kept >= policy.retention_bytes)
             kept += row.size
@@ -269,11 +273,11 @@ class View:
     conf: ConfState = field(default_factory=ConfState)
     serving: bool = False
     proposed: int = 0
-    """The last index of its log when it was last looked for new entries."""
+    """The replica's last index when ``Expiry.proposed`` last checked for new entries."""
 
     @property
     def name(self) -> str:
-        """For messages."""
+        """The replica's name in failure messages."""
         return f"replica {self.member.replica_id} of {self.group.name}"
 
 
@@ -301,7 +305,7 @@ class Window:
     term: int
     messages: int = 0
     entries: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """index -> (number of the message, bytes)."""
+    """The (message number, size in bytes) of each entry that was sent, by index."""
 
     def sent(self, message: AppendRequest) -> None:
         """Record a message that was sent."""

@@ -20,7 +20,8 @@ class Ownership:
     """Checks the partition owners of all groups of a cluster.
 
     Attributes:
-        holds: member id -> the partitions that its consumer holds now. Empty for unknown members.
+        holds: returns the partitions that the consumer with this member id holds now, or none if the id is
+            unknown.
     """
 
     def __init__(self) -> None:
@@ -33,8 +34,8 @@ class Ownership:
         """Check the groups after a replica has applied an entry.
 
         Raises:
-            Violation: two members own a partition, or it counts as released while its member still holds it;
-                or a group's epoch, the generation of a classic group, decreased.
+            Violation: two members own a partition, the coordinator considers a partition released while a
+                member still holds it, or a group's epoch (the generation, for a classic group) has decreased.
         """
         spec, machine = replica.log.spec, replica.machine
         index, before = self._last.get((spec.topic_id, spec.partition), (0, {}))
@@ -48,7 +49,7 @@ class Ownership:
         for group_id, group in machine.groups.items():
             last = self._epochs.get(group_id, 0)
             if group.epoch < last:
-                raise Violation(f"generations: group {group_id} went from {last} to {group.epoch}")
+                raise Violation(f"generations: group {group_id} went back from epoch {last} to {group.epoch}")
             self._epochs[group_id] = group.epoch
         for group_id, old in before.items():
             new = machine.groups.get(group_id)
@@ -66,6 +67,6 @@ class Ownership:
         if kept:
             parts = sorted(partition for _, partition in kept)
             raise Violation(
-                f"one owner: group {group_id} takes partitions {parts} for released, which member "
-                f"{new.member_id[:8]} still holds"
+                f"one owner: group {group_id} considers partitions {parts} released, but member "
+                f"{new.member_id[:8]} still holds them"
             )

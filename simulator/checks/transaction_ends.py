@@ -18,15 +18,16 @@ class TransactionEnds:
 
     def __init__(self) -> None:
         self._complete: dict[int, tuple[int, int]] = {}
-        """Producer id -> (epoch, number) of its last transaction that is complete."""
+        """The (epoch, number) of the last completed transaction, by producer id."""
         self._seen: dict[GroupKey, int] = {}
         """The newest index of each partition that any replica has applied."""
 
     def applied(self, replica: TransactionReplica | PartitionReplica) -> None:
-        """Check a partition after a replica has applied an entry, or learn what is complete.
+        """Check a partition after a replica has applied an entry. For a coordinator, record its completed
+        transactions.
 
         Raises:
-            Violation: a transaction is open in the partition, and complete for its coordinator.
+            Violation: a transaction is open in the partition although its coordinator has completed it.
         """
         spec, machine = replica.log.spec, replica.machine
         if machine.applied_index <= self._seen.get((spec.topic_id, spec.partition), 0):
@@ -43,7 +44,7 @@ class TransactionEnds:
         for producer_id, opened in replica.machine.open.items():
             if (opened.epoch, opened.number) <= self._complete.get(producer_id, (-1, 0)):
                 raise Violation(
-                    f"ends of transactions: number {opened.number} of producer {producer_id}, epoch "
-                    f"{opened.epoch}, is complete, and open in {spec.topic}/{spec.partition} since offset "
-                    f"{opened.first_offset}"
+                    f"ends of transactions: transaction {opened.number} of producer {producer_id}, epoch "
+                    f"{opened.epoch}, is complete, but still open in {spec.topic}/{spec.partition} since "
+                    f"offset {opened.first_offset}"
                 )

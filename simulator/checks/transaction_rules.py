@@ -59,7 +59,7 @@ def committed_reads(history: History) -> Iterator[tuple[str, Place, int, bytes]]
 
 
 def check_transactions(history: History, committed: Committed) -> list[Anomaly]:
-    """Find every anomaly of single transactions, and of what several of them consumed."""
+    """Find the anomalies within each transaction, and in what each group's transactions consumed."""
     if not history.transactions:
         return []
     return [
@@ -84,19 +84,22 @@ def _check_aborted(history: History) -> Iterator[Anomaly]:
 
 
 def _check_early(history: History) -> Iterator[Anomaly]:
-    """Nothing of a transaction may be seen before its producer has asked for the commit."""
+    """Check that no record of a transaction was visible before its producer requested the commit."""
     for value, seen in history.shown_at.items():
         transaction = _transaction_of(history, value)
         if transaction is None or transaction.outcome is Outcome.FAILED:
             continue
         if transaction.end_asked is None or seen < transaction.end_asked:
-            text = f"{show(value)} of {transaction.name} was shown at {seen:.3f} s, before its commit"
+            text = (
+                f"{show(value)} of {transaction.name} was visible at {seen:.3f} s, before its commit was "
+                "requested"
+            )
             yield Anomaly(Kind.INTERMEDIATE_READ, text)
 
 
 def _check_halves(history: History, committed: Committed) -> Iterator[Anomaly]:
-    """A reader that saw one value of a transaction and read past another one in the same partition must
-    have seen that one, too."""
+    """Check that a reader that saw one value of a transaction did not skip another of its values in the same
+    partition."""
     offsets = _committed_offsets(history)
     parts: dict[Place, list[tuple[int, bytes, str]]] = defaultdict(list)
     for transaction in committed.transactions():
@@ -113,7 +116,7 @@ def _check_halves(history: History, committed: Committed) -> Iterator[Anomaly]:
             if begin <= offset <= end and name in seen and value not in values:
                 if any(start > offset for start in history.starts.get(place, ())):
                     continue
-                text = f"{reader} saw part of {name} in {place} and read on, without {show(value)}"
+                text = f"{reader} saw part of {name} in {place}, but skipped {show(value)}"
                 yield Anomaly(Kind.INTERMEDIATE_READ, f"{text} at {offset}")
                 break
 
@@ -127,7 +130,7 @@ def _committed_offsets(history: History) -> dict[bytes, int]:
 
 
 def _check_whole(history: History, committed: Committed) -> Iterator[Anomaly]:
-    """All records of a committed transaction are there at the end."""
+    """Check that the final reads contain all records of every committed transaction."""
     rows: dict[Place, list[tuple[Reader, set[bytes]]]] = defaultdict(list)
     for (reader, place), row in history.finals.items():
         if reader in history.committed_only:
@@ -140,7 +143,9 @@ def _check_whole(history: History, committed: Committed) -> Iterator[Anomaly]:
             without = [reader for (reader, _), values in rows[place] if value not in values]
             if without:
                 text = f"{show(value)} in {place} is part of {transaction.name}, which was committed"
-                yield Anomaly(Kind.LOST_WRITE, f"{text}; {without[0]} read all without it")
+                yield Anomaly(
+                    Kind.LOST_WRITE, f"{text}, but the final read by {without[0]} does not contain it"
+                )
                 break
 
 
@@ -158,8 +163,8 @@ def _check_own(history: History) -> Iterator[Anomaly]:
 
 
 def _check_consumed(history: History, committed: Committed) -> Iterator[Anomaly]:
-    """The committed transactions of a group have processed every value once, and the group's offsets match
-    them."""
+    """Check that a group's committed transactions processed every value once, and that the group's offsets
+    match them."""
     consumed: dict[tuple[str, Place], dict[int, str]] = defaultdict(dict)
     for transaction in committed.transactions():
         if transaction.group is None:
@@ -183,17 +188,19 @@ def _check_position(
     beyond = [offset for offset in consumed if offset >= position]
     if beyond:
         name = consumed[min(beyond)]
-        text = f"group {group} is at {place}@{position}, and {name} has processed {min(beyond)}"
+        text = (
+            f"group {group} is at {place}@{position}, but {name} has already processed offset {min(beyond)}"
+        )
         yield Anomaly(Kind.CONSUME_COUNT, text)
     for offset, value in shown.items():
         if offset < position and offset not in consumed:
-            text = f"group {group} is at {place}@{position}, and no committed work processed"
+            text = f"group {group} is at {place}@{position}, but no committed transaction processed"
             yield Anomaly(Kind.CONSUME_COUNT, f"{text} {show(value)} at {offset}")
             return
 
 
 def shown_in_the_end(history: History) -> dict[Place, dict[int, bytes]]:
-    """What read_committed readers find at the end."""
+    """Return the records that read_committed readers found in their final reads, by partition and offset."""
     found: dict[Place, dict[int, bytes]] = defaultdict(dict)
     for (reader, place), row in history.finals.items():
         if reader in history.committed_only:
@@ -211,14 +218,14 @@ def _transaction_of(history: History, value: bytes) -> Transaction | None:
 # -- cycles --------------------------------------------------------------------------------------------------
 
 Edges = dict[str, set[str]]
-"""Transaction -> the transactions that follow it."""
+"""A dependency graph, which maps each transaction to the transactions that must come after it."""
 
 
 def check_cycles(history: History, committed: Committed, *, writes_interleave: bool) -> Iterator[Anomaly]:
     """Find committed transactions that depend on one another in a cycle.
 
     Args:
-        writes_interleave: the order of writes in a partition does not order their transactions.
+        writes_interleave: if True, the order of writes in a partition creates no dependencies.
     """
     writes = {} if writes_interleave else _writes(history, committed)
     reads = _reads(history, committed)
@@ -231,7 +238,8 @@ def check_cycles(history: History, committed: Committed, *, writes_interleave: b
 
 
 def _writes(history: History, committed: Committed) -> Edges:
-    """Dependencies by version order: who wrote the previous value."""
+    """Return the write-write dependencies: a transaction follows the one that wrote the previous value in the
+    partition."""
     offsets = _committed_offsets(history)
     order: dict[Place, list[tuple[int, str]]] = defaultdict(list)
     for transaction in committed.transactions():
@@ -247,7 +255,7 @@ def _writes(history: History, committed: Committed) -> Edges:
 
 
 def _reads(history: History, committed: Committed) -> Edges:
-    """Dependencies by reads: who wrote the value that was polled."""
+    """Return the write-read dependencies: a transaction follows the ones that wrote the values it polled."""
     edges: Edges = defaultdict(set)
     for transaction in committed.transactions():
         for _, _, value in transaction.polled:

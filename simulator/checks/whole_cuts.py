@@ -27,22 +27,22 @@ _READ_BYTES: Final = 1 << 20
 
 
 class Event(NamedTuple):
-    """What a log has of a transaction."""
+    """A log entry that belongs to a transaction."""
 
     group: Group
     at: int
     """Index of the log entry."""
     is_end: bool
-    """A marker, and not a record or a position."""
+    """True for a marker or a decision, and False for a record or a staged offset."""
     commit: bool = False
 
 
 class Transactions:
-    """All that the logs of a cluster have of transactions."""
+    """All entries in a cluster's logs that belong to transactions."""
 
     def __init__(self) -> None:
         self.decisions: dict[tuple[int, int], Event] = {}
-        """(producer id, epoch) -> its coordinator's decision."""
+        """The coordinator's decision for each (producer id, epoch)."""
         self.events: dict[tuple[int, int], list[Event]] = defaultdict(list)
         self._classic: set[tuple[int, int]] = set()
 
@@ -87,7 +87,7 @@ class Transactions:
                 self.events[command.producer_id, command.epoch].append(end)
 
     def torn_in(self, ends: Mapping[Group, int]) -> str:
-        """What is torn in a cut; empty: nothing is.
+        """Describe a transaction that is only partly in the cut. Return "" if there is none.
 
         Args:
             ends: group -> index of the last log entry in the cut.
@@ -99,9 +99,9 @@ class Transactions:
             for event in self.events[identity]:
                 is_there = event.at <= ends.get(event.group, 0)
                 if not event.is_end and is_decided and decision.commit and not is_there:
-                    return f"the commit of {identity} is there, and {event} is not"
+                    return f"the cut has the commit of {identity}, but not {event}"
                 if event.is_end and event.commit and is_there and not is_decided:
-                    return f"{event} of {identity} is there, and its decision is not"
+                    return f"the cut has the marker {event} of {identity}, but not the coordinator's decision"
         return ""
 
 

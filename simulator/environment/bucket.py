@@ -20,20 +20,20 @@ _LISTED: Final = 100
 
 
 class SimStore:
-    """What outlives every broker.
+    """The contents and the state of the object store, which outlive every broker.
 
     Args:
-        rng: for latencies and outcomes.
+        rng: the source of random latencies.
         wall_ms: the store's clock.
-        latency: (least, most) seconds of a request.
+        latency: the minimum and maximum duration of a request, in seconds.
 
     Attributes:
         objects: name -> (content, when it was written).
         latency: as above.
-        is_away: no request succeeds.
+        is_away: if True, the store has an outage and every request fails.
         sorts_listings: if False, listings come in an arbitrary order, as those of S3 Express do.
-        reads: how many reads were answered.
-        on_remove: called with the name of each object that goes.
+        reads: how many reads have succeeded.
+        on_remove: called with the name of each object that is removed.
     """
 
     def __init__(
@@ -49,16 +49,17 @@ class SimStore:
         self.latency = latency
 
     def move(self, wall_ms: Callable[[], int]) -> None:
-        """Serve another cluster from now on, whose world has this clock. The store's own goes on."""
+        """Attach the store to another simulated cluster, whose clock is ``wall_ms``. The store's own time
+        continues without a jump."""
         ahead_ms = self._wall_ms() - wall_ms()
         self._wall_ms = lambda: wall_ms() + ahead_ms
         self.is_away = False
 
     async def ask(self, name: str) -> None:
-        """Let a request take its time.
+        """Wait for the latency of one request.
 
         Raises:
-            ArchiveUnavailable.
+            ArchiveUnavailable: the store has an outage.
         """
         await asyncio.sleep(self._rng.uniform(*self.latency))
         if self.is_away:
@@ -66,7 +67,7 @@ class SimStore:
             raise ArchiveUnavailable(f"{name}: the store is away", indeterminate=True)
 
     def write(self, name: str, data: Buffer) -> None:
-        """Write an object now."""
+        """Write an object immediately, without latency or faults."""
         self.objects[name] = bytes(data), self._wall_ms()
 
 
@@ -82,7 +83,7 @@ class SimBucket:
         return f"sim://{self._folder}"
 
     def has(self, name: str) -> bool:
-        """Whether an object is there, for checks from outside."""
+        """Return whether an object exists, without latency or faults. The checks use this."""
         return self._folder + name in self._store.objects
 
     @property
@@ -100,7 +101,7 @@ class SimBucket:
         try:
             await self._store.ask(name)
         except ArchiveUnavailable:
-            if self._store.is_away:  # it may have come through
+            if self._store.is_away:  # a failed write may still take effect
                 self._store.write(self._folder + name, data)
             raise
         self._store.write(self._folder + name, data)

@@ -49,12 +49,12 @@ class Op(Enum):
     REMOVE_TREE = "remove tree"
     RENAME = "rename"
     NOTE = "note"
-    """A note by the test itself, for example that an entry was acknowledged."""
+    """A note added by the test, for example that an entry was acknowledged."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One change."""
+    """One change to the disk, as recorded in the trace."""
 
     op: Op
     path: str = ""
@@ -64,7 +64,8 @@ class Step:
 
 
 class Lane(Enum):
-    """Who writes. Each has file descriptors of its own, because the system reports an error once to each."""
+    """The writers of a file. Each has its own file descriptors, which matters because Linux reports a
+    write-back error once per descriptor."""
 
     JOURNAL = "journal"
     LAZY = "lazy"
@@ -85,13 +86,13 @@ class SimFile:
         """The number of errors that were reported to each writer, or happened before it opened the file."""
 
     def start_write(self, lane: Lane) -> None:
-        """A writer starts to write: all later errors will be reported to it."""
+        """Register a writer on its first write. All later errors will be reported to it."""
         if lane not in self._heard:
             node = self._node
             self._heard[lane] = node.errors - (not node.is_error_seen)
 
     def reports_error(self, lane: Lane) -> bool:
-        """Report an error to this writer, if there is one that it has not seen."""
+        """Return whether there is an error that this writer has not seen, and mark it as seen."""
         node = self._node
         missed = self._heard[lane] < node.errors
         self._heard[lane] = node.errors
@@ -103,7 +104,7 @@ class SimFile:
         return self._path
 
     def check_open(self) -> None:
-        """Called at the start of each operation."""
+        """Raise StorageFailed if the file is closed. Every operation calls this first."""
         if self._closed:
             raise StorageFailed(f"{self._path} is closed")
 
@@ -123,16 +124,16 @@ class SimFile:
 
 
 class SimDisk:
-    """A ``Disk`` in memory. It uses no threads, and only the running loop's time passes.
+    """A ``Disk`` in memory. It uses no threads, and all delays use the time of the running event loop.
 
     Args:
         random: decides what a crash keeps.
         latency: seconds that a synced write takes.
-        read_latency: seconds that a read takes that is not cached.
-        capacity: bytes that the disk holds. None: no limit.
+        read_latency: seconds that an uncached read takes.
+        capacity: the size of the disk in bytes, or None for no limit.
         immediate: ``begin_commit`` finishes at once, as on a fast RealDisk, unless the disk stalls or is
             busy.
-        record: keep ``trace``.
+        record: whether to record every change in ``trace``.
 
     Attributes:
         boot_id: stays the same after a kill, and changes after a crash.
@@ -154,21 +155,21 @@ class SimDisk:
         self.capacity = capacity
         self.immediate = immediate
         self.cached = True
-        """False: ``try_read`` finds nothing in memory."""
+        """If False, ``try_read`` always misses the page cache."""
         self.syncs = 0
-        """File syncs so far."""
+        """The number of file syncs so far."""
         self.commits = 0
-        """Commits that started to write something, including failed ones. A commit that is retried because
-        the disk was full counts once."""
+        """The number of commits that started to write data, including failed ones. A commit that is retried
+        because the disk was full counts once."""
         self.commits_done = 0
         """The last commit that was synced. It also covers earlier ones that were only written."""
         self.commits_written = 0
         """The last commit that was written, and synced if required."""
         self.commits_marked = -1
-        """The last commit that was synced before the next one began, which therefore recorded it as
-        synced."""
+        """The number of the last commit that a later commit has recorded as synced. A commit records this if
+        its predecessor was synced before it began."""
         self.lost_syncs = 0
-        """How many write-backs have failed, also before a kill or a crash."""
+        """The number of failed write-backs, including those before a kill or a crash."""
         self.boot_id = "boot 1"
         self.trace: list[Step] | None = [] if record else None
         self._nodes: dict[str, FilePages] = {}
@@ -180,7 +181,7 @@ class SimDisk:
         self._dead = False
         self._note = b""
         self._survivors: dict[str, FilePages] | None = None
-        """After :meth:`shut_down`: what the next mount will find."""
+        """The files that the next mount will find. The value is None until :meth:`shut_down` is called."""
         self._locked = False
         self._lane = asyncio.Lock()
         self._begun: dict[asyncio.Task[None], float] = {}
@@ -196,15 +197,17 @@ class SimDisk:
         return disk
 
     def shut_down(self, mode: CrashMode = CrashMode.RANDOM) -> None:
-        """The file system shuts itself down, as ext4 and XFS do after an error: from now on every operation
-        fails. It is mounted again before the next process starts. The machine lives on, but what was not
-        synced is lost."""
+        """Shut the file system down, as ext4 and XFS do after an error.
+
+        Every operation fails until the file system is mounted again, before the next process starts. The
+        machine keeps running, but unsynced writes may be lost.
+        """
         if self._survivors is None:
             self._survivors = self._surviving(mode)
             self.lost_syncs += 1
 
     def _surviving(self, mode: CrashMode) -> dict[str, FilePages]:
-        """What the device has of each file after a crash."""
+        """Return the contents of each file on the device after a crash."""
         found: dict[str, FilePages] = {}
         budget = _prefix_budget(self._nodes, self.random) if mode is CrashMode.PREFIX else 0
         for path, node in self._nodes.items():
@@ -251,13 +254,15 @@ class SimDisk:
         return disk
 
     def fail_sync(self, count: int = 1) -> None:
-        """Let the next ``count`` syncs fail. The device never gets what they cover."""
+        """Make the next ``count`` syncs fail. The data that they cover never reaches the device."""
         self._failing_syncs = count
 
     def reject_syncs(self, refuses: bool) -> None:
-        """Whether the device has run out of space that the file system has promised, as a thin device can.
-        Then each sync fails that needs new blocks, and some writes are also lost when the system writes back
-        by itself."""
+        """Start or stop simulating a thin-provisioned device that has run out of space.
+
+        Meanwhile, every sync that needs new blocks fails. Some unsynced writes are also lost, because the
+        kernel's background write-back fails.
+        """
         if self._rejects_syncs and not refuses:
             for node in self._nodes.values():
                 if node.needs_room and self.random.random() < 0.5:
@@ -266,12 +271,12 @@ class SimDisk:
         self._rejects_syncs = refuses
 
     def evict_pages(self) -> None:
-        """Evict clean pages from memory: from now on, reads return what the device has."""
+        """Evict clean pages from memory, so that reads return the data on the device."""
         for node in self._nodes.values():
             node.evict()
 
     def fail_write(self, count: int = 1) -> None:
-        """Let the next ``count`` writes fail."""
+        """Make the next ``count`` writes fail."""
         self._failing_writes = count
 
     def stall(self, seconds: float) -> None:
@@ -293,17 +298,17 @@ class SimDisk:
             layer[position : position + len(part)] = part
 
     def note(self, note: object) -> None:
-        """Add a note of the test to the trace."""
+        """Add a note from the test to the trace."""
         self._log(Step(Op.NOTE, note=note))
 
-    # -- looking at it ---------------------------------------------------------------------------------------
+    # -- inspection ------------------------------------------------------------------------------------------
 
     def paths(self) -> list[str]:
         """The paths of all files."""
         return sorted(self._nodes)
 
     def content(self, path: str) -> bytes:
-        """What a read would return."""
+        """Return the file's content as a read would see it."""
         return bytes(self._nodes[path].live)
 
     def put(self, path: str, data: bytes) -> None:
@@ -311,7 +316,8 @@ class SimDisk:
         self._nodes[path] = FilePages(data)
 
     def inherit_memory(self, other: SimDisk) -> None:
-        """This disk takes the place of another one in the same machine, which was not restarted."""
+        """Take over the boot id and in-memory note of ``other``, as if this disk replaced it without a
+        reboot."""
         self.boot_id, self._note = other.boot_id, other._note
 
     def copy(self) -> SimDisk:
@@ -323,12 +329,12 @@ class SimDisk:
 
     @property
     def fails_soon(self) -> bool:
-        """Whether a sync is still set to fail."""
+        """Whether a sync failure is still pending."""
         return self._failing_syncs > 0 or self._rejects_syncs
 
     @property
     def busy_since(self) -> float | None:
-        """See Disk: while the device stalls, when its oldest commit began."""
+        """The start time of the oldest unfinished commit while the device stalls, and None otherwise."""
         if asyncio.get_running_loop().time() >= self._stalled_until:
             return None
         return min(self._begun.values(), default=None)
@@ -370,10 +376,10 @@ class SimDisk:
 
     @contextmanager
     def _counted(self, writes: Sequence[Write], sync: bool) -> Iterator[None]:
-        """Count the commit in this block."""
+        """Update the commit counters for the commit that runs in this block."""
         has_bytes = any(write.buffers for write in writes)
-        # Not counted: a commit that only syncs, because it carries no data, and a retry, because it carries
-        # nothing new.
+        # A commit that only syncs is not counted, because it carries no data. Neither is a retry, which
+        # carries no new data.
         if has_bytes and not self._is_retry:
             self.commits += 1
         ordinal, synced = self.commits, self.commits_done
@@ -435,7 +441,7 @@ class SimDisk:
         for write in writes:
             file = write.file
             assert isinstance(file, SimFile)
-            assert file._disk is self, "a file of an earlier incarnation"
+            assert file._disk is self, "the file was opened before the disk's last kill or crash"
             file.start_write(lane)
             if write.buffers:
                 self._put_pending(file, write.position, b"".join(write.buffers))
@@ -500,7 +506,7 @@ class SimDisk:
             raise StorageFailed(f"{path}: Input/output error", path=path)
         self._room(len(data))
         self.syncs += 1
-        if self._rejects_syncs:  # the new file is thrown away; a retry makes another one
+        if self._rejects_syncs:  # the new file is discarded, and a retry creates another one
             raise StorageFull(f"{path}: no room on the simulated device")
         self._nodes[path] = FilePages(data)
         self._log(Step(Op.REPLACE, path, 0, bytes(data)))
@@ -561,7 +567,7 @@ class SimDisk:
     async def close(self) -> None:
         self._locked = False
 
-    # -- inside ----------------------------------------------------------------------------------------------
+    # -- helpers ---------------------------------------------------------------------------------------------
 
     def _existing(self, path: str) -> FilePages:
         node = self._nodes.get(path)

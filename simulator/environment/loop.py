@@ -42,18 +42,18 @@ Ts = TypeVarTuple("Ts")
 WALL_EPOCH_MS: Final = 1_700_000_000_000
 """The start time of the simulated wall clocks."""
 START_TIME: Final = 1_000.0
-"""``loop.time()`` at the start. It is not 0, to reveal code that takes 0 for "unset"."""
+"""The value of ``loop.time()`` at the start. It is not 0, to reveal code that treats 0 as "unset"."""
 CLOSE_ATTEMPTS_MAX: Final = 100
 _AT_ONCE_S: Final = 0.0005
-"""uvloop takes a timer that would end before this time for ``call_soon``."""
+"""uvloop treats a timer with a delay of at most this many seconds as ``call_soon``."""
 
 
 class SimulationError(Exception):
-    """The simulation cannot go on. The message says why."""
+    """The simulation cannot continue. The message says why."""
 
 
 class NoProgress(SimulationError):
-    """The cluster should make progress by itself, and does not."""
+    """The cluster made no progress although it should have."""
 
 
 class Deadlock(SimulationError):
@@ -61,7 +61,8 @@ class Deadlock(SimulationError):
 
 
 class LimitReached(SimulationError):
-    """Too many steps or too much virtual time: a livelock, or a simulation that is too long."""
+    """The simulation exceeded its limit of steps or virtual time, because of a livelock or a run that is too
+    long."""
 
 
 class ConditionTimeout(SimulationError):
@@ -69,12 +70,15 @@ class ConditionTimeout(SimulationError):
 
 
 class UnhandledError(SimulationError):
-    """An error that nobody handled, in a callback or in a task that nobody awaited. The cause is chained."""
+    """A callback, or a task that was never awaited, raised an error. That error is chained as the cause."""
 
 
 class SimTask(Task[T]):
-    """A task whose hash is its number. Sets of tasks are common (``gather(*tasks)``), and the usual hash,
-    an address, would give them another order in each run."""
+    """A task whose hash is its sequence number.
+
+    Sets of tasks are common, for example in ``gather(*tasks)``. The default hash is a memory address, which
+    would order such sets differently in each run.
+    """
 
     def __init__(self, number: int, coro: Generator[Any, None, T] | Coroutine[Any, Any, T], **options: Any):
         self._number = number  # the constructor already needs the hash
@@ -85,7 +89,8 @@ class SimTask(Task[T]):
 
 
 class _SoonHandle(TimerHandle):
-    """The handle of a timer that ends at once. uvloop's has no ``when``, so nobody may use it."""
+    """The handle of a timer that expires immediately. uvloop's equivalent has no ``when``, so calling it
+    fails here too."""
 
     __slots__ = ()
 
@@ -103,7 +108,7 @@ class SimNode:
         self.alive = True
         self.paused = False
         self.busy = False
-        """Its last callback still takes time."""
+        """True until the virtual time that the node's last callback spent has passed."""
         self._queue: deque[Handle] = deque()
         self._tasks: weakref.WeakSet[Task[Any]] = weakref.WeakSet()
 
@@ -133,14 +138,14 @@ class _WallClock:
 
 
 current_node: ContextVar[SimNode | None] = ContextVar("current_node", default=None)
-"""The node whose code is running. None: the test itself."""
+"""The node whose code is running, or None for the test itself."""
 
 
 class SimLoop(asyncio.BaseEventLoop):
     """The event loop. Tasks, futures, locks and timeouts of ``asyncio`` work on it unchanged.
 
     Args:
-        seed: for the order of callbacks between nodes.
+        seed: determines the order of callbacks between nodes.
         steps_max: how many callbacks may run before LimitReached.
         seconds_max: how much virtual time may pass before LimitReached.
 
@@ -184,22 +189,22 @@ class SimLoop(asyncio.BaseEventLoop):
         return self._now + self._spent
 
     def wall_ms(self, node: str = "") -> int:
-        """The wall clock of ``node``, milliseconds since the epoch."""
+        """Return the wall-clock time of ``node``, in milliseconds since the epoch."""
         clock = self._clocks.get(node)
         return int((clock or _WallClock(START_TIME)).read(self._now))
 
     def adjust_clock(self, node: str, *, jump_ms: float = 0, drift: float | None = None) -> None:
-        """Let the wall clock of ``node`` jump, or run fast or slow from now on (``drift=0.01``: 1 % fast)."""
+        """Make the wall clock of ``node`` jump, or change its drift. With ``drift=0.01`` it runs 1 % fast."""
         self._clocks.setdefault(node, _WallClock(START_TIME)).adjust(self._now, jump_ms, drift)
 
     def set_clock(self, node: str, *, ahead_ms: float = 0) -> None:
-        """Set the wall clock of ``node`` right, or wrong by so much. It does not drift from now on."""
+        """Set the wall clock of ``node`` to the true time plus ``ahead_ms``, and stop its drift."""
         clock = _WallClock(START_TIME)
         clock.base_ms += ahead_ms
         self._clocks[node] = clock
 
     def spend(self, seconds: float) -> None:
-        """The callback that is running takes so much time (more)."""
+        """Add ``seconds`` of virtual time to the duration of the running callback."""
         self._spent += seconds
 
     def _rested(self, node: SimNode) -> None:
@@ -226,7 +231,7 @@ class SimLoop(asyncio.BaseEventLoop):
         return node
 
     def running(self) -> list[str]:
-        """The names of all nodes that run, in the order in which they were started."""
+        """Return the names of all live nodes that are not paused, in the order in which they were started."""
         return [name for name, node in self._nodes.items() if not node.paused]
 
     def is_alive(self, name: str) -> bool:
@@ -250,8 +255,8 @@ class SimLoop(asyncio.BaseEventLoop):
         return self.create_task(coro, context=context)
 
     def pause(self, name: str) -> None:
-        """SIGSTOP: nothing of the node runs until ``resume``. Timers that expire meanwhile wait. Without
-        effect if the node is not alive."""
+        """Pause the node until ``resume``, like SIGSTOP. Timers that expire meanwhile fire afterwards. Do
+        nothing if the node is not alive."""
         node = self._nodes.get(name)
         if node is not None and not node.paused:
             node.paused = True
@@ -259,7 +264,7 @@ class SimLoop(asyncio.BaseEventLoop):
                 self._runnable.remove(node)
 
     def resume(self, name: str) -> None:
-        """SIGCONT."""
+        """Resume a paused node, like SIGCONT."""
         node = self._nodes.get(name)
         if node is not None and node.paused:
             node.paused = False
@@ -267,7 +272,7 @@ class SimLoop(asyncio.BaseEventLoop):
                 self._runnable.append(node)
 
     def kill(self, name: str) -> None:
-        """SIGKILL: drop the callbacks, timers and tasks of the node. Without effect if it is not alive.
+        """Drop the callbacks, timers and tasks of the node, like SIGKILL. Do nothing if it is not alive.
 
         A node may kill itself. The running callback still runs to its end, and a running task to its next
         await, but nothing that they schedule will run.
@@ -281,8 +286,11 @@ class SimLoop(asyncio.BaseEventLoop):
             hook(node)
 
     def _discard(self, node: SimNode) -> None:
-        """Take everything pending from ``node`` and keep it. When a suspended coroutine is garbage
-        collected, its ``finally`` blocks run, which must not happen in a killed process."""
+        """Remove the node's pending callbacks, timers and tasks, but keep references to them.
+
+        Garbage-collecting a suspended coroutine runs its ``finally`` blocks, which must not happen in a
+        killed process.
+        """
         if node._queue and not node.paused and not node.busy:
             self._runnable.remove(node)
         self._graveyard.extend(node._queue)
@@ -387,8 +395,8 @@ class SimLoop(asyncio.BaseEventLoop):
     # -- running ---------------------------------------------------------------------------------------------
 
     def run_forever(self) -> None:
-        """Run until ``stop``, as asyncio does. Meanwhile real clocks and threads are refused, and the
-        operating system's random bytes come from the seed."""
+        """Run until ``stop``, as asyncio does. Meanwhile, using a real clock or thread raises an error, and
+        the operating system's random bytes come from the seed."""
         with _no_real_time(), _random_bytes_from(self._system_random):
             super().run_forever()
 
@@ -403,10 +411,12 @@ class SimLoop(asyncio.BaseEventLoop):
             return
         self._run(condition, self._now + timeout)
         if not condition():
-            raise ConditionTimeout(f"not within {timeout} s: {condition}; {self._describe()}")
+            raise ConditionTimeout(
+                f"the condition {condition} did not hold within {timeout} s; {self._describe()}"
+            )
 
     def run_for(self, seconds: float) -> None:
-        """Run for this much virtual time, idle or not."""
+        """Run for ``seconds`` of virtual time, even if the loop is idle."""
         self._run(None, self._now + seconds)
 
     def _run(self, condition: Callable[[], bool] | None, deadline: float) -> None:
@@ -450,12 +460,14 @@ class SimLoop(asyncio.BaseEventLoop):
         if self._unhandled:
             self._raise_unhandled()
         if self.steps > self._steps_max:
-            raise LimitReached(f"{self.steps} steps; {self._describe()}")
+            raise LimitReached(
+                f"the simulation exceeded its limit after {self.steps} steps; {self._describe()}"
+            )
         if self._condition is not None and self._condition():
             self.stop()
 
     def _keep_busy(self, node: SimNode) -> None:
-        """Let nothing of the node run until the time that it has spent is over."""
+        """Block the node until the virtual time that its callback spent has passed."""
         seconds, self._spent = self._spent, 0.0
         if node.alive and node is not self._world:
             if node._queue and not node.paused:
@@ -466,8 +478,8 @@ class SimLoop(asyncio.BaseEventLoop):
             self.call_at(self._now + seconds, self._rested, node, context=context)
 
     def _advance(self) -> bool:
-        """Move the clock to the next timer and schedule everything that is due. False: the deadline is
-        earlier."""
+        """Move the clock to the next timer and schedule everything that is due. Return False if the deadline
+        comes first or nothing became runnable."""
         timers = self._timers
         while timers and timers[0][2].cancelled():
             _set(heapq.heappop(timers)[2], "_scheduled", False)
@@ -481,7 +493,7 @@ class SimLoop(asyncio.BaseEventLoop):
             self.stop()
             return False
         if when > self._end:
-            raise LimitReached(f"virtual time is over; {self._describe()}")
+            raise LimitReached(f"the simulation exceeded its limit of virtual time; {self._describe()}")
         if when > self._now:
             self._now = when
             self._trace = crc32(struct.pack(">d", when), self._trace)
@@ -506,7 +518,7 @@ class SimLoop(asyncio.BaseEventLoop):
     # -- errors and the end ----------------------------------------------------------------------------------
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
-        """End the simulation at errors that nobody handled, unless ``set_exception_handler`` was called."""
+        """Record an unhandled error, which ends the simulation. ``set_exception_handler`` overrides this."""
         if not self.is_closed():
             self._unhandled.append(context)
 
@@ -517,8 +529,8 @@ class SimLoop(asyncio.BaseEventLoop):
         raise UnhandledError(f"{context.get('message')}; {self._describe()}") from context.get("exception")
 
     def close(self) -> None:
-        """End the simulation. All nodes are killed first. Only then are their coroutines closed, when
-        their ``finally`` blocks have no effect any more."""
+        """End the simulation. Kill all nodes before closing their coroutines, so that ``finally`` blocks have
+        no effect."""
         if self.is_closed():
             return
         for node in (self._world, *self._nodes.values()):
@@ -532,7 +544,7 @@ class SimLoop(asyncio.BaseEventLoop):
                 _close(item.get_coro())
         self._graveyard.clear()
 
-    # -- refused ---------------------------------------------------------------------------------------------
+    # -- operations that the simulation forbids --------------------------------------------------------------
 
     def _refuse(self, what: str) -> NoReturn:
         raise RuntimeError(
@@ -600,15 +612,15 @@ def _no_real_time() -> Iterator[None]:
 
 @contextmanager
 def _random_bytes_from(source: random.Random) -> Iterator[None]:
-    """Within the block, this thread gets the operating system's random bytes from ``source``: ``os.urandom``
-    gives them, and ``uuid.uuid4``, ``secrets`` and ``random.SystemRandom`` use them."""
+    """Within the block, serve this thread's calls of ``os.urandom`` from ``source``. This also covers
+    ``uuid.uuid4``, ``secrets`` and ``random.SystemRandom``."""
     here, real = threading.get_ident(), os.urandom
 
     def urandom(size: int) -> bytes:
         return source.randbytes(size) if threading.get_ident() == here else real(size)
 
     _set(os, "urandom", urandom)
-    _set(random, "_urandom", urandom)  # SystemRandom's name for it, which secrets uses
+    _set(random, "_urandom", urandom)  # SystemRandom, and therefore secrets, calls urandom by this name
     try:
         yield
     finally:
@@ -617,13 +629,16 @@ def _random_bytes_from(source: random.Random) -> Iterator[None]:
 
 
 def _set(target: object, attribute: str, value: object) -> None:
-    """Set an attribute that asyncio keeps for event loops, which is missing in its type stubs."""
+    """Set an attribute that is private, or that the type stubs do not allow to be assigned."""
     setattr(target, attribute, value)
 
 
 def _close(coro: Any) -> None:
-    """Close a coroutine, and first those that it waits for: if one of them waited for something else in a
-    ``finally`` block, the outer one would end without it."""
+    """Close a coroutine and those that it awaits, innermost first.
+
+    The order matters if an inner coroutine awaits in a ``finally`` block: the outer one would end and leave
+    it open.
+    """
     for _ in range(CLOSE_ATTEMPTS_MAX):
         innermost = coro
         while iscoroutine(inner := getattr(innermost, "cr_await", None)) and inner.cr_frame is not None:

@@ -13,7 +13,7 @@ clog               bytes in one direction arrive only after some seconds
 read_slowly        a node reads from its connections at a low rate: back-pressure
 break_connections  both ends are reset
 loop.kill          peers see an end or a reset after the bytes in flight; new connections are refused
-power_cut          peers hear nothing until the host is up again (``for_node``); then they are reset
+power_cut          peers receive nothing until the host is up again (``for_node``); then they are reset
 =================  ====================================================================================
 """
 
@@ -36,7 +36,8 @@ ProtocolFactory = Callable[[], StreamProtocol]
 
 FIRST_FREE_PORT: Final = 40_000
 CONNECT_RETRY_SECONDS: Final = 1.0
-"""How often an attempt to connect is repeated while packets are dropped, like a SYN by the kernel."""
+"""The interval between connection attempts while packets are dropped, like the kernel's SYN
+retransmission."""
 BREAK_PROBABILITY: Final = 0.3
 """Probability that a connection breaks if bytes were dropped on it."""
 HEAL_DELAY_MAX: Final = 1.0
@@ -59,7 +60,7 @@ class SimListener:
         return self._address
 
     async def prepare_tls(self) -> None:
-        """Nothing is encrypted."""
+        """Do nothing, because the simulated network does not encrypt."""
 
     def close(self) -> None:
         self._world._unlisten(self)
@@ -71,8 +72,8 @@ class SimNetwork:
     Args:
         loop: provides virtual time.
         rng: draws delays, chunks, windows, and how connections end.
-        latency: (least, most) seconds that bytes travel between two nodes, unless ``set_latency`` says
-            otherwise.
+        latency: the minimum and maximum delay between two nodes, in seconds. ``set_latency`` overrides it for
+            one link.
     """
 
     def __init__(
@@ -93,7 +94,7 @@ class SimNetwork:
         loop.on_kill.append(self._on_kill)
 
     def for_node(self, name: str, host: str) -> NodeNetwork:
-        """The Network of node ``name`` on ``host``, which is up from now on. Several nodes may share a
+        """Return the Network of node ``name`` on ``host``, and mark the node as up. Several nodes may share a
         host."""
         self._hosts.setdefault(host, name)
         self._down.discard(name)
@@ -120,8 +121,8 @@ class SimNetwork:
                             self.cut(a, b, both=False)
 
     def heal(self, a: str | None = None, b: str | None = None) -> None:
-        """End the cuts between ``a`` and ``b``; with ``a`` alone, all cuts of ``a``; without arguments,
-        all cuts."""
+        """Heal the cuts between ``a`` and ``b``. With only ``a``, heal all cuts of that node. Without
+        arguments, heal all cuts."""
         healed = set()
         for (source, target), link in self._links.items():
             if link.is_cut and (a is None or a in (source, target)) and (b is None or b in (source, target)):
@@ -145,7 +146,7 @@ class SimNetwork:
         self.link(a, b).latency = (least, most)
 
     def read_slowly(self, name: str, rate: float | None) -> None:
-        """Limit how many bytes per second the node reads from each connection. None: no limit."""
+        """Limit how many bytes per second the node reads from each connection. None removes the limit."""
         self._read_rates.pop(name, None)
         if rate is not None:
             self._read_rates[name] = rate
@@ -170,7 +171,7 @@ class SimNetwork:
         self.loop.kill(name)
 
     def link(self, a: str, b: str) -> Link:
-        """The direction from ``a`` to ``b``."""
+        """Return the one-way link from ``a`` to ``b``."""
         link = self._links.get((a, b))
         if link is None:
             link = self._links[a, b] = Link(self._latency)
@@ -178,7 +179,8 @@ class SimNetwork:
         return link
 
     def _forget_gone(self) -> None:
-        """Whenever their number has doubled: a large cluster has thousands."""
+        """Drop closed connections from the table. A large cluster has thousands of connections, so scan the
+        table only when it has doubled in size."""
         if len(self._transports) < 2 * self._kept:
             return
         self._transports = {
@@ -256,7 +258,7 @@ class _Attempt:
 
     @property
     def _target(self) -> str:
-        """The node that answers for the host, or "" if there is no such host."""
+        """The name of the node on the target host, or "" if there is no such host."""
         return self._world._hosts.get(self._address[0], "")
 
     def _delay(self, a: str, b: str) -> float:
@@ -266,7 +268,7 @@ class _Attempt:
         self._world.loop.call_later(delay, step, context=self._world._context)
 
     def _syn(self) -> None:
-        """The attempt reaches the other host."""
+        """Handle the arrival of the SYN at the target host."""
         world, listener = self._world, self._world._listeners.get(self._address)
         if self._opened.done() or not self._node.alive:
             return
@@ -354,7 +356,8 @@ class NodeNetwork:
         try:
             async with asyncio.timeout(timeout):
                 await opened
-        except BaseException as error:  # also when cancelled: nobody else will close it
+        except BaseException as error:
+            # This includes cancellation, after which no other code would close the transport.
             if attempt.transport is not None:
                 attempt.transport.abort()  # the caller gave up just before or after it was opened
             if isinstance(error, OSError | TimeoutError):
@@ -362,7 +365,7 @@ class NodeNetwork:
                 raise ConnectionLost(f"cannot connect to {host}:{port}: {reason}") from error
             raise
         transport = attempt.transport
-        assert transport is not None, "opened without a transport"
+        assert transport is not None, "the connection is open but has no transport"
         protocol = protocol_factory()
         transport.made(protocol)
         return transport, protocol

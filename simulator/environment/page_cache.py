@@ -19,13 +19,13 @@ class FilePages:
 
     Attributes:
         live: what a read returns.
-        durable: what the device has.
+        durable: the data on the device.
         pending: (position, bytes) of writes that were not synced, oldest first.
         reserved: bytes that are allocated for the file.
         lost: numbers of pages that are still in memory, but whose write-back failed.
         errors: how many write-backs have failed.
-        is_error_seen: the last error was reported to somebody. Before that, it is also reported to those who
-            open the file later.
+        is_error_seen: whether the last error has been reported. Until then, it is also reported to writers
+            that open the file after the error.
     """
 
     __slots__ = ("durable", "errors", "is_error_seen", "live", "lost", "pending", "reserved")
@@ -40,7 +40,6 @@ class FilePages:
         self.is_error_seen = True
 
     def copy(self) -> FilePages:
-        """An independent copy."""
         other = FilePages()
         other.live, other.durable = bytearray(self.live), bytearray(self.durable)
         other.pending, other.reserved = list(self.pending), self.reserved
@@ -54,8 +53,8 @@ class FilePages:
 
     @property
     def needs_room(self) -> bool:
-        """Whether the device has no blocks yet for some of what was not synced. A thin device without room
-        still takes what replaces older bytes, as in a file that is used again."""
+        """Whether any pending write needs new blocks. A full thin-provisioned device still accepts writes to
+        allocated blocks, such as those of a reused file."""
         allocated = -(-len(self.durable) // PAGE_BYTES) * PAGE_BYTES
         return any(position + len(data) > allocated for position, data in self.pending)
 
@@ -85,7 +84,7 @@ class FilePages:
         self.is_error_seen = False
 
     def evict(self) -> None:
-        """Evict clean pages from memory, so that reads return what the device has."""
+        """Evict clean pages from memory, so that reads return the data on the device."""
         size = len(self.live)
         self.live = bytearray(self.durable)
         put(self.live, size, b"")
@@ -94,7 +93,7 @@ class FilePages:
         self.lost.clear()
 
     def truncate(self, size: int) -> None:
-        """Truncate the file in memory. The device follows with :meth:`cut`."""
+        """Truncate the file in memory. :meth:`cut` truncates it on the device."""
         del self.live[size:]
         self.pending = [(at, data[: size - at]) for at, data in self.pending if at < size]
         self.lost = {page for page in self.lost if page < size // PAGE_BYTES}

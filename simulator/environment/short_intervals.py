@@ -15,11 +15,11 @@ from raftlog.broker.archiving.volumes import archive_upkeep, volume_upkeep
 from raftlog.broker.hosting import housekeeping
 
 KEPT_S: Final = 12.0
-"""How long cuts are kept."""
+"""The retention time of cuts, which are the cluster's snapshots in the archive."""
 LOOK_S: Final = 4.0
-"""How often brokers look at the archive."""
+"""The interval between scans of the archive."""
 FRESH_S: Final = 2.0
-"""For how long such a look counts."""
+"""The time for which the result of a scan is considered current."""
 
 UPKEEP: Final = (
     (cut_retention, "KEPT_MS", int(KEPT_S * 1000)),
@@ -40,7 +40,7 @@ UPKEEP: Final = (
 
 @contextmanager
 def hurried(constants: Iterable[tuple[ModuleType, str, float]]) -> Iterator[None]:
-    """Within the block, constants of the product have other values: (module, name, value)."""
+    """Override constants of the product within the block. Each item is (module, name, value)."""
     changes = [(module, name, getattr(module, name), value) for module, name, value in constants]
     for module, name, _, value in changes:
         setattr(module, name, value)

@@ -46,7 +46,7 @@ KAFKA_PORT: Final = 9092
 
 
 class SimCluster:
-    """Simulated brokers, and what clients need to reach them.
+    """A cluster of simulated brokers, with helpers that create clients for it.
 
     Args:
         seed: everything random derives from it.
@@ -54,19 +54,20 @@ class SimCluster:
         config: the brokers' settings.
         storage: the brokers' storage settings. Files are small by default, so that they roll and are reused
             often.
-        sync_seconds: (least, most) duration of a synced write; drawn per broker.
-        latency: (least, most) seconds that bytes travel between nodes.
+        sync_seconds: the range from which each broker's duration of a synced write is drawn.
+        latency: the minimum and maximum network delay, in seconds.
         work_seconds: see below.
 
     Attributes:
         work_seconds: how long a broker's loop is busy for each request, for each Raft message that it sends
-            or receives, and for each replica that it opens or processes. 0: work takes no time.
-        level: brokers that start from now on are of a release with this highest feature level; 0: this one.
+            or receives, and for each replica that it opens or processes. With 0, work takes no time.
+        level: the highest feature level of brokers that start from now on, to simulate an earlier release.
+            With 0, they are of the current release.
         zones: broker id -> its zone, if it has one.
-        transient: the brokers on nodes that may be taken away.
+        transient: the brokers on preemptible nodes.
         store: the object store of clusters that have an archive.
-        users: client id -> principal. Clients with these ids are taken for users who have logged in, and not
-            for processes that know the cluster's secret.
+        users: client id -> principal. Clients with these ids are treated as authenticated users, rather than
+            as processes that know the cluster's secret.
     """
 
     def __init__(
@@ -119,15 +120,15 @@ class SimCluster:
         return Runtime(network, self._fork(), partial(self.loop.wall_ms, node), self.loop.time)
 
     def client(self, node: str) -> ClusterClient:
-        """Create a client in a process of its own. When no known address answers, it learns the current
-        ones, as it would from Ray."""
+        """Create a client in its own simulated process. If none of its known addresses responds, the client
+        looks up the current ones, as it would through Ray."""
         return ClusterClient(self.runtime(node, node), self.bootstrap, node, self._find)
 
     async def _find(self) -> Bootstrap:
         return self.bootstrap
 
     def start(self) -> None:
-        """Found the cluster and wait until every broker is registered."""
+        """Bootstrap the cluster and wait until every broker is registered."""
         for broker_id in self.disks:
             self.run(found(self.disks[broker_id], self.plan, broker_id, self._fork()))
         self.start_all()
@@ -180,14 +181,14 @@ class SimCluster:
             broker_class=_of_release(self._broker_class, self.level),
         )
         if self.config.kafka_port is not None:
-            from raftlog.kafka.listener import start_listener  # takes a second
+            from raftlog.kafka.listener import start_listener  # imported late, because it takes a second
 
             await start_listener(broker, host=name)
         return broker
 
     def _new_disk(self, rng: random.Random, name: str) -> SimDisk:
-        """Create an empty disk. Every third one carries out commits immediately, and every third one never
-        reads from memory."""
+        """Create an empty disk. A third of the disks complete commits immediately. Independently, a third
+        never serve reads from the page cache."""
         immediate = random.Random(f"{self._seed}/{name}/prompt").random() < 1 / 3
         disk = SimDisk(self._fork(), latency=rng.uniform(*self._sync_seconds), immediate=immediate)
         reads = random.Random(f"{self._seed}/{name}/reads")
@@ -200,7 +201,7 @@ class SimCluster:
         the same disk, so that the cluster recognises it.
 
         Raises:
-            RaftlogError: the cluster did not answer, or refused.
+            RaftlogError: the cluster did not respond, or rejected the broker.
         """
         joiner = f"joining-{self._joined}"
         rng = random.Random(f"{self._seed}/{joiner}")
@@ -219,7 +220,7 @@ class SimCluster:
         return broker_id
 
     def exchange_addresses(self) -> None:
-        """Tell the brokers each other's addresses, as their host does."""
+        """Give every broker the addresses of the others, as their host process does in production."""
         addresses = {broker_id: broker.address for broker_id, broker in self.brokers.items()}
         for broker_id, broker in self.brokers.items():
             self.run(_learn(broker, addresses), node=broker_name(broker_id))
@@ -239,8 +240,8 @@ class SimCluster:
         self.disks[broker_id] = self.disks[broker_id].kill()
 
     def cut_power(self, broker_id: int, mode: CrashMode = CrashMode.RANDOM) -> None:
-        """Cut the power of the broker's machine. Peers are not told, and some of the unsynced writes are
-        lost."""
+        """Cut the power of the broker's machine. Peers are not notified, and ``mode`` decides which unsynced
+        writes are lost."""
         self.network.power_cut(broker_name(broker_id))
         if self.loop.is_alive(broker_name(broker_id)):
             self.loop.kill(broker_name(broker_id))
@@ -256,9 +257,9 @@ class SimCluster:
 
     @property
     def kafka_servers(self) -> list[tuple[str, int]]:
-        """The addresses at which Kafka clients may begin."""
+        """The bootstrap servers for Kafka clients."""
         port = self.config.kafka_port
-        assert port, "Kafka clients need a port that they know"
+        assert port, "Kafka clients need a fixed port: set kafka_port in the broker config"
         return [(broker_name(broker_id), port) for broker_id in self.disks]
 
     # -- running ---------------------------------------------------------------------------------------------
@@ -288,7 +289,8 @@ async def _learn(broker: Broker, addresses: dict[int, Address]) -> None:
 
 
 def _of_release(broker_class: type[Broker], level: int) -> type[Broker]:
-    """Such a broker that knows no feature level above this one; 0: as it is."""
+    """Return a subclass that supports feature levels only up to ``level``, like a broker of an earlier
+    release. If ``level`` is 0, return the class unchanged."""
     if not level:
         return broker_class
     machine = type("EarlierMetadata", (MetadataState,), {"level_max": level})
@@ -296,8 +298,8 @@ def _of_release(broker_class: type[Broker], level: int) -> type[Broker]:
 
 
 def _observed_broker(cluster: SimCluster) -> type[Broker]:
-    """The production broker, with hooks that observe its disk and the messages that it sends, and whose work
-    takes time."""
+    """Return a subclass of the production broker that reports its writes and messages to the invariant
+    checker, and spends virtual time on its work."""
     watch, loop = cluster.invariants, cluster.loop
 
     class WatchedBroker(Broker):
@@ -326,7 +328,7 @@ def _observed_broker(cluster: SimCluster) -> type[Broker]:
             self._serve(*request)
 
         def raft_config(self, replica_id: int) -> RaftConfig:
-            loop.spend(cluster.work_seconds)  # a replica is opened
+            loop.spend(cluster.work_seconds)  # this method is called whenever a replica is opened
             return super().raft_config(replica_id)
 
         def _mark(self, replica: Replica[Any]) -> None:

@@ -30,7 +30,7 @@ CHUNK_BYTES_MAX: Final = 64 * 1024
 ODD_CHUNK_PROBABILITY: Final = 0.1
 PROBE_SECONDS: Final = 1.0
 PROBES_MAX: Final = 900
-"""A connection breaks after a quarter of an hour without an answer from the other host."""
+"""A connection breaks after this many unanswered probes, which take 15 minutes."""
 DEFAULT_HIGH_WATER: Final = 64 * 1024
 
 
@@ -38,10 +38,10 @@ class Link:
     """One direction between two nodes.
 
     Attributes:
-        latency: (least, most) seconds that bytes travel.
+        latency: the minimum and maximum delay, in seconds.
         is_cut: everything is dropped.
         clogged_until: loop time before which nothing arrives.
-        read_rate: bytes per second that the receiver reads from each connection. None: no limit.
+        read_rate: bytes per second that the receiver reads from each connection, or None for no limit.
     """
 
     __slots__ = ("clogged_until", "is_cut", "latency", "read_rate")
@@ -54,7 +54,7 @@ class Link:
 
 
 class StreamEvent:
-    """An event in a pipe's queue, between the bytes."""
+    """An event (open, end of stream or reset) that travels through a pipe in order with the bytes."""
 
     __slots__ = ("error", "name")
 
@@ -68,7 +68,7 @@ END: Final = StreamEvent("end")
 
 
 def reset(why: str) -> StreamEvent:
-    """The other side's operating system has dropped the connection."""
+    """Return the event for a connection that the peer's operating system has reset."""
     return StreamEvent("reset", ConnectionResetError(why))
 
 
@@ -107,7 +107,7 @@ class Pipe:
         self._in_flight: deque[bytes | StreamEvent] = deque()
         self._arrived: deque[bytes | StreamEvent] = deque()
         self._in_window = 0  # bytes in flight or unread
-        self._acks_owed = 0  # read, but the sender does not know: the way back is cut
+        self._acks_owed = 0  # bytes that were read, but not acknowledged because the reverse link is cut
         self._overdue = 0
         self._probes = 0
         self._last_arrival = 0.0
@@ -166,7 +166,7 @@ class Pipe:
             self.is_finished = True
 
     def drop_buffer(self) -> None:
-        """Drop what has not departed."""
+        """Drop the bytes that have not been sent yet."""
         self._buffer.clear()
         self.buffer_bytes = 0
 
@@ -202,8 +202,11 @@ class Pipe:
             receiver._wake()
 
     def _probe(self) -> None:
-        """Bytes have arrived at an end that is gone. Its host answers with a reset once it is up and
-        reachable. Until then the sender's operating system retransmits, as TCP does."""
+        """Handle bytes that arrive at a closed or dead endpoint.
+
+        The endpoint's host responds with a reset once it is up and reachable. Until then the sender
+        retransmits, as TCP does.
+        """
         self._probes += 1
         is_heard = not (self.receiver.is_silent or self.forth.is_cut or self.back.is_cut)
         if is_heard or self._probes > PROBES_MAX:
@@ -220,14 +223,16 @@ class Pipe:
             self.receiver._wake(even_if_paused=True)
 
     def heal(self, delay: float) -> bool:
-        """The cut has ended: what is overdue arrives after ``delay`` seconds. False: nothing was overdue."""
+        """Deliver the items that a cut has held up, after ``delay`` seconds. Return whether there were
+        any."""
         overdue, self._overdue = self._overdue, 0
         for _ in range(overdue):
             self._schedule(self._loop.time() + delay)
         return bool(overdue)
 
     def acknowledge(self, size: int = 0) -> None:
-        """``size`` more bytes were read. They leave the window if the sender can be told."""
+        """Record that ``size`` more bytes were read. They free space in the window unless the reverse link is
+        cut."""
         self._acks_owed += size
         if not self.back.is_cut:
             self._in_window -= self._acks_owed
@@ -266,7 +271,7 @@ class SimTransport(asyncio.Transport):
     Attributes:
         node: the node that owns it; ``peer`` is the other end.
         is_gone: it is closed, or its node is dead.
-        is_silent: its host is down and answers nothing.
+        is_silent: its host is down and does not respond.
     """
 
     def __init__(
@@ -364,19 +369,19 @@ class SimTransport(asyncio.Transport):
     # -- from the pipes --------------------------------------------------------------------------------------
 
     def _get(self) -> StreamProtocol:
-        assert self._protocol is not None, "the connection was not made yet"
+        assert self._protocol is not None, "the transport has no protocol yet: made() was not called"
         return self._protocol
 
     def _leave(self, news: StreamEvent) -> None:
-        """Close as the operating system does: tell the peer, and refuse what it still sends. Unread bytes
-        turn the end into a reset, as on Linux."""
+        """Close the socket: notify the peer, and reject whatever it still sends. As on Linux, the peer gets a
+        reset instead of an end of stream if there are unread bytes."""
         if news is END and self.incoming.has_arrivals:
             news = reset("connection reset by peer")
         self.outgoing.signal(news)
         self.is_gone = True
 
     def _on_pumped(self) -> None:
-        """Bytes may have left the buffer."""
+        """Resume writing, or finish closing, if enough bytes have left the buffer."""
         left = self.outgoing.buffer_bytes
         if self._write_paused and left <= self._low and not self.is_gone:
             self._write_paused = False
@@ -396,7 +401,8 @@ class SimTransport(asyncio.Transport):
                 self._loop.call_later(self.incoming.read_seconds, self._deliver, context=self.context)
 
     def _can_deliver(self) -> bool:
-        """Also false between the event that opens the connection and the creation of its protocol."""
+        """Return whether there is something to deliver now. Delivery waits between the event that opens the
+        connection and the creation of its protocol."""
         is_ready = self._protocol is not None or (self.opened is not None and not self.opened.done())
         return is_ready and self.incoming.has_arrivals and (self._is_reading or self._urgent)
 
@@ -415,7 +421,7 @@ class SimTransport(asyncio.Transport):
 
     def _on_news(self, news: StreamEvent) -> None:
         if news is OPENED:
-            assert self.opened is not None, "the accepting side hears of no opening"
+            assert self.opened is not None, "only the connecting side should receive the OPENED event"
             self.opened.set_result(None)
         elif news is END:
             if not self._is_closing and not self._get().eof_received():
@@ -436,8 +442,8 @@ class SimTransport(asyncio.Transport):
         self._wake()
 
     def die(self, news: StreamEvent | None) -> None:
-        """The node was killed. The peer gets this event; with None its host is down, and nobody tells the
-        peer."""
+        """Handle the death of the node by sending ``news`` to the peer. If ``news`` is None, the host is down
+        and the peer is not notified."""
         self._is_closing = True
         if news is None:
             self.outgoing.drop_buffer()

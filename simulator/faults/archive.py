@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 ARCHIVE: Final = "sim://store/archive"
 """URL of the simulated store."""
 AWAY_MAX_S: Final = 20.0
-"""After the last fault."""
+"""The longest time for which an outage of the store continues after the last fault."""
 ARCHIVE_FAULTS: Final = {"store away": 1.5}
 _READ_BYTES: Final = 256 << 10
 
 
 def draw_archive(seed: int) -> tuple[str, dict[str, Any]] | None:
-    """Draw (the archive's URL, settings of the topic). None: the seed has none."""
+    """Draw the archive URL and the topic settings for a seed. Return None if the seed has no archive."""
     rng = random.Random(f"archive {seed}")
     if rng.random() < 0.75:
         return None
@@ -39,10 +39,10 @@ def draw_archive(seed: int) -> tuple[str, dict[str, Any]] | None:
 
 
 class ArchiveFaults:
-    """Injects faults of the store.
+    """Injects outages of the object store.
 
     Args:
-        nemesis: the nemesis that this is a part of.
+        nemesis: the nemesis that owns this object.
     """
 
     def __init__(self, nemesis: Nemesis) -> None:
@@ -51,12 +51,13 @@ class ArchiveFaults:
         self.faults: dict[str, Callable[[], None]] = {"store away": self._leave}
 
     def _leave(self) -> None:
-        """The store does not answer for a while."""
+        """Make the store unavailable for 1 to 30 seconds."""
         self._cluster.store.is_away = True
         self._cluster.loop.call_later(self._nemesis.random.uniform(1.0, 30.0), self._return)
 
     def heal(self) -> None:
-        """The store answers again soon. Most segments are complete only by then."""
+        """End an outage after a random delay, because most segments are complete only after the last
+        fault."""
         if self._cluster.store.is_away:
             rng = random.Random(f"store {self._nemesis.profile.seed}")
             self._cluster.loop.call_later(rng.uniform(0.0, AWAY_MAX_S), self._return)
@@ -66,7 +67,7 @@ class ArchiveFaults:
 
 
 async def read_archived(replica: PartitionReplica) -> list[Read]:
-    """What a replica reads from the archive, because its log begins later."""
+    """Return the records below the start of the replica's local log, read from its volumes."""
     row: list[Read] = []
     log, offset = replica.log, replica.first_offset
     end = log.start_offset

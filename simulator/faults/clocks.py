@@ -19,25 +19,26 @@ if TYPE_CHECKING:
 _HOUR_MS: Final = 3_600_000
 _DAY_MS: Final = 24 * _HOUR_MS
 _WRONG_MS: Final = (-400 * _DAY_MS, -_HOUR_MS, 90_000, 6 * _HOUR_MS, 10 * _DAY_MS)
-"""How far clocks are ahead."""
+"""The errors that a clock may have, in milliseconds. A positive value means that the clock is ahead."""
 REST_SECONDS: Final = (70.0, 900.0)
-"""Longer than anything may be idle in a run before it expires."""
+"""The range of durations of the fault "rest". Even the minimum exceeds the expiry time of anything idle in a
+run."""
 _HOUSEKEEPING_SECONDS: Final = 6.0
-"""In this time every leader has looked for what has expired."""
+"""Within this time, every leader checks at least once for expired items."""
 
 
 def draw_clocks(rng: random.Random, brokers: int) -> tuple[int, ...]:
-    """How far each broker's clock is ahead at the start, in milliseconds: all of them the same, each for
-    itself, or none."""
+    """Draw each broker's initial clock error, in milliseconds. Either no clock is wrong, or all have the same
+    error, or each has its own."""
     same = rng.choice(_WRONG_MS)
     return rng.choice([(), (same,) * brokers, tuple(rng.choice(_WRONG_MS) for _ in range(brokers))])
 
 
 class ClockFaults:
-    """Injects faults of clocks.
+    """Injects clock faults.
 
     Args:
-        nemesis: the nemesis that this is a part of.
+        nemesis: the nemesis that owns this object.
     """
 
     def __init__(self, nemesis: Nemesis) -> None:
@@ -49,13 +50,14 @@ class ClockFaults:
         }
 
     def _jump(self, broker_id: int) -> None:
-        """The clock jumps, and runs fast or slow from then on."""
+        """Make the broker's clock jump, and run fast or slow from then on."""
         rng = self._nemesis.random
         jump = rng.choice([-1, 1]) * rng.choice([50, 5_000, 3_600_000])
         self._cluster.loop.adjust_clock(broker_name(broker_id), jump_ms=jump, drift=rng.uniform(-0.2, 0.2))
 
     def _leap(self, broker_id: int) -> None:
-        """The clock is wrong for some seconds. Then others lead, who have not seen that."""
+        """Set the broker's clock wrong for a few seconds and correct it. Then transfer its leaderships to
+        brokers that never saw the wrong time."""
         rng, loop = self._nemesis.random, self._cluster.loop
         loop.set_clock(broker_name(broker_id), ahead_ms=rng.choice(_WRONG_MS))
         loop.run_for(rng.uniform(0.0, 2 * _HOUSEKEEPING_SECONDS))
@@ -66,13 +68,13 @@ class ClockFaults:
             loop.run_for(_HOUSEKEEPING_SECONDS)
 
     def set_right(self) -> None:
-        """All clocks are right from now on."""
+        """Set all clocks to the true time."""
         for broker_id in sorted(self._cluster.disks):
             self._cluster.loop.set_clock(broker_name(broker_id))
 
     def rest(self) -> None:
-        """Nothing runs for a while, brokers and clients alike. Some clocks are set meanwhile, rightly or
-        not."""
+        """Stop all brokers and pause all clients for a while. Sometimes the clocks are set meanwhile, to
+        right or wrong times."""
         rng, loop = self._nemesis.random, self._cluster.loop
         brokers = rng.sample(sorted(self._cluster.brokers), len(self._cluster.brokers))
         names = [name for name in loop.running() if name not in map(broker_name, self._cluster.disks)]

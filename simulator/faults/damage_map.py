@@ -30,7 +30,7 @@ from simulator.environment.sim_cluster import SimCluster
 TRIES_MAX: Final = 20
 _SNAPSHOT: Final = -1
 _VOLUME: Final = -2
-"""For a volume, and for the list of a replica's volumes."""
+"""The placeholder checksum for a volume, and for the file that lists a replica's volumes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,22 +44,22 @@ class Extent:
 
 
 class DamageMap:
-    """The damage so far.
+    """Records the damage that has been injected so far.
 
     Args:
         cluster: the cluster under test.
-        lost: brokers whose data is lost for good (shared with the nemesis).
+        lost: brokers whose data is permanently lost (shared with the nemesis).
     """
 
     def __init__(self, cluster: SimCluster, lost: set[int]) -> None:
         self.cluster = cluster
         self._lost = lost
         self._damaged: dict[tuple[str, int, int], set[int]] = defaultdict(set)
-        """(group, index, crc) -> brokers whose copy is damaged. For a snapshot the crc is _SNAPSHOT, for a
-        volume _VOLUME, with a number for its name as the index."""
+        """The brokers with a damaged copy, by (group, index, crc). For a snapshot, the crc is _SNAPSHOT. For
+        a volume, it is _VOLUME, and the index is the position of the file name in ``_volume_names``."""
         self._volume_names: list[str] = []
         self.damaged_volumes: set[tuple[int, str]] = set()
-        """(broker, path)"""
+        """The (broker id, path) of each damaged volume file."""
 
     # -- files that are repaired -----------------------------------------------------------------------------
 
@@ -96,14 +96,15 @@ class DamageMap:
                 self.damaged_volumes.add((extent.broker_id, extent.path))
 
     def may_lose(self, broker_id: int) -> bool:
-        """Whether every damaged entry has a good copy on another disk than this broker's."""
+        """Return whether every damaged entry would still have a good copy if this broker's disk were lost."""
         groups = {group.name: group for group in self.cluster.invariants.groups.values()}
         return all(
             self._has_good_copy(groups[name], index, crc, {broker_id}) for name, index, crc in self._damaged
         )
 
     def choose(self, broker_id: int, rng: random.Random, size: int, align: int = 1) -> Extent | None:
-        """Choose ``size`` bytes of a replica's file that may be damaged. None if a few tries find none."""
+        """Choose ``size`` bytes of a replica's file that are safe to damage. Return None if a few attempts
+        find no such range."""
         files = self.extents(broker_id)
         for _ in range(TRIES_MAX if files else 0):
             file = rng.choice(files)
@@ -116,9 +117,11 @@ class DamageMap:
     def choose_in_two_partitions(
         self, broker_id: int, rng: random.Random, size: int, align: int
     ) -> tuple[Extent, Extent] | None:
-        """Choose the same ``size`` bytes in segments of two partitions that start at the same index, where
-        frames of one could be mistaken for the other's. These are often the first frames, because later ones
-        rarely start at the same byte."""
+        """Choose the same byte range in segments of two partitions that start at the same index.
+
+        After a misdirected write, frames of one segment could be mistaken for those of the other. The range
+        often covers the first frames, because later frames rarely start at the same byte.
+        """
         files = self.extents(broker_id)
         twins = [
             (one, other)
@@ -154,7 +157,7 @@ class DamageMap:
                 yield found[0], index, crc
 
     def _owner(self, broker_id: int, path: str) -> tuple[Group, Member] | None:
-        """The replica that owns a file. None: the replica is gone."""
+        """Return the replica that owns a file, or None if it no longer exists."""
         replica_id = int(path.split("/")[1])
         for group in self.cluster.invariants.groups.values():
             member = group.members.get(replica_id)
@@ -163,9 +166,12 @@ class DamageMap:
         return None
 
     def _entries(self, broker_id: int, path: str) -> Iterator[tuple[int, int, tuple[int, int]]]:
-        """Yield (first byte, end, (index, crc)) of each entry in a segment that a later sync has confirmed.
-        Damage to the last entries could not be told from a torn write. The segment's header counts as a part
-        of the first entry."""
+        """Yield (start byte, end byte, (index, crc)) for each entry of a segment that a later sync has
+        confirmed.
+
+        Newer entries are excluded, because damage to them is indistinguishable from a torn write. The
+        segment's header counts as part of the first entry.
+        """
         found = self._owner(broker_id, path)
         name = parse_segment_name(path.rsplit("/", 1)[1])
         if found is None or name is None:
@@ -200,11 +206,14 @@ class DamageMap:
                 return True
         return False
 
-    # -- files that are not ----------------------------------------------------------------------------------
+    # -- files that cannot be repaired -----------------------------------------------------------------------
 
     def unrepairable_files(self, broker_id: int) -> list[Extent]:
-        """Journal, manifest and identity. The journal above its sync floor is left out: damage there cannot
-        be told from a torn write, and recovery rightly truncates it."""
+        """Return the extents of the journal, manifest and identity files.
+
+        The journal above its sync floor is excluded. Damage there is indistinguishable from a torn write,
+        which recovery is right to truncate.
+        """
         disk = self.cluster.disks[broker_id]
         scan = self.cluster.run(scan_journal(disk, None))
         floors = {file.path: min(file.end, scan.synced_position) - file.base for file in scan.files}

@@ -23,7 +23,7 @@ class DiskFaults:
     """Injects disk faults.
 
     Args:
-        nemesis: the nemesis that this is a part of.
+        nemesis: the nemesis that owns this object.
     """
 
     def __init__(self, nemesis: Nemesis) -> None:
@@ -44,10 +44,11 @@ class DiskFaults:
             "damaged last write": self._damage_last_write,
             "older copy": self._restore_older_copy,
         }
-        """Runs without them draw nothing for them, so old seeds mean what they did."""
+        """Faults that consume random numbers only in runs that enable them, so that other seeds are
+        unaffected."""
 
     def may(self, name: str, broker_id: int) -> bool:
-        """Whether this fault keeps within what the log guarantees to survive."""
+        """Return whether injecting this fault now stays within what the log guarantees to survive."""
         if name in ("failed sync", "lost file system"):
             return self._nemesis.may_cut_power(1)
         if name == "damaged last write":
@@ -78,9 +79,12 @@ class DiskFaults:
             disk.capacity = None
 
     def _failed_sync(self, broker_id: int) -> None:
-        """The next sync fails; or all do for a while, as on a thin device whose pool is full. What they
-        covered is not on the device, although later syncs succeed. It can be read until its pages are evicted
-        or the power is cut. A restarted process may or may not read it before that."""
+        """Make the next sync fail, or all syncs for a while, as on a thin-provisioned device whose pool is
+        full.
+
+        The affected data never reaches the device, although later syncs succeed. It stays readable until its
+        pages are evicted or the power is cut, so a restarted process may or may not see it.
+        """
         self._nemesis.mark_amnesiac(broker_id)
         rng, disk, loop = self._random, self._cluster.disks[broker_id], self._cluster.loop
         if rng.random() < 0.5:
@@ -92,8 +96,8 @@ class DiskFaults:
             loop.call_later(rng.uniform(0.0, 4.0), self._evict_pages, broker_id)
 
     def _lose_file_system(self, broker_id: int) -> None:
-        """The file system shuts itself down, and is mounted again without a restart of the machine. The
-        broker is killed at once, or before or after it has noticed."""
+        """Shut the file system down and mount it again, without a reboot. The broker is killed after a random
+        delay, so it may or may not have noticed."""
         nemesis, disk = self._nemesis, self._cluster.disks[broker_id]
         nemesis.mark_amnesiac(broker_id)
         disk.shut_down(self._random.choice(list(CrashMode)))
@@ -129,8 +133,8 @@ class DiskFaults:
         self._nemesis.note(f"bit flip in {extent.path} at {extent.start} of broker {extent.broker_id}")
 
     def _misdirect(self, broker_id: int) -> None:
-        """A write went to the wrong place, and its own place holds zeros. Half of these writes hit the same
-        position of another partition's segment."""
+        """Simulate a write that went to the wrong place and left zeros at the intended one. Half of these
+        writes hit the same position in another partition's segment."""
         rng, damage_map = self._random, self.damage_map
         size = rng.randint(1, MISDIRECTED_SECTORS_MAX) * SECTOR_BYTES
         twins = (
@@ -155,7 +159,11 @@ class DiskFaults:
         self._perhaps_restart(broker_id)
 
     def _perhaps_restart(self, broker_id: int) -> None:
-        """With ``flush=interval`` that is like a power cut: nobody can tell what a damaged replica lacks."""
+        """Restart the broker half of the time.
+
+        With ``flush=interval`` the restart counts as a power cut, because a damaged replica cannot know which
+        entries it lacks.
+        """
         nemesis = self._nemesis
         if self._random.random() < 0.5 and nemesis.may_cut_power(1):
             self._cluster.kill_broker(broker_id)
@@ -164,8 +172,11 @@ class DiskFaults:
             nemesis.start(broker_id)
 
     def _damage_last_write(self, broker_id: int) -> None:
-        """All brokers end, or lose power and tear what they write. A bit flips in what one of them has synced
-        last, and they start one after another: perhaps first this one, and one that lacks what it had."""
+        """Take all brokers down, flip a bit in one broker's last synced write, and restart them one by one.
+
+        The brokers are either killed or lose power, which tears their writes. Often the first two to restart
+        are the damaged broker and one that was isolated, and therefore lacks the damaged entries.
+        """
         nemesis, rng, loop = self._nemesis, self._random, self._cluster.loop
         brokers = sorted(self._cluster.brokers)
         order = rng.sample(brokers, len(brokers))
@@ -208,8 +219,8 @@ class DiskFaults:
         self._nemesis.start(broker_id)
 
     def _restore_older_copy(self, broker_id: int) -> None:
-        """The disk comes back as it was a while ago: somebody has restored a backup or a snapshot, without a
-        restart of the machine. The broker has to refuse it."""
+        """Replace the disk with an older copy without a reboot, as if an operator had restored a backup. The
+        broker must reject it."""
         cluster = self._cluster
         copy = cluster.disks[broker_id].copy()
         cluster.loop.run_for(self._random.uniform(0.1, 3.0))
@@ -222,7 +233,7 @@ class DiskFaults:
         self._nemesis.start(broker_id)
 
     def _wipe(self, broker_id: int) -> None:
-        """Delete the directory. The broker stays away until another one has replaced it."""
+        """Erase the broker's data directory. The broker stays down until a new one replaces it."""
         self._cluster.kill_broker(broker_id)
         disk = self._cluster.disks[broker_id]
         for path in disk.paths():

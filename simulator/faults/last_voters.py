@@ -21,23 +21,27 @@ from simulator.environment.sim_cluster import SimCluster, broker_name
 
 TOPIC: Final = "last-voters"
 YOUNGER: Final = "younger"
-"""A broker that starts does not know yet whether the last command in its log is committed. So it opens the
-replicas of the youngest topic only when the metadata group has a leader."""
+"""A second topic, created after ``TOPIC`` so that ``TOPIC`` is not the newest.
+
+A starting broker does not know whether the last command in its metadata log is committed. It therefore opens
+the replicas of the newest topic only once the metadata group has a leader.
+"""
 PARTITIONS: Final = 12
 ROUNDS: Final = 3
 TIMEOUTS_MAX: Final = 2.5
-"""How many election timeouts it may take until a partition has a leader. A timer takes up to two of them."""
+"""A partition must have a leader within this many election timeouts. The randomized election timer alone
+takes up to two."""
 SLACK_SECONDS: Final = 0.5
-"""For connections that have to be opened, and votes that have to be synced, on slow disks and links."""
+"""Extra time for opening connections and syncing votes on slow links and disks."""
 REST_SECONDS: Final = 60.0
 _CHECK_SECONDS: Final = 0.01
 
 
 class LastVoters:
-    """Takes brokers away and checks how long partitions are without a leader.
+    """Takes brokers down and checks how long partitions are without a leader.
 
     Args:
-        cluster: with at least three brokers, and without any fault so far.
+        cluster: a cluster of at least three brokers that has had no fault yet.
         rng: chooses brokers, replicas and faults.
     """
 
@@ -50,7 +54,7 @@ class LastVoters:
         """The longest time without a leader, in seconds."""
 
     def run(self) -> None:
-        """A few rounds, after each of which all brokers are back.
+        """Run a few rounds of faults. All brokers are brought back after each round.
 
         Raises:
             NoProgress: a partition had no leader for too long.
@@ -80,7 +84,7 @@ class LastVoters:
     # -- faults ----------------------------------------------------------------------------------------------
 
     def _kill_twice(self, away: list[int], there: list[int]) -> None:
-        """Some brokers stay away, and another one is killed and started twice."""
+        """Kill the brokers in ``away``, then restart one of the others twice."""
         for broker_id in away:
             self.cluster.kill_broker(broker_id)
         victim = self.random.choice(there)
@@ -89,7 +93,7 @@ class LastVoters:
             self._restart(victim)
 
     def _restart_all(self, away: list[int], there: list[int]) -> None:
-        """All brokers are killed, and only a majority is started."""
+        """Kill all brokers, and restart only a majority."""
         for broker_id in [*away, *there]:
             self.cluster.kill_broker(broker_id)
         for broker_id in there:
@@ -97,14 +101,14 @@ class LastVoters:
             self.cluster.start_broker(broker_id)
 
     def _split(self, away: list[int], there: list[int]) -> None:
-        """The network separates them, and no connection breaks."""
+        """Partition the network between the two sets of brokers, without resetting any connection."""
         self.cluster.network.partition(
             [broker_name(each) for each in away], [broker_name(each) for each in there]
         )
 
     def _replace(self, away: list[int], there: list[int]) -> None:
-        """One broker is lost. While others take its place in the groups, they are restarted, so some groups
-        elect in a joint configuration."""
+        """Kill one broker and reassign its replicas. Restart two other brokers meanwhile, so that some groups
+        hold an election in a joint configuration."""
         lost = away[0]
         self.cluster.kill_broker(lost)
         through = self._metadata_leader()
@@ -129,8 +133,8 @@ class LastVoters:
         return leaders()[0]
 
     async def _move_from(self, lost: int, through: int) -> None:
-        """Have the replicas of this broker replaced, as the controller would, as far as the metadata group
-        keeps its leader meanwhile."""
+        """Reassign the replicas of the lost broker, as the controller would. Give up if the metadata group
+        loses its leader."""
         with suppress(RaftlogError):
             await self._replace_replicas(lost, through)
 
@@ -187,5 +191,5 @@ class LastVoters:
         end = self.cluster.loop.time() + REST_SECONDS
         while not condition():
             if self.cluster.loop.time() > end:
-                raise NoProgress(f"{TOPIC} does not come to rest")
+                raise NoProgress(f"not all partitions of {TOPIC} have a leader and are quiet")
             self.cluster.loop.run_for(10 * _CHECK_SECONDS)

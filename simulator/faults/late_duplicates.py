@@ -43,10 +43,10 @@ from simulator.environment.sim_cluster import PORT, SimCluster, broker_name
 NODE: Final = "echo"
 """The simulated process that sends the duplicates."""
 KEPT_MAX: Final = 40
-"""A duplicate is one of the last so many requests of its type."""
+"""The number of recent requests of each type from which duplicates are chosen."""
 _CALL_S: Final = 1.0
 _HELD_BACK: Final = 0.2
-"""Share of the coordinators' answers that are held back."""
+"""The fraction of the coordinators' responses that are delayed."""
 _REPEATED: Final = (
     OffsetCommitRequest,
     StageOffsetsRequest,
@@ -105,13 +105,14 @@ class LateDuplicates:
                 await asyncio.sleep(self._random.choice([0.1, 0.5, 2.0]))
             return number
 
-        setattr(TransactionEnlistments, "find_number", found_late)  # noqa: B010 - a method, to type checkers
+        # mypy rejects assignment to a method
+        setattr(TransactionEnlistments, "find_number", found_late)  # noqa: B010
         setattr(RpcConnection, "request", requested)  # noqa: B010
         setattr(RpcConnection, "ask", asked)  # noqa: B010
         self._cluster.loop.run_as(NODE, self._repeat())
 
     def stop(self) -> None:
-        """Stop both."""
+        """Stop recording and repeating requests."""
         if self._before is not None:
             request, ask = self._before
             setattr(RpcConnection, "request", request)  # noqa: B010
@@ -124,8 +125,8 @@ class LateDuplicates:
         self._sent.setdefault(type(message), deque(maxlen=KEPT_MAX)).append((message, payload, answer))
 
     def _note_batches(self, message: ProduceRequest, sent: bytes, answered: Answered[Any]) -> Answered[Any]:
-        """Record each batch of a produce request by itself, since each may be repeated alone. Returns the
-        callback for the answer."""
+        """Record each batch of a produce request separately, because each may be repeated alone. Return the
+        callback for the response."""
         answers: list[_Answer] = []
         for to, batch in zip(message.partitions, split_batches(message, memoryview(sent)), strict=True):
             answers.append(self._cluster.loop.create_future())
@@ -204,16 +205,16 @@ class LateDuplicates:
 def settle_batches(
     answers: Sequence[_Answer], response: ProduceResponse | None, error: RaftlogError | None
 ) -> None:
-    """Record what the sender of a produce request is told about its batches.
+    """Record the outcome that the sender of a produce request receives for each batch.
 
     Args:
-        answers: one for each batch of the request.
-        response: the answer, or a part of it.
-        error: the reason if the remaining batches get no answer.
+        answers: one future for each batch of the request.
+        response: the response, or a part of it.
+        error: the reason if the remaining batches get no response.
     """
     left = [number for number, answer in enumerate(answers) if not answer.done()]
     if response is None:
-        assert error is not None, "an answer is a response or an error"
+        assert error is not None, "expected either a response or an error"
         for number in left:
             _refuse(answers[number], error)
         return
@@ -231,21 +232,21 @@ def _refuse(answer: _Answer, error: RaftlogError) -> None:
 
 
 def may_come_late(answer: _Answer) -> bool:
-    """Whether a copy of the request may still be in flight: its sender was told that it was carried out, or
-    got no answer and may have retried.
+    """Return whether a copy of the request may still be in flight. That is the case if the request succeeded,
+    or if its sender got no response and may have retried.
 
     Args:
-        answer: the answer to the request.
+        answer: the future of the response.
     """
     if not answer.done():
-        return False  # it may still be refused
+        return False  # the request may still be rejected
     error = None if answer.cancelled() else answer._exception  # exception() would mark the error as retrieved
     return error is None or (isinstance(error, RaftlogError) and error.indeterminate)
 
 
 def _is_harmless(message: Any) -> bool:
-    """Whether a late copy of this request must have no effect. A request to join a group has one: it adds a
-    member that nobody runs."""
+    """Return whether a late copy of this request must have no effect. Requests to join or leave a group are
+    exempt. For example, a late join adds a member that no client runs."""
     return not isinstance(message, GroupHeartbeatRequest) or message.member_epoch not in (
         JOIN_EPOCH,
         LEAVE_EPOCH,

@@ -17,14 +17,14 @@ ELECTION_SECONDS: Final = 4.0
 """How long the election of another leader may take."""
 
 CLIENTS_MOVED_MAX: Final = 5
-"""At most so many clients are disconnected from the old leader."""
+"""The maximum number of clients that are disconnected from the old leader."""
 
 
 class LeaderFaults:
     """Injects faults that target leaders.
 
     Args:
-        nemesis: the nemesis that this is a part of.
+        nemesis: the nemesis that owns this object.
     """
 
     def __init__(self, nemesis: Nemesis) -> None:
@@ -52,8 +52,11 @@ class LeaderFaults:
                 self._cluster.network.cut(broker_name(other), broker_name(broker_id), both=False)
 
     def _isolate_unaware(self, broker_id: int) -> None:
-        """Disconnect a leader from the followers of one partition and from some clients, who go on with a new
-        leader. The old leader does not notice for a while, and all other clients still ask it."""
+        """Disconnect a leader from the followers of one partition and from some clients, which switch to a
+        new leader.
+
+        The old leader does not notice for a while, and all other clients keep sending requests to it.
+        """
         nemesis, network = self._nemesis, self._cluster.network
         nemesis.isolated.add(broker_id)
         replica = nemesis.random.choice(self._led(broker_id))
@@ -63,7 +66,7 @@ class LeaderFaults:
             network.cut(broker_name(broker_id), name)
 
     def _depose_stalled(self, broker_id: int) -> None:
-        """Isolate a leader whose disk stalls. It appends entries that nobody else receives, and the next
+        """Isolate a leader whose disk stalls. It appends entries that no follower receives, and the next
         leader truncates them while they are still being written."""
         rng, loop = self._nemesis.random, self._cluster.loop
         ending = rng.choice(["leave", "transfer", "pause"])
@@ -80,7 +83,8 @@ class LeaderFaults:
         self._reconnect(broker_id, pause=ending == "pause")
 
     def _reconnect(self, broker_id: int, *, pause: bool) -> None:
-        """Reconnect the deposed leader just when its successor has handed over or is paused."""
+        """Reconnect the deposed leader just after its successor has transferred leadership or has been
+        paused."""
         rng, loop = self._nemesis.random, self._cluster.loop
         successors = [other for other in sorted(self._cluster.brokers) if self.leads(other)]
         successors = [other for other in successors if other != broker_id]

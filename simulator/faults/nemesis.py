@@ -73,7 +73,8 @@ class Nemesis:
         profile: which faults to inject.
         crash_client: kills a random client; for the fault "client crash".
         random_client: returns the node of a random client; for "client pause" and "client partition".
-        committing: returns the nodes of clients that wait for the answer to a commit; for "client partition".
+        committing: returns the nodes of clients that wait for the response to a commit; for "client
+            partition".
     """
 
     def __init__(
@@ -101,7 +102,7 @@ class Nemesis:
         self.random_client = random_client
         self._committing = committing
         self.random = random.Random(0)
-        """The Random of the current fault."""
+        """The random generator of the current fault."""
         self._disks = DiskFaults(self)
         self._leaders = LeaderFaults(self)
         self._clocks = ClockFaults(self)
@@ -124,7 +125,7 @@ class Nemesis:
 
     @property
     def damaged_volumes(self) -> set[tuple[int, str]]:
-        """(broker, path) of volumes that were damaged."""
+        """The (broker id, path) of each damaged volume file."""
         return self._disks.damage_map.damaged_volumes
 
     @property
@@ -139,9 +140,9 @@ class Nemesis:
 
     @property
     def spare_copies(self) -> int:
-        """How many more disks may lose their data or forget acknowledged records now."""
+        """The number of additional disks that may lose their data or acknowledged records now."""
         copies = self.profile.replication
-        if self.profile.queue is not None:  # dead letters have at most so many replicas
+        if self.profile.queue is not None:  # the dead-letter topic has at most REPLICATION_AUTO replicas
             copies = min(copies, REPLICATION_AUTO)
         return (copies - 1) // 2 - len(self.lost | self.corrupted | self._find_amnesiac())
 
@@ -151,8 +152,11 @@ class Nemesis:
         return set(self._remaining) - self.corrupted - self._find_amnesiac()
 
     def _find_amnesiac(self) -> set[int]:
-        """Brokers that may lack what they acknowledged and have not caught up since: after a power cut or a
-        failed sync under a topic with ``flush=interval``, or because the end of their journal is damaged."""
+        """Return the brokers that may lack entries which they acknowledged, and have not caught up yet.
+
+        The cause is either a power cut or a failed sync with ``flush=interval``, or damage to the end of the
+        journal.
+        """
         for broker_id in sorted(self._amnesiac & self.cluster.brokers.keys()):
             store = self.cluster.brokers[broker_id].store
             has_failed = store.fault is not None or self.cluster.disks[broker_id].fails_soon
@@ -163,12 +167,13 @@ class Nemesis:
 
     @property
     def may_end_all(self) -> bool:
-        """Whether all brokers may end at once, and one of them with a damaged journal."""
+        """Whether it is safe to take all brokers down at once and damage the journal of one of them."""
         away = self.down | self.isolated | self.lost
         return not away and self.spare_copies > 0 and self.may_cut_power(len(self.cluster.brokers))
 
     def may_cut_power(self, brokers: int) -> bool:
-        """With ``flush=interval`` at most a minority may forget acknowledged records at the same time."""
+        """Return whether this many brokers may lose power. With ``flush=interval``, at most a minority may
+        lose acknowledged records at the same time."""
         return not self.profile.may_lose_acknowledged or self.spare_copies >= brokers
 
     # -- choosing --------------------------------------------------------------------------------------------
@@ -262,7 +267,7 @@ class Nemesis:
                     self.start(broker_id)
         for broker_id in self.reassignments.forgotten():
             if broker_id in self.cluster.brokers:
-                self.cluster.kill_broker(broker_id)  # it did not know yet that it was removed
+                self.cluster.kill_broker(broker_id)  # the broker had not yet learned of its removal
             self.fault_counts["forgotten"] += 1
             self.note(f"broker {broker_id} was removed from the cluster")
             self.lost.discard(broker_id)
@@ -279,8 +284,8 @@ class Nemesis:
         return ended or not self.reassignments.has_controller or bool(self.reassignments.forgotten())
 
     def start(self, broker_id: int) -> None:
-        """Start a broker. If recovery refuses its data and a fault explains that, the broker counts as
-        lost."""
+        """Start a broker. If recovery rejects its data and an injected fault explains that, the broker counts
+        as lost, or as down if other brokers can repair the damage."""
         self.down.discard(broker_id)
         for _ in range(3):
             try:
@@ -293,7 +298,8 @@ class Nemesis:
                 if broker_id in self.corrupted:
                     self.mark_lost(broker_id)
                 elif broker_id in self._disks.damage_map.damaged_brokers:
-                    self.down.add(broker_id)  # its metadata is damaged: it needs other brokers to start
+                    # Its metadata is damaged, so it needs other brokers in order to start.
+                    self.down.add(broker_id)
                 else:
                     raise
                 return
@@ -303,10 +309,10 @@ class Nemesis:
                 self.cluster.disks[broker_id].reject_syncs(False)
             else:
                 return
-        raise AssertionError(f"broker {broker_id} does not start")
+        raise AssertionError(f"broker {broker_id} failed to start three times in a row")
 
     def mark_lost(self, broker_id: int) -> None:
-        """The broker's data is lost for good."""
+        """Record that the broker's data is permanently lost."""
         self.lost.add(broker_id)
         self.cluster.invariants.distrust(broker_id)
 
@@ -326,7 +332,7 @@ class Nemesis:
         return max(0, self.profile.brokers - len(self._remaining))
 
     def _join(self) -> None:
-        """Let a new broker with an empty disk join, if the cluster answers."""
+        """Add a new broker with an empty disk, if the cluster responds."""
         new = self.reassignments.join_broker()
         if new is None:
             self.note("no broker can join now")
@@ -335,7 +341,7 @@ class Nemesis:
             self.note(f"broker {new} has joined")
 
     def hand_over(self, broker_id: int) -> None:
-        """Let others lead what this broker leads."""
+        """Transfer all of this broker's leaderships to other brokers."""
         self._leaders.transfer(broker_id)
 
     def heal(self) -> None:
@@ -352,7 +358,10 @@ class Nemesis:
             self.recover()
             if not self.down and not self._missing:
                 return
-        raise NoProgress(f"brokers {sorted(self.down)} do not start, {sorted(self.lost)} are not replaced")
+        raise NoProgress(
+            f"healing failed: brokers {sorted(self.down)} are still down, and lost brokers "
+            f"{sorted(self.lost)} have not been replaced"
+        )
 
     def _restore_latency(self) -> None:
         names = [broker_name(broker_id) for broker_id in self.cluster.disks]
@@ -363,16 +372,19 @@ class Nemesis:
                     self.cluster.network.set_latency(a, b, *self.profile.latency)
 
     def heal_quorum(self) -> None:
-        """Heal a random quorum of brokers. The others stay down or cannot reach it. Brokers with damaged or
-        forgotten entries do not count towards this quorum, because they may need one of the others."""
+        """Heal a random quorum of brokers. The others stay down or cannot reach it.
+
+        Brokers with damaged or lost entries do not count towards the quorum, because they may need one of the
+        others to recover.
+        """
         rng = random.Random(f"quorum {self.profile.seed}")
         chosen: set[int] = set()
         self.restart_ended()
         self.cluster.network.heal()
         self._restore_latency()
         for broker_id in rng.sample(self._remaining, len(self._remaining)):
-            # No time passes between this check and the end of the other brokers: one that joins changes the
-            # quorum.
+            # No time may pass between this check and taking the other brokers down, because a broker that
+            # joins meanwhile would change the quorum.
             if self.reassignments.is_quorum(
                 chosen - self._find_amnesiac() - self._disks.damage_map.damaged_brokers
             ):
@@ -405,7 +417,8 @@ class Nemesis:
         self.cluster.network.set_latency(*self._pair(), least, least * self.random.uniform(1.0, 3.0))
 
     def _slow_receiver(self, broker_id: int) -> None:
-        """The receive buffers of the broker fill up, so its senders feel back-pressure."""
+        """Make the broker read slowly, so that its receive buffers fill up and its senders get
+        back-pressure."""
         name, network = broker_name(broker_id), self.cluster.network
         network.read_slowly(name, self.random.choice([5e3, 50e3, 500e3]))
         self.cluster.loop.call_later(self.random.uniform(0.5, 5.0), network.read_slowly, name, None)
@@ -433,7 +446,7 @@ class Nemesis:
     # -- processes -------------------------------------------------------------------------------------------
 
     def _stop(self, broker_id: int) -> None:
-        """Shut the broker down in order and start it again, as for an upgrade."""
+        """Shut the broker down gracefully and start it again, as for an upgrade."""
         self.cluster.stop_broker(broker_id)
         self.start(broker_id)
 
@@ -456,8 +469,8 @@ class Nemesis:
             self._cut_power(broker_id, self._random_crash_mode())
 
     def mark_amnesiac(self, broker_id: int) -> None:
-        """The broker may have lost what it acknowledged, or be in doubt about it. Once it runs, it says so
-        itself."""
+        """Record that the broker may have lost acknowledged entries. Once it runs again, its own state shows
+        whether it has caught up."""
         self._amnesiac.add(broker_id)
 
     def _cut_power(self, broker_id: int, mode: CrashMode) -> None:
@@ -466,13 +479,14 @@ class Nemesis:
         self.cluster.cut_power(broker_id, mode)
 
     def _wait_for_unsynced(self, brokers: list[int]) -> None:
-        """Run until one of these disks has a write that is not synced, but not for long."""
+        """Run until one of these brokers has an unsynced write, or until a short timeout."""
         disks = [self.cluster.disks[broker_id] for broker_id in brokers]
         loop = self.cluster.loop
         until = loop.time() + UNSYNCED_WAIT_SECONDS
         if self.random.random() < 0.3:
             for disk in disks:
-                loop.call_soon(disk.stall, UNSYNCED_WAIT_SECONDS)  # reveals code that does not wait
+                # The stall reveals code that does not wait for its sync.
+                loop.call_soon(disk.stall, UNSYNCED_WAIT_SECONDS)
             loop.run_for(UNSYNCED_WAIT_SECONDS * self.random.random())
         loop.run_until(
             lambda: loop.time() >= until or any(disk.unsynced_bytes for disk in disks),
@@ -480,8 +494,11 @@ class Nemesis:
         )
 
     def _random_crash_mode(self) -> CrashMode:
-        """What a power cut keeps. A write that was torn in its middle leaves a replica in doubt, and it then
-        needs all others, so that happens only while none is lost."""
+        """Choose what a power cut keeps of the unsynced writes.
+
+        After a torn write, a replica cannot know what it has lost and needs all its peers to recover. Writes
+        are therefore torn only while no broker is lost or corrupted.
+        """
         if self.lost or self.corrupted:
             return self.random.choice([CrashMode.NONE, CrashMode.ALL])
         return self.random.choice([CrashMode.RANDOM, CrashMode.NONE, CrashMode.PREFIX, CrashMode.ALL])
@@ -491,7 +508,7 @@ class Nemesis:
         self._cut_power(broker_id, self._random_crash_mode())
 
     def _blackout(self) -> None:
-        """All brokers lose power at once and keep only what was synced."""
+        """Cut the power of all brokers at once, and restart them in random order."""
         brokers = sorted(self.cluster.brokers)
         self.cut_all_power()
         self.cluster.loop.run_for(0.1)
@@ -499,8 +516,8 @@ class Nemesis:
             self.start(broker_id)
 
     def _take_nodes(self) -> None:
-        """Three brokers of ten lose power at once, as spot nodes go. What has lost its majority waits for
-        them."""
+        """Cut the power of 30 % of the brokers at once, as when spot nodes are reclaimed. Groups that lose
+        their majority wait until those brokers return."""
         brokers = sorted(self.cluster.brokers)
         taken = self.random.sample(brokers, 3 * len(brokers) // 10)
         self._wait_for_unsynced(taken)
@@ -523,14 +540,14 @@ class Nemesis:
         loop.resume(name)
 
     def _pause_client(self) -> None:
-        """Pause a client while the others go on, so that it returns as a zombie."""
+        """Pause a client while the others continue, so that it returns as a zombie."""
         loop, name = self.cluster.loop, self.random_client()
         loop.pause(name)
         loop.call_later(self.random.choice([0.5, 2.0, 6.0]), loop.resume, name)
 
     def _isolate_client(self) -> None:
-        """Drop messages from the brokers to a client, and perhaps also those to them, for a while. A client
-        that waits for the answer to a commit is preferred."""
+        """Drop messages from the brokers to a client for a while, and sometimes those in the other direction
+        too. Prefer a client that is waiting for the response to a commit."""
         rng, loop, network = self.random, self.cluster.loop, self.cluster.network
         until = loop.time() + UNSYNCED_WAIT_SECONDS
         loop.run_until(lambda: loop.time() >= until or bool(self._committing()), 10 * UNSYNCED_WAIT_SECONDS)
@@ -562,7 +579,8 @@ class Nemesis:
         self.reassignments.kill_controllers()
 
     def _fall_behind(self, broker_id: int) -> None:
-        """Keep a broker away until the others have dropped entries that it lacks, but not for long."""
+        """Kill or isolate a broker, and wait until the others have dropped entries that it lacks, or until a
+        timeout."""
         ends = {_place(replica): replica.log.last_index for replica in self._partitions(broker_id)}
         self.random.choice([self._kill, self._isolate])(broker_id)
         loop = self.cluster.loop

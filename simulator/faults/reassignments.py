@@ -36,7 +36,7 @@ class Reassignments:
     Args:
         cluster: the cluster whose replicas move.
         policy: the controllers' policy.
-        lost: brokers whose data is lost for good.
+        lost: brokers whose data is permanently lost.
     """
 
     def __init__(self, cluster: SimCluster, policy: Policy, lost: set[int]) -> None:
@@ -47,7 +47,7 @@ class Reassignments:
         self._controllers: dict[str, Controller] = {}
         self._draining: asyncio.Task[None] | None = None
         self.nodes: dict[int, Node] = {}
-        """Broker id -> its node, while that node is draining or is starting the broker."""
+        """The node of each broker whose node is draining or is starting the broker, by broker id."""
         self.joins: set[str] = set()
         """The nodes on which a controller wanted a new broker to join."""
 
@@ -88,7 +88,6 @@ class Reassignments:
         return self.cluster.bootstrap
 
     def kill_controllers(self) -> None:
-        """Kill all controllers."""
         for name in list(self._governing):
             self.cluster.loop.kill(name)
             del self._governing[name]
@@ -96,13 +95,14 @@ class Reassignments:
 
     @property
     def is_moving(self) -> bool:
-        """Whether a reassignment is under way."""
+        """Whether a reassignment is in progress."""
         return any(partition.leaving for topic in self.topics for partition in topic.partitions)
 
-    # The controller's interface to processes. Here the nemesis starts brokers, as its faults allow.
+    # The methods below are the controller's interface to processes. In the simulation, the nemesis starts
+    # brokers instead, when its faults allow it.
 
     async def observe(self) -> ObservedProcesses:
-        """Give each broker a node of its own, which is down while the broker is, unless ``nodes`` has it."""
+        """Report one node for each running broker. Entries in ``nodes`` override this default."""
         nodes = {broker_id: self.node_of(broker_id) for broker_id in self.cluster.brokers} | self.nodes
         running = frozenset(self.cluster.brokers)
         starting = frozenset(each for each, node in self.nodes.items() if not node.draining) - running
@@ -114,7 +114,8 @@ class Reassignments:
         return Node(self.cluster.node_id(broker_id), disks=frozenset({broker_id}))
 
     async def start(self, action: StartBroker) -> None:
-        """Never needed: each broker is down only together with its node."""
+        """Do nothing. A simulated broker is down only when its node is down too, so the controller never
+        needs to start one."""
 
     async def join(self, action: JoinBroker) -> None:
         """Only record the request. The nemesis decides when a broker joins."""
@@ -123,13 +124,13 @@ class Reassignments:
     # -- interference ----------------------------------------------------------------------------------------
 
     def move(self, rng: random.Random, brokers: list[int], through: int) -> str:
-        """Reassign a random partition in the name of a controller that then disappears. Returns a
-        description.
+        """Reassign a random partition, acting as a controller that then disappears. Return a description for
+        the fault log.
 
         Args:
             rng: chooses partition and brokers.
-            brokers: those that may hold the partition. The number of replicas stays the same.
-            through: the broker to ask, which may be unable to answer.
+            brokers: the brokers that may hold the partition. The number of replicas stays the same.
+            through: the broker that submits the change, which may fail.
         """
         topic = rng.choice(self.topics)
         index = rng.randrange(len(topic.partitions))
@@ -147,7 +148,7 @@ class Reassignments:
         try:
             epoch = await broker.metadata.call(TakeControl())
             await broker.metadata.call(AlterPartition(epoch, topic_id, index, replicas))
-        except RaftlogError as error:  # no quorum, or it was reassigned meanwhile
+        except RaftlogError as error:  # there is no quorum, or the partition was reassigned meanwhile
             self.cluster.invariants.note(f"reassignment failed: {error}")
 
     def drain(self, brokers: list[int], draining: bool) -> None:
@@ -172,14 +173,14 @@ class Reassignments:
         return sorted(broker.broker_id for broker in known.values() if broker.draining)
 
     def join_broker(self) -> int | None:
-        """Start a new broker on an empty disk. None: it cannot join now."""
+        """Start a new broker on an empty disk and return its id. Return None if it cannot join now."""
         try:
             return self.cluster.join_broker()
         except RaftlogError as error:
             self.cluster.invariants.note(f"no broker can join: {error}")
             return None
 
-    # -- where it all stands ---------------------------------------------------------------------------------
+    # -- progress of the reassignments -----------------------------------------------------------------------
 
     def forgotten(self) -> list[int]:
         """Brokers that were registered and have been removed from the metadata."""
@@ -193,8 +194,8 @@ class Reassignments:
         )
 
     def _has_left(self, broker_id: int) -> bool:
-        """Whether no configuration that may be in force includes a replica of this broker. Those of deleted
-        topics stay as they were."""
+        """Return whether this broker is absent from every configuration that may be in force. Deleted topics
+        are ignored, because their configurations no longer change."""
         there = {METADATA_TOPIC, *(topic.name for topic in self.topics)}
         return not any(
             member.broker_id == broker_id and any(member.replica_id in conf.members for conf in confs)
@@ -205,8 +206,8 @@ class Reassignments:
         )
 
     def all_moves_done(self) -> bool:
-        """Whether all replicas run where they are assigned, the preferred ones lead, and the controller has
-        nothing to do."""
+        """Return whether all replicas run where they are assigned, the preferred replicas lead, and the
+        controller is idle. Cancel any drain first."""
         if self.drained:
             self.drain(self.drained, False)
             return False

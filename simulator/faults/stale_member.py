@@ -10,8 +10,8 @@ from raftlog.client.consumer.group_membership import MemberIdentity
 
 @dataclass(frozen=True, slots=True)
 class StaleMember(MemberIdentity):
-    """Sends requests as the member was when this was created. A client would notice by itself that it is out
-    of date; with this, only the coordinator can."""
+    """Sends requests with a member's earlier identity. A real client would notice that it is out of date and
+    not send them, so this class is needed to test the coordinator's check."""
 
     epoch: int
 

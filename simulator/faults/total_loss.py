@@ -75,7 +75,8 @@ TIMES: Final[dict[str, Any]] = {"linger_ms": 0, "transaction_timeout_ms": 5_000}
 KEPT_MS: Final = 8_000
 """How long cuts are kept."""
 LATE_S: Final = 0.05
-"""So late a busy broker may hear of a cut."""
+"""The longest delay with which a broker receives a request to take part in a cut. The delay simulates a busy
+broker."""
 PATIENCE_S: Final = 300.0
 _HASTE: Final = (
     (cut_retention, "KEPT_MS", KEPT_MS),
@@ -83,7 +84,7 @@ _HASTE: Final = (
     (cut_maker, "_RUN_TO_PAUSE_RATIO", 0),
     (housekeeping, "_INTERVAL_S", 1.0),
 )
-"""Many cuts are made, and archives are cleaned after seconds."""
+"""Overrides that make cuts frequent, and clean up the archive after seconds."""
 
 
 @dataclass
@@ -92,16 +93,16 @@ class _Feed:
 
     values: list[bytes]
     committed_ms: int = 0
-    """When its commit was acknowledged, by the wall clock; 0: it was not."""
+    """The wall-clock time at which the commit was acknowledged, or 0 if it was not."""
     is_lost: bool = False
 
 
 class TotalLoss:
-    """One run.
+    """One run of the total-loss scenario.
 
     Args:
         seed: everything random derives from it.
-        counts: is told how much has happened.
+        counts: the event counters, which this run adds to.
     """
 
     def __init__(self, seed: int, counts: Counter[str]) -> None:
@@ -113,13 +114,13 @@ class TotalLoss:
         self._has_kafka = random.Random(f"Kafka clients of total loss {seed}").random() < 0.5
         self._kafka: LossClients | None = None
         self._begun: tuple[SimCluster, Cut] | None = None
-        """The next cluster, and the cut from which it begins."""
+        """The next cluster, and the cut from which it was restored."""
 
     def run(self) -> None:
-        """Lose everything a few times.
+        """Destroy and restore the cluster ``LOSSES`` times.
 
         Raises:
-            Violation: something is missing, torn or doubled.
+            Violation: records are missing or duplicated, or a transaction is incomplete.
             SimulationError: a cluster made no progress.
         """
         with hurried(_HASTE):
@@ -137,7 +138,8 @@ class TotalLoss:
     # -- clusters --------------------------------------------------------------------------------------------
 
     def _start(self) -> SimCluster:
-        """Found the first cluster, or start the next one with what it has got from the archive."""
+        """Bootstrap the first cluster, or start and check the next one, which was restored from the
+        archive."""
         if self._begun is None:
             cluster = self._new_cluster()
             cluster.start()
@@ -149,16 +151,15 @@ class TotalLoss:
         self._counts["clusters restored"] += 1
         self._counts["tails in restored cuts"] += len(cut.tails)
         cluster.start_all()
-        cut_ms = (
-            cut.wall_ms if cut.kind == RUNNING else 0
-        )  # one that had made none had only what it began with
+        cut_ms = cut.wall_ms if cut.kind == RUNNING else 0  # other kinds of cut guarantee no newer records
         self._be_late(cluster)
-        _wait(cluster, lambda: _nothing_is_open(cluster))  # markers follow, and transactions time out
+        # Wait until markers have been written and abandoned transactions have timed out.
+        _wait(cluster, lambda: _nothing_is_open(cluster))
         cluster.run(self._check(cluster, cut_ms), node="auditor", seconds=PATIENCE_S)
         return cluster
 
     def _be_late(self, cluster: SimCluster) -> None:
-        """Let each broker hear late of what the leader of the metadata group asks for a cut."""
+        """Delay each request that the metadata leader sends to a broker while it makes a cut."""
         for broker in cluster.brokers.values():
             part, serve = broker.cut_participant, type(broker.cut_participant).serve
 
@@ -182,12 +183,12 @@ class TotalLoss:
         latency = rng.choice([0.001, 0.01])
         brokers = rng.choice([1, 2, 3, 3, 4])
         cluster = SimCluster(rng.getrandbits(32), brokers, config=config, latency=(latency / 20, latency))
-        cluster.loop.on_step = None  # other runs check what has to hold after every event
+        cluster.loop.on_step = None  # skip the per-event invariant checks, which other runs cover
         return cluster
 
     def _go_on(self, before: SimCluster) -> None:
-        """Write what the archive has onto the disks of another cluster, which begins next. The one before may
-        still live."""
+        """Restore the archive onto the disks of the next cluster. The previous cluster may still be
+        running."""
         rng, cluster = self.random, self._new_cluster()
         bucket, cluster_id = SimBucket(before.store, FOLDER), cluster.plan.cluster_id
         lives, take_over = bool(before.brokers), bool(before.brokers) or rng.random() < 0.5
@@ -196,13 +197,18 @@ class TotalLoss:
         )
         taking = take(bucket, cluster_id, cut, before.loop.wall_ms("store"), take_over=take_over)
         cut = before.run(taking, seconds=PATIENCE_S)
-        assert cut is not None, "the cluster before has waited for its first cut"
+        assert cut is not None, (
+            "the archive has no cut, although the previous cluster waited for its first one"
+        )
         if lives:
             self._counts["taken over alive"] += 1
             number, brokers = _newest(before), before.brokers.values()
             _wait(before, lambda: _newest(before) > number or all(map(_knows_successor, brokers)))
             if _newest(before) > number:
-                raise Violation(f"one owner: a cut follows the takeover {number} by cluster {cluster_id}")
+                raise Violation(
+                    f"one owner: the old cluster made another cut after cluster {cluster_id} took over at "
+                    f"cut {number}"
+                )
         before.store.move(partial(cluster.loop.wall_ms, "store"))
         restore(cluster, before.store, bucket, cut, rng)
         self._begun = cluster, cut
@@ -216,7 +222,7 @@ class TotalLoss:
         await log.close()
 
     def _work(self, cluster: SimCluster) -> None:
-        """Let clients work, and make trouble, until everything is lost."""
+        """Run the clients and inject faults, then destroy or abandon the cluster and restore the next one."""
         rng, loop = self.random, cluster.loop
         for number in range(FEEDERS):
             feeds = self._feed_by_kafka if self._has_kafka and number % 2 else self._feed
@@ -255,13 +261,13 @@ class TotalLoss:
             work = self._kafka_clients(cluster).copy("kafka-worker-0", IN, KAFKA_OUT)
             cluster.loop.run_as("kafka-worker-0", work)
 
-    # -- trouble ---------------------------------------------------------------------------------------------
+    # -- faults ----------------------------------------------------------------------------------------------
 
     def _nothing(self, cluster: SimCluster) -> None:
-        """Nothing happens."""
+        """Inject no fault."""
 
     def _transfer(self, cluster: SimCluster) -> None:
-        """Some groups get other leaders."""
+        """Transfer the leadership of random groups."""
         for broker in cluster.brokers.values():
             for replica in broker.replicas:
                 others = [each for each in replica.node.conf.voters if each != replica.replica_id]
@@ -271,14 +277,15 @@ class TotalLoss:
                         broker.mark(replica)
 
     def _transfer_while_held(self, cluster: SimCluster) -> None:
-        """The same, while a cut is made."""
+        """Transfer the leadership of random groups while a cut is being made."""
         brokers = cluster.brokers.values()
         with suppress(ConditionTimeout):
             cluster.loop.run_until(lambda: any(each.cut_participant.is_held for each in brokers), 2.0)
         self._transfer(cluster)
 
     def _depose(self, cluster: SimCluster) -> None:
-        """Coordinators of transactions get other leaders when their groups are marked, and others are not."""
+        """Transfer the leadership of transaction coordinators in the middle of a cut, when only some brokers
+        have marked their groups."""
         parts = {broker_id: broker.cut_participant for broker_id, broker in cluster.brokers.items()}
 
         def marked() -> list[int]:
@@ -298,7 +305,7 @@ class TotalLoss:
                         broker.mark(replica)
 
     def _restart(self, cluster: SimCluster) -> None:
-        """A broker loses its power, and comes back."""
+        """Cut the power of a random broker, and restart it."""
         broker_id = self.random.choice(sorted(cluster.brokers))
         cluster.cut_power(broker_id)
         cluster.loop.run_for(self.random.uniform(0.0, 3.0))
@@ -306,7 +313,7 @@ class TotalLoss:
         self._be_late(cluster)
 
     def _leave(self, cluster: SimCluster) -> None:
-        """The store does not answer for a while."""
+        """Make the object store unavailable for up to three seconds."""
         cluster.store.is_away = True
         cluster.loop.run_for(self.random.uniform(0.0, 3.0))
         cluster.store.is_away = False
@@ -314,7 +321,7 @@ class TotalLoss:
     # -- clients ---------------------------------------------------------------------------------------------
 
     def _kafka_clients(self, cluster: SimCluster) -> LossClients:
-        """Those of this cluster."""
+        """Return the Kafka clients of this cluster, and create them on first use."""
         if self._kafka is None or self._kafka.cluster is not cluster:
             from simulator.kafka.loss_clients import LossClients  # loads Kafka's schemas
 
@@ -322,7 +329,7 @@ class TotalLoss:
         return self._kafka
 
     def _new_feed(self, number: int, count: int) -> _Feed:
-        """What a feeder is to write next."""
+        """Create and record the next transaction of a feeder."""
         rng, name = self.random, f"{self._generation}.{number}.{count}"
         pad = "." * rng.choice([1, 1, 1, 3000])
         feed = _Feed([f"{name}.{each}{pad}".encode() for each in range(rng.randint(2, PARTITIONS))])
@@ -400,17 +407,17 @@ class TotalLoss:
     # -- checks ----------------------------------------------------------------------------------------------
 
     async def _check(self, cluster: SimCluster, cut_ms: int) -> None:
-        """Check what the new cluster begins with.
+        """Check the data of a cluster that was just restored.
 
         Args:
-            cut_ms: what was acknowledged by then is there.
+            cut_ms: every transaction that was acknowledged before this time must be present.
         """
         log = _log(cluster, "auditor")
         there = {value for _, _, value in await _read(log, IN)}
         for feed in self._feeds:
             found = [value in there for value in feed.values]
             if any(found) and not all(found):
-                raise Violation(f"torn transaction: {feed} has {found} of its records")
+                raise Violation(f"torn transaction: only some records of {feed} were restored: {found}")
             if feed.committed_ms and not feed.is_lost and not all(found) and feed.committed_ms < cut_ms:
                 raise Violation(f"lost transaction: {feed} was acknowledged before the cut at {cut_ms}")
             feed.is_lost = not all(found)
@@ -421,11 +428,12 @@ class TotalLoss:
         for partition, offset, value in await _read(log, IN):
             if offset < positions.get(partition, 0) and value not in copies:
                 raise Violation(
-                    f"position without result: {IN}/{partition} {positions[partition]}: {value!r}"
+                    f"position without result: the copiers committed offset {positions[partition]} of "
+                    f"{IN}/{partition}, but did not copy {value!r}"
                 )
         offsets = [offset for _, offset, _ in await _read(log, SHORT)]
         if any(offsets_between(*pair) != 1 for pair in pairwise(offsets)):
-            raise Violation(f"lost records: {SHORT} has {offsets}")
+            raise Violation(f"lost records: the offsets of {SHORT} are not consecutive: {offsets}")
         await log.close()
         self._counts["transactions restored"] += sum(not feed.is_lost for feed in self._feeds)
         self._counts["transactions lost"] += sum(feed.is_lost for feed in self._feeds)
@@ -443,7 +451,9 @@ class TotalLoss:
                 for topic in (OUT, KAFKA_OUT) if self._has_kafka else (OUT,):
                     outputs = Counter(value for _, _, value in await _read(log, topic))
                     if twice := outputs - inputs:
-                        raise Violation(f"{topic} has twice, or without an input: {sorted(twice)[:5]}")
+                        raise Violation(
+                            f"{topic} has records that are duplicated or match no input: {sorted(twice)[:5]}"
+                        )
                     is_done = is_done and outputs == inputs
                 if is_done:
                     break
@@ -473,7 +483,7 @@ def _knows_successor(broker: Broker) -> bool:
 
 
 def _newest(cluster: SimCluster) -> int:
-    """Number of the newest cut."""
+    """Return the number of the newest cut, or 0 if there is none."""
     names = [name for name in cluster.store.objects if "/cuts/" in name]
     return max((int(name.rpartition("/")[2], 16) for name in names), default=0)
 
@@ -483,7 +493,7 @@ def _wait(cluster: SimCluster, condition: Any) -> None:
 
 
 async def _read(log: aio.Log, topic: str) -> list[tuple[int, int, bytes]]:
-    """(partition, offset, value) of all committed records."""
+    """Return the (partition, offset, value) of all committed records."""
     async with log.consumer(topic) as consumer:
         return [
             (record.partition, record.offset, bytes(record.value))
@@ -500,7 +510,7 @@ def _kill_clients(cluster: SimCluster) -> None:
 
 
 async def _check_whole(cluster: SimCluster) -> int:
-    """Check all cuts that this cluster has made, and that are kept. Returns how many."""
+    """Check every remaining cut that this cluster has made, and return their number."""
     bucket, count = SimBucket(cluster.store, FOLDER), 0
     known = await Transactions.read(cluster)
     cuts = [each async for part in bucket.list(CUTS) for each in part]
@@ -508,7 +518,7 @@ async def _check_whole(cluster: SimCluster) -> int:
         try:
             cut = await read_cut(bucket, each.name)
         except FileNotFoundError:
-            continue  # it has just become too old
+            continue  # retention removed the cut after it was listed
         if cut.kind == RUNNING and cut.cluster_id == cluster.plan.cluster_id:
             pieces, count = await CutIndex.read(bucket, cut), count + 1
             torn = known.torn_in({group: pieces.end(*group)[0] for group in pieces.groups})
@@ -518,7 +528,7 @@ async def _check_whole(cluster: SimCluster) -> int:
 
 
 async def _check_named(cluster: SimCluster) -> None:
-    """Check that all is there that the cuts name."""
+    """Check that the archive has every object that its cuts refer to."""
     bucket = SimBucket(cluster.store, FOLDER)
     for each in [each async for part in bucket.list(CUTS) for each in part]:
         try:
@@ -527,18 +537,18 @@ async def _check_named(cluster: SimCluster) -> None:
             continue
         except DamagedData as error:
             lacking = str(error)
-        if lacking and bucket.has(each.name):  # else it has become too old meanwhile
-            raise Violation(f"named stays: {each.name} names what was removed: {lacking}")
+        if lacking and bucket.has(each.name):  # retention may have removed the cut itself meanwhile
+            raise Violation(f"named stays: {each.name} refers to an object that was removed: {lacking}")
 
 
 async def _lacks(bucket: SimBucket, cut: Cut) -> str:
-    """What the archive lacks of a cut; empty: nothing.
+    """Return the name of a volume that the cut refers to and the archive lacks, or "" if there is none.
 
     Raises:
-        DamagedData: a tail.
+        DamagedData: a tail is missing or damaged.
     """
     if cut.kind == TAKEOVER:
-        return ""  # these stay for ever, without their tails
+        return ""  # takeover cuts are kept forever, but their tails are not
     pieces = await CutIndex.read(bucket, cut)
     metadata = MetadataState.restore((await read_metadata(pieces)).data)
     (short,) = [topic for topic in metadata.topics.values() if topic.name == SHORT]

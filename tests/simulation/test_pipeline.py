@@ -20,7 +20,7 @@ from simulator.workloads.workload import Workload
 
 
 def calm(**pipeline: int | bool) -> Workload:
-    """No faults."""
+    """Return a workload with a pipeline and no faults."""
     drawn = PipelineProfile(transactions=6, **pipeline)  # type: ignore[arg-type]
     return Workload(Profile(5, fault_count=0, values=5, partitions=1, pipeline=drawn))
 
@@ -53,7 +53,8 @@ def test_every_input_is_processed_once() -> None:
 
 @pytest.mark.slow
 def test_open_transactions_are_unknown_while_a_coordinator_has_no_leader() -> None:
-    """A coordinator that had just lost its term was taken for one without transactions (seed 49)."""
+    """In seed 49, the final check assumed that a coordinator partition without a leader had no open
+    transactions."""
     workload = calm(workers=1, stall=0)
     try:
         workload.run()
@@ -80,7 +81,7 @@ def test_groups_without_transactions_consume_everything() -> None:
     assert len(there) > 10
     for group in history.promises:
         taken = [each[1:] for each in history.processed if each[0] == group]
-        assert len(taken) == len(set(taken)), "nothing goes wrong, so nobody has to repeat anything"
+        assert len(taken) == len(set(taken)), "a record was processed twice in a run without faults"
         assert {place for who, place in history.groups if who == group} == {"in/0", "in/1"}
 
 
@@ -133,7 +134,9 @@ def test_empty_group_expires() -> None:
         workload.close()
     assert workload.pipeline is not None
     assert workload.pipeline.counts["groups forgotten"] == 1
-    assert min(history.groups.values()) > 0, "workers has members, and was not forgotten"
+    assert min(history.groups.values()) > 0, (
+        "the group of workers has members, so its offsets must not expire"
+    )
 
 
 @pytest.mark.slow
@@ -179,13 +182,13 @@ def test_partition_reassigned_while_still_owned_is_detected() -> None:
     assert pipeline is not None
 
     def holds(_: str) -> list[Key]:
-        """As if no consumer ever let go of anything."""
+        """Pretend that no consumer ever releases a partition."""
         image = next(iter(workload.cluster.brokers.values())).metadata.image
         return [(image.topics[IN].topic_id, partition) for partition in range(2)]
 
     watch.ownership.holds = holds
     try:
-        with pytest.raises(Violation, match="one owner: group workers takes partitions"):
+        with pytest.raises(Violation, match="one owner: group workers considers partitions"):
             workload.run()
     finally:
         workload.close()
