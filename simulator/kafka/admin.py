@@ -35,10 +35,10 @@ _REPEATABLE: Final = (
 
 @dataclass
 class WantedTopic:
-    """What was asked of the topic.
+    """The state that the admin client has requested for the topic.
 
     Args:
-        name: its name.
+        name: the topic's name.
     """
 
     name: str
@@ -47,10 +47,10 @@ class WantedTopic:
 
 
 class KafkaAdmin:
-    """One client.
+    """A simulated Kafka admin client.
 
     Args:
-        client: reaches the brokers.
+        client: the connections to the brokers.
         topic: the topic that it creates and changes.
     """
 
@@ -60,8 +60,8 @@ class KafkaAdmin:
 
     @property
     def can_alter(self) -> bool:
-        """Whether one more setting can change. Clients that have to send all of them change only one, because
-        a late copy of an earlier request would undo the next change."""
+        """Whether the client may change another setting. A client without IncrementalAlterConfigs changes
+        only one, because each request replaces all settings, so a late copy would undo the next change."""
         return self._is_incremental or not self._topic.settings
 
     @property
@@ -84,11 +84,12 @@ class KafkaAdmin:
 
     async def _ask_for_partitions(self) -> None:
         row = {"name": self._topic.name, "count": self._topic.partitions, "assignments": None}
-        # Invalid are also as many as there are.
+        # INVALID_PARTITIONS counts as success: it is the response if the topic already has this many
+        # partitions.
         await self._change("create_partitions", "results", ErrorCode.invalid_partitions, topics=[row])
 
     async def alter(self, name: str, value: str) -> None:
-        """Change a setting for the first time."""
+        """Change a setting that has not been changed before."""
         self._topic.settings[name] = value
         await self._ask_for_setting(name)
 
@@ -136,10 +137,10 @@ class KafkaAdmin:
             await client.refresh(topic)
 
     async def check(self) -> None:
-        """Check that the topic is as it was asked to be.
+        """Check that the topic has the requested partitions and settings.
 
         Raises:
-            Violation: it is not.
+            Violation: the topic differs from what was requested.
         """
         topic, client = self._topic, self._client
         await client.refresh(topic.name)

@@ -32,18 +32,19 @@ _VERSION: Final = struct.pack(">h", 0)
 
 
 class ClassicMember(GroupMember):
-    """One member.
+    """A member of a group that uses the classic protocol.
 
     Args:
-        client: reaches the brokers. It knows the topic already.
+        client: the connections to the brokers, with the topic's metadata already loaded.
         group: the group's id.
         topic: the topic that the group reads.
-        partitions: how many it has.
-        session_seconds: without heartbeats for so long, the member is removed.
-        rebalance_seconds: how long others wait for it to join again.
+        partitions: the topic's number of partitions.
+        session_seconds: the member is removed after this long without a heartbeat.
+        rebalance_seconds: how long the group waits for the member to rejoin.
 
     Attributes:
-        is_guest: the coordinator assigns the partitions, because other members speak the newer protocol.
+        is_guest: whether the coordinator assigns the partitions, because other members use the newer
+            protocol.
     """
 
     def __init__(
@@ -111,7 +112,7 @@ class ClassicMember(GroupMember):
         return [partition for topic in assigned.assigned_partitions for partition in topic.partitions]
 
     def _assign(self, members: Iterable[Any]) -> list[dict[str, Any]]:
-        """As the leader: give each member every n-th partition."""
+        """Assign the partitions round-robin, as the group's leader."""
         writer = entity_writer(ConsumerProtocolAssignment)
         names = sorted(member.member_id for member in members)
         return [
@@ -137,11 +138,11 @@ class ClassicMember(GroupMember):
         while True:
             await asyncio.sleep(self._session_seconds / 3)
             if not self.must_join:
-                with suppress(Disconnected, Refused):  # what that means is noted
+                with suppress(Disconnected, Refused):  # _ask has already updated the member's state
                     await self._ask("heartbeat", REQUEST_SECONDS, generation_id=self.generation)
 
     async def leave(self) -> None:
-        """Leave the group, if the coordinator answers."""
+        """Leave the group, and ignore any error from the coordinator."""
         with suppress(Disconnected, Refused):
             await self._ask("leave_group", REQUEST_SECONDS, members=[{"member_id": self.member_id}])
         self.member_id, self.must_join = "", True
@@ -154,7 +155,7 @@ class ClassicMember(GroupMember):
 
 
 def _encode(writer: Any, cls: Any, **values: Any) -> bytes:
-    """A message of members to one another, behind its version."""
+    """Encode a subscription or an assignment, prefixed with its version."""
     buffer = io.BytesIO()
     buffer.write(_VERSION)
     writer(buffer, make_entity(cls, values))

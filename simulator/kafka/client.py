@@ -46,7 +46,7 @@ _TO_COORDINATOR: Final = (
     "sync_group",
     "txn_offset_commit",
 )
-"""These requests have a connection of their own, because JoinGroup holds up what is behind it."""
+"""These requests use a separate connection, because a JoinGroup blocks every request behind it."""
 
 Address = tuple[str, int]
 _Line = tuple[Address, bool]
@@ -55,13 +55,13 @@ _Line = tuple[Address, bool]
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A real client that is imitated.
+    """A real Kafka client that the simulator imitates.
 
     Args:
-        name: of the client.
-        versions: request -> the highest version that it speaks.
-        bumps_epoch: when records of an idempotent producer were given up and may have left a gap in its
-            sequence, it continues with the next epoch of its producer id (KIP-360). Others ask for a new id.
+        name: the client's name and version.
+        versions: the highest version of each request that the client supports.
+        bumps_epoch: whether an idempotent producer continues with the next epoch of its producer id after a
+            possible gap in its sequence (KIP-360). Other clients request a new id.
     """
 
     name: str
@@ -157,15 +157,16 @@ KINDS: Final = (
         },
     ),
 )
-"""Their highest versions as seen on the wire. KafkaJS knows no leader epochs."""
+"""The imitated clients, with their highest request versions as seen on the wire. KafkaJS does not support
+leader epochs."""
 
 
 class Disconnected(Exception):
-    """No answer came: the broker may have served the request or not."""
+    """No response arrived. The broker may or may not have served the request."""
 
 
 class Leader(NamedTuple):
-    """Who leads a partition, as far as a client knows."""
+    """The leader of a partition in the client's cached metadata."""
 
     epoch: int
     broker_id: int
@@ -198,13 +199,13 @@ class Connection(asyncio.Protocol):
     """A connection to one broker.
 
     Args:
-        client_id: what the client calls itself.
-        invariants: checks the order of answers.
+        client_id: the client id in each request header.
+        invariants: checks the order of responses.
     """
 
     def __init__(self, client_id: str, invariants: KafkaInvariants) -> None:
         self.versions: dict[int, int] = {}
-        """Request -> the highest version that the broker serves."""
+        """The highest version that the broker supports, by API key."""
         self.is_open = True
         self._client_id = client_id.encode()
         self._invariants = invariants
@@ -218,10 +219,10 @@ class Connection(asyncio.Protocol):
         self._transport = transport
 
     def send(self, name: str, version: int, values: Mapping[str, Any]) -> asyncio.Future[Any]:
-        """Send a request at once. The future is its response, or Disconnected.
+        """Send a request immediately. Return a future for its response, which may fail with Disconnected.
 
-        Fields that this version lacks are left out. A Produce request with ``acks=0`` has no response: its
-        future is done.
+        Fields that this version lacks are omitted. A Produce request with ``acks=0`` has no response, so its
+        future is already done.
         """
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         if not self.is_open:
@@ -268,7 +269,7 @@ class Connection(asyncio.Protocol):
             yield frame
 
     def close(self) -> None:
-        """Close at once. What is not answered yet fails."""
+        """Abort the connection, and fail all requests that have no response yet."""
         if self.is_open:
             self._transport.abort()
             self._end()
@@ -285,19 +286,19 @@ class Connection(asyncio.Protocol):
 
 
 class KafkaClient:
-    """A client's view of the cluster.
+    """A client's connections to the brokers, and its cached metadata.
 
     Args:
-        network: of the client's node.
-        name: what it calls itself.
+        network: the network of the client's node.
+        name: the client id.
         kind: the real client that it imitates.
-        servers: returns the addresses at which it may begin.
+        servers: returns the bootstrap servers.
         rng: chooses among brokers.
-        invariants: checks what the brokers answer.
+        invariants: checks the brokers' responses.
 
     Attributes:
-        leaders: partition -> its leader, as far as it is known.
-        topic_ids: name of a known topic -> its id, or None from old versions.
+        leaders: the cached leader of each partition.
+        topic_ids: the id of each known topic, by name. It is None if the Metadata version has no topic ids.
     """
 
     def __init__(
@@ -325,10 +326,11 @@ class KafkaClient:
     # -- requests --------------------------------------------------------------------------------------------
 
     async def ask(self, broker_id: int, name: str, seconds: float, **values: Any) -> Any:
-        """The response of a broker. Requests of several tasks leave in the order of these calls.
+        """Send a request to a broker and return its response. Requests from several tasks are sent in the
+        order of their calls.
 
         Raises:
-            Disconnected: there is none within so many seconds.
+            Disconnected: no response arrived within ``seconds``.
         """
         address = self._addresses.get(broker_id)
         if address is None:
@@ -336,10 +338,10 @@ class KafkaClient:
         return await self._ask(address, name, seconds, values)
 
     async def ask_any(self, name: str, **values: Any) -> Any:
-        """The response of some broker.
+        """Send a request to a random broker and return its response.
 
         Raises:
-            Disconnected: it did not answer.
+            Disconnected: the broker did not respond.
         """
         address = self.random.choice([*self._addresses.values()] or self._servers())
         return await self._ask(address, name, 2.0, values)
@@ -360,7 +362,7 @@ class KafkaClient:
         return await asyncio.shield(opening)
 
     async def _open(self, line: _Line) -> Connection:
-        """Connect, and ask for the versions that are served."""
+        """Connect to a broker, and request the API versions that it supports."""
         try:
             _, protocol = await self._network.connect(
                 lambda: Connection(self._name, self.invariants), *line[0], timeout=CONNECT_SECONDS
@@ -379,11 +381,12 @@ class KafkaClient:
 
     @property
     def has_epochs(self) -> bool:
-        """Whether it knows leader epochs (KIP-320)."""
+        """Whether the client supports leader epochs (KIP-320)."""
         return "offset_for_leader_epoch" in self.kind.versions
 
     def refresh(self, *topics: str) -> asyncio.Task[None]:
-        """Ask some broker who leads these topics. Several callers share one request."""
+        """Start to refresh the metadata of these topics from a random broker. Concurrent callers share one
+        request."""
         if self._refreshing is None or self._refreshing.done():
             self._refreshing = asyncio.create_task(self._refresh(topics))
         return self._refreshing
@@ -394,12 +397,12 @@ class KafkaClient:
             answer = await self.ask_any("metadata", topics=[{"name": topic} for topic in topics])
         except Disconnected:
             if self.random.random() < 0.3:
-                self._addresses = {}  # perhaps all that it knows have gone
+                self._addresses = {}  # All known brokers may be gone, so fall back to the bootstrap servers.
         else:
             self._learn(answer)
 
     async def load(self, *topics: str) -> None:
-        """Ask until these topics are known."""
+        """Refresh the metadata until it includes these topics."""
         while not all(topic in self.topic_ids for topic in topics):
             await self.refresh(*topics)
 
@@ -418,10 +421,11 @@ class KafkaClient:
                     self.leaders[place] = leader
 
     async def find_coordinator(self, name: str, key_type: int) -> int:
-        """The broker that coordinates a group (key type 0) or a transactional id (1).
+        """Return the id of the broker that coordinates a group (key type 0) or a transactional id (key type
+        1).
 
         Raises:
-            Disconnected: nobody knows now.
+            Disconnected: the request failed, or there is no coordinator at the moment.
         """
         answer = await self.ask_any("find_coordinator", key=name, key_type=key_type, coordinator_keys=[name])
         found = answer.coordinators[0] if hasattr(answer, "coordinators") else answer
@@ -431,21 +435,21 @@ class KafkaClient:
         return int(found.node_id)
 
     def learn(self, broker_id: int, address: Address) -> None:
-        """A broker is at this address."""
+        """Cache the address of a broker."""
         self._addresses[broker_id] = address
 
     def partitions(self, topic: str) -> int:
-        """How many partitions a topic has, as far as it is known."""
+        """Return the number of partitions that a topic has in the cached metadata."""
         return sum(place.rpartition("/")[0] == topic for place in self.leaders)
 
     def leader(self, place: Place) -> int | None:
-        """The id of the broker that leads a partition, if it can be reached."""
+        """Return the id of the partition's leader, or None if the leader or its address is unknown."""
         known = self.leaders.get(place)
         return None if known is None or known.broker_id not in self._addresses else known.broker_id
 
 
 async def _in_time(connection: Connection, answer: asyncio.Future[Any], seconds: float) -> Any:
-    """The answer. One that is overdue ends the connection."""
+    """Wait for a response. Close the connection if it does not arrive within ``seconds``."""
     timer = asyncio.get_running_loop().call_later(seconds, connection.close)
     try:
         return await answer

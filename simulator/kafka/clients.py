@@ -36,10 +36,10 @@ from simulator.kafka.transactional_clients import COPIERS, TransactionalClients
 from simulator.kafka.transactions import classic
 
 WAVE_MAX: Final = 30
-"""Values that are sent to a partition before the producer waits for all results."""
+"""The maximum number of values that a producer sends to each partition before it waits for all results."""
 
 MEMBER_WAIT_SECONDS: Final = 1.0
-"""How long a member waits for records. It notices a rebalance afterwards."""
+"""The fetch wait time of a group member, which notices a rebalance only after its fetch returns."""
 ENDS_CHANCE: Final = 0.1
 """Probability that a reader asks for the ends of its partitions after a poll."""
 LEAVE_CHANCE: Final = 0.05
@@ -52,9 +52,9 @@ _SETTINGS: Final = {
     "message.timestamp.type": "LogAppendTime",
     "min.insync.replicas": "1",
 }
-"""What it sets there, each once."""
+"""The settings that the admin client changes, each at most once."""
 _GROUPS: Final = {"kafka at least once": AT_LEAST_ONCE, "kafka at most once": AT_MOST_ONCE}
-"""Group -> what it promises."""
+"""The delivery guarantee of each group."""
 
 
 class KafkaClients:
@@ -63,15 +63,15 @@ class KafkaClients:
     Args:
         cluster: the cluster that they use.
         profile: how many clients there are, and of what kind.
-        topics: those without transactions.
-        committed_topics: those with transactions.
+        topics: the topics without transactions.
+        committed_topics: the topics with transactions.
         history: where they record what they do.
         rng: decides what they do.
 
     Attributes:
-        clients: node -> its task.
-        committing: nodes of clients that wait for the answer to a commit.
-        counts: counts what happened to them.
+        clients: the task of each client, by node name.
+        committing: the nodes of the clients that are waiting for the response to a commit.
+        counts: the event counters for the report.
     """
 
     def __init__(
@@ -97,9 +97,10 @@ class KafkaClients:
         self._invariants = KafkaInvariants(cluster.invariants)
         self._incarnations: Counter[str] = Counter()
         self._mixed_turns: Counter[str] = Counter()
-        """Group -> how many members it has had: they speak the two protocols in turn."""
+        """The number of members that each mixed group has had. New members alternate between the two
+        protocols."""
         self._members: dict[str, GroupMember] = {}
-        """Node -> its member of a group."""
+        """The group member that runs on each node."""
         self._transactional = TransactionalClients(
             profile, committed_topics, history, rng, self._client, self.counts, self.committing
         )
@@ -185,8 +186,8 @@ class KafkaClients:
         sent = 0
         while sent < profile.values:
             wave = rng.randint(1, min(WAVE_MAX, profile.values - sent))
-            # What was given up may still be written later, unless the producer is idempotent. So only the
-            # values of one wave have an order.
+            # Unless the producer is idempotent, a record that it gave up on may still be written later. Only
+            # the values within one wave are then ordered, so each wave gets its own producer name.
             who = name if is_idempotent else f"{name}/{sent}"
             pending = []
             for number in range(sent, sent + wave):
@@ -271,7 +272,8 @@ class KafkaClients:
 
     @property
     def _copiers(self) -> int:
-        """How many there are. Without generations in their requests, two could process the same records."""
+        """The number of copiers. There is at most one if TxnOffsetCommit carries no generation, because two
+        could then process the same records."""
         names_members = KINDS[self._profile.kind].versions["txn_offset_commit"] >= 3
         return self._profile.copiers if names_members else min(1, self._profile.copiers)
 
@@ -297,8 +299,8 @@ class KafkaClients:
                             await member.leave()
 
     async def _member(self, node: str, group: str) -> GroupMember:
-        """A member that has not joined yet. Some members of KIP-848 are static: the next client of this node
-        takes the place of the last one."""
+        """Create a member that has not joined yet. Some KIP-848 members are static, so the next client on the
+        same node replaces the previous one."""
         rng = self._random
         topic = self._committed_topics[0]
         client = self._client(node)
@@ -335,7 +337,8 @@ class KafkaClients:
         }
 
     async def _take(self, node: str, group: str, member: GroupMember, records: list[Fetched]) -> None:
-        """Process records, and commit before or after that."""
+        """Process records. Commit before processing in an at-most-once group, and afterwards in an
+        at-least-once group."""
         history, rng = self._history, self._random
         offsets = {int(record.place.rpartition("/")[2]): record.offset + 1 for record in records}
         if history.promises[group] == AT_MOST_ONCE:
@@ -383,7 +386,7 @@ class KafkaClients:
         """Kill all clients.
 
         Raises:
-            Exception: what ended one of them.
+            Exception: the error that ended one of the clients.
         """
         for node, task in self.clients.items():
             if task.done():

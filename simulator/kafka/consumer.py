@@ -31,7 +31,7 @@ REQUEST_SECONDS: Final = 2.0
 
 
 class Fetched(NamedTuple):
-    """A record."""
+    """A fetched record."""
 
     place: Place
     offset: int
@@ -40,28 +40,28 @@ class Fetched(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class _Partition:
-    """Where the consumer is in a partition."""
+    """The consumer's position in one partition."""
 
     topic: str
     index: int
     place: Place
     offset: int | None = None
-    """The next one to read. None: the beginning of the log, which has to be asked for."""
+    """The next offset to read. If None, the consumer must first look up the start of the log."""
     epoch: int = -1
-    """Of the last batch that was read."""
+    """The leader epoch of the last batch that was read."""
     checked: int = -1
-    """The leader epoch in which the records up to here were found to be there."""
+    """The latest leader epoch in which the position was validated against truncation."""
     not_before: float = 0.0
     is_busy: bool = False
 
 
 class KafkaConsumer:
-    """Reads partitions.
+    """A consumer that reads a fixed set of partitions.
 
     Args:
-        client: reaches the brokers. It knows the topics already.
+        client: the connections to the brokers, with the topics' metadata already loaded.
         places: (topic, partition) -> the offset at which to begin, or None for the beginning of the log.
-        is_committed: read only what is committed.
+        is_committed: whether to use read_committed isolation.
         wait_seconds: how long brokers may wait for records.
     """
 
@@ -81,7 +81,7 @@ class KafkaConsumer:
         ]
         self._topics = list(dict.fromkeys(topic for topic, _ in places))
         self._asking: dict[int, asyncio.Task[list[Fetched]]] = {}
-        """Broker -> what it is asked."""
+        """The request in flight to each broker."""
 
     @property
     def positions(self) -> dict[Place, int]:
@@ -89,7 +89,7 @@ class KafkaConsumer:
         return {row.place: row.offset for row in self._partitions if row.offset is not None}
 
     async def poll(self) -> list[Fetched]:
-        """The next records, or none for now."""
+        """Return the next records. The list may be empty."""
         self._ask_leaders()
         if not self._asking:
             await asyncio.sleep(BACKOFF_SECONDS)
@@ -99,10 +99,10 @@ class KafkaConsumer:
             if task.done():
                 del self._asking[broker_id]
                 return task.result()
-        raise AssertionError("nobody has answered")
+        raise AssertionError("asyncio.wait returned although no request had completed")
 
     def _ask_leaders(self) -> None:
-        """Ask each leader that is not asked yet for its partitions."""
+        """Send a request to each leader that has none in flight."""
         now = asyncio.get_running_loop().time()
         by_leader: dict[int, list[_Partition]] = {}
         for row in self._partitions:
@@ -137,7 +137,7 @@ class KafkaConsumer:
         return []
 
     def _wait(self, row: _Partition) -> None:
-        """After an error: ask who leads, and do not ask for this partition for a while."""
+        """Handle an error by refreshing the metadata and backing off from this partition."""
         row.not_before = asyncio.get_running_loop().time() + BACKOFF_SECONDS
         self._client.refresh(*self._topics)
 
@@ -147,7 +147,7 @@ class KafkaConsumer:
     # -- offsets ---------------------------------------------------------------------------------------------
 
     async def find_ends(self) -> dict[Place, int]:
-        """The end of each partition, however long that takes."""
+        """Return the end offset of each partition, retrying until all are known."""
         found: dict[Place, int] = {}
         while len(found) < len(self._partitions):
             for row in self._partitions:
@@ -196,8 +196,8 @@ class KafkaConsumer:
         )
 
     async def _check(self, leader: int, rows: list[_Partition]) -> None:
-        """Ask a new leader where the records of the last epoch end that was read. If that is before the next
-        offset, what was read is gone."""
+        """Ask a new leader for the end offset of the last epoch that was read. If that is below the position,
+        the log was truncated, so move the position back."""
         epochs = {row.place: self._leader_epoch(row) for row in rows}
         asked = [
             {
@@ -221,7 +221,7 @@ class KafkaConsumer:
     async def _ask_topics(
         self, leader: int, name: str, topic_field: str, rows: list[_Partition], asked: list[dict[str, Any]]
     ) -> dict[Place, Any]:
-        """The answers of a request about several partitions, which all are listed by topic."""
+        """Send a request that lists partitions by topic, and return the response for each partition."""
         topics: dict[str, list[dict[str, Any]]] = {}
         for row, each in zip(rows, asked, strict=True):
             topics.setdefault(row.topic, []).append(each)
@@ -270,7 +270,7 @@ class KafkaConsumer:
             rack_id="",
         )
         if response.responses and len(response.responses) != len(topics):
-            raise AssertionError("a topic is missing in the answer")
+            raise AssertionError("the fetch response lacks a requested topic")
         answers = {
             f"{name}/{each.partition_index}": each
             for name, topic in zip(topics, response.responses, strict=True)
@@ -307,7 +307,8 @@ class KafkaConsumer:
 
 
 def batches_of(records: bytes | None) -> Iterable[tuple[BatchHeader, memoryview]]:
-    """Whole batches, one after another. The last one may be cut off, and then comes again."""
+    """Yield the complete batches in ``records``. A truncated last batch is skipped, because the next fetch
+    returns it again."""
     view = memoryview(records or b"")
     while len(view) >= BATCH_HEADER_BYTES:
         header = BatchHeader.parse(view)

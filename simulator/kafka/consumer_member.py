@@ -27,28 +27,29 @@ _LEAVE_STATIC: Final = -2
 
 
 class ConsumerMember(GroupMember):
-    """One member.
+    """A member of a group that uses the KIP-848 protocol.
 
     Args:
-        client: reaches the brokers. It knows the topic already.
+        client: the connections to the brokers, with the topic's metadata already loaded.
         group: the group's id.
         topic: the topic that the group reads.
-        instance_id: makes it a static member.
+        instance_id: the id of a static member, or None for a dynamic one.
     """
 
     def __init__(self, client: KafkaClient, group: str, topic: str, instance_id: str | None) -> None:
         super().__init__(client, group, topic)
         self._instance_id = instance_id
         self._assigned: frozenset[int] | None = None
-        """A new assignment, until it is carried out."""
+        """A new assignment that the member has not applied yet."""
         self._is_complete = True
-        """The next heartbeat says everything: the last one had no answer."""
+        """Whether the next heartbeat must include all fields, because it is the first or the previous one
+        failed."""
         self._acknowledges = False
-        """The next heartbeat says which partitions it owns."""
+        """Whether the next heartbeat must report the partitions that the member owns."""
         self._is_removed = False
         self._must_leave = False
         self._is_due = asyncio.Event()
-        """The next heartbeat does not wait for its time."""
+        """Set to send the next heartbeat immediately."""
         self._asking = asyncio.Lock()
         self._beating: asyncio.Task[None] | None = None
         self._rename()
@@ -83,7 +84,7 @@ class ConsumerMember(GroupMember):
         self._is_removed = True
 
     async def _rejoin(self) -> None:
-        """Prepare to join again. If this member has to leave, do so until there is an answer."""
+        """Prepare to rejoin. If the member must leave first, retry that until the coordinator responds."""
         async with self._asking:
             self._is_removed = False
             if self._must_leave:
@@ -111,7 +112,7 @@ class ConsumerMember(GroupMember):
         while True:
             seconds = BACKOFF_SECONDS
             if not self._is_removed and not self._must_leave:
-                with suppress(Disconnected, Refused):  # what that means is noted
+                with suppress(Disconnected, Refused):  # _ask has already updated the member's state
                     async with self._asking:
                         seconds = await self._heartbeat()
             with suppress(TimeoutError):
@@ -120,7 +121,8 @@ class ConsumerMember(GroupMember):
             self._is_due.clear()
 
     async def _heartbeat(self) -> float:
-        """Send a heartbeat, and take the answer. Returns when the next one is due, in seconds."""
+        """Send a heartbeat and handle the response. Return the number of seconds until the next one is
+        due."""
         is_complete, names_owned = self._is_complete, self._assigned is None
         partitions = None
         if names_owned and (is_complete or self._acknowledges):
@@ -139,7 +141,7 @@ class ConsumerMember(GroupMember):
                 topic_partitions=partitions,
             )
         except (Disconnected, Refused):
-            self._assigned = None  # the next answer says which one holds then
+            self._assigned = None  # the next response will contain the current assignment
             raise
         self._is_complete = False
         self._take(answer)

@@ -23,7 +23,7 @@ _REMOVED: Final = (
 
 
 class Refused(Exception):
-    """The coordinator refuses a request.
+    """The coordinator rejected a request.
 
     Args:
         code: Kafka's error code.
@@ -35,17 +35,17 @@ class Refused(Exception):
 
 
 class GroupMember(ABC):
-    """One member.
+    """The base class of group members of both protocols.
 
     Args:
-        client: reaches the brokers. It knows the topic already.
+        client: the connections to the brokers, with the topic's metadata already loaded.
         group: the group's id.
         topic: the topic that the group reads.
 
     Attributes:
-        client, group: the same.
+        client, group: as above.
         generation: the generation or member epoch of its assignment.
-        must_join: it has lost its partitions, or has to give them up.
+        must_join: whether the member has lost its partitions or must give them up.
         owned: the partitions that it reads.
     """
 
@@ -61,14 +61,14 @@ class GroupMember(ABC):
 
     @property
     def topic_id(self) -> bytes:
-        """Of the topic that the group reads."""
+        """The id of the topic that the group reads."""
         found: UUID = self.client.topic_ids[self._topic]
         return found.bytes
 
     @abstractmethod
     async def join(self) -> dict[tuple[str, int], int | None]:
-        """Join, or take a new assignment, however long that takes. Returns the assigned partitions, and where
-        to begin."""
+        """Join the group or apply a new assignment, retrying until that succeeds. Return the start offset of
+        each assigned partition."""
 
     @abstractmethod
     async def leave(self) -> None:
@@ -76,11 +76,12 @@ class GroupMember(ABC):
 
     @abstractmethod
     def _give_up_identity(self) -> None:
-        """A commit has no answer and may still arrive. Join as another member, so that it is refused."""
+        """Arrange to rejoin with a new member id, so that a commit that got no response is rejected if it
+        arrives late."""
 
     @abstractmethod
     def _removed(self) -> None:
-        """The coordinator has removed this member."""
+        """Handle the removal of this member by the coordinator."""
 
     # -- offsets ---------------------------------------------------------------------------------------------
 
@@ -88,8 +89,7 @@ class GroupMember(ABC):
         """Commit the offsets of partitions.
 
         Raises:
-            Disconnected, Refused: they are not committed, as far as this member will ever know. It has to
-                join again.
+            Disconnected, Refused: the commit was not confirmed, and the member must rejoin.
         """
         await self._commit(
             "offset_commit",
@@ -101,10 +101,10 @@ class GroupMember(ABC):
     async def stage(
         self, offsets: Mapping[int, int], transactional_id: str, producer_id: int, epoch: int
     ) -> None:
-        """Commit them with the transaction of a producer.
+        """Add offsets to a producer's transaction, so that they are committed with it.
 
         Raises:
-            Disconnected, Refused: as :meth:`commit`.
+            Disconnected, Refused: as for :meth:`commit`.
         """
         await self._commit(
             "txn_offset_commit",
@@ -162,10 +162,10 @@ class GroupMember(ABC):
     # -- the coordinator -------------------------------------------------------------------------------------
 
     async def _ask(self, name: str, seconds: float, **values: Any) -> Any:
-        """The coordinator's answer.
+        """Send a request to the coordinator and return its response.
 
         Raises:
-            Disconnected, Refused: there is none, or it is an error.
+            Disconnected, Refused: no response arrived, or the response is an error.
         """
         if self._coordinator is None:
             self._coordinator = await self.client.find_coordinator(self.group, 0)
@@ -183,7 +183,7 @@ class GroupMember(ABC):
         return answer
 
     def _check(self, code: ErrorCode) -> None:
-        """Note what an error means for this member, and raise it."""
+        """If the code is an error, update the member's state accordingly and raise Refused."""
         if code == ErrorCode.none:
             return
         if code in (ErrorCode.not_coordinator, ErrorCode.coordinator_not_available):

@@ -31,37 +31,41 @@ from simulator.checks.observed_state import Group, LoggedEntry, Violation
 
 _OFFSET: Final = struct.Struct(">q")
 _BEFORE_BATCH: Final = struct.Struct(">IBBQQQ")
-"""What an entry's checksum covers besides its payload: the previous checksum, kind, version, term, index and
-time."""
+"""The fields that an entry's checksum covers besides its payload: the previous checksum, kind, version, term,
+index and time."""
 
 
 class KafkaInvariants:
-    """Checks what brokers answer to Kafka clients.
+    """Checks the brokers' responses to Kafka clients.
 
     Args:
-        observed: what is known of the cluster's partitions.
+        observed: the invariant checker, which has observed the cluster's partitions.
 
     Attributes:
-        mixed_groups: groups with members of both protocols, whose generations are epochs: each member has its
-            own.
+        mixed_groups: groups with members of both protocols. Their generations are member epochs, which differ
+            between members.
     """
 
     def __init__(self, observed: InvariantChecker) -> None:
         self._observed = observed
         self.mixed_groups: set[str] = set()
         self._group_leaders: dict[str, dict[int, str]] = {}
-        """Group -> generation -> the member that assigns the partitions."""
+        """The leader of each generation, by group and generation."""
         self._batches: dict[Place, tuple[int, dict[int, LoggedEntry]]] = {}
 
     def answered(self, expected: int | None, correlation: int) -> bool:
-        """Check the correlation id of an answer. None is expected if no request is unanswered."""
+        """Return whether a response has the expected correlation id. ``expected`` is None if no request is
+        pending."""
         if expected == correlation:
             return True
-        self._fail(f"order of answers: request {correlation} was answered, the next one was {expected}")
+        self._fail(
+            f"order of answers: expected the response to request {expected}, but got the one to {correlation}"
+        )
         return False
 
     def named(self, place: Place, epoch: int, broker_id: int) -> None:
-        """A broker says who leads a partition. Epoch -1: it does not know."""
+        """Check the leader that a broker reported for a partition. An epoch of -1 means unknown, and is not
+        checked."""
         group = self._group(place)
         if epoch < 0 or group is None:
             return
@@ -69,11 +73,12 @@ class KafkaInvariants:
         if leader is None or leader.broker_id != broker_id:
             who = "nobody" if leader is None else f"broker {leader.broker_id}"
             self._fail(
-                f"leader epochs: broker {broker_id} is named for {place} in {epoch}, elected was {who}"
+                f"leader epochs: broker {broker_id} was reported as the leader of {place} in epoch {epoch}, "
+                f"but {who} was elected"
             )
 
     def fetched(self, place: Place, batch: Buffer) -> None:
-        """A broker has returned a batch."""
+        """Check a fetched batch against the checksum of the committed entry."""
         (offset,) = _OFFSET.unpack_from(batch)
         entry = self._committed_batches(place).get(offset)
         if entry is None:
@@ -83,15 +88,21 @@ class KafkaInvariants:
             entry.prev_crc, entry.kind, FRAME_VERSION, entry.term, entry.index, entry.leader_time_ms
         )
         if crc32c(batch, crc32c(before)) != entry.crc:
-            self._fail(f"stored bytes: the batch at {place}@{offset} is not the one of entry {entry.index}")
+            self._fail(
+                f"stored bytes: the batch at {place}@{offset} does not match the checksum of entry "
+                f"{entry.index}"
+            )
 
     def missed(self, place: Place, sequence: int) -> None:
-        """A broker says that a producer's records before this sequence number are missing, although it has
-        given up none."""
-        self._fail(f"sequences: {place} has a gap before {sequence}, and its producer gave up nothing")
+        """Fail the run, because a broker reported a sequence gap to a producer that has not given up on any
+        record."""
+        self._fail(
+            f"sequences: {place} reported a gap before sequence {sequence}, but the producer has not given "
+            "up on any record"
+        )
 
     def joined(self, group: str, generation: int, leader: str) -> None:
-        """A member has joined a generation of its group."""
+        """Check that a member that joined a generation sees the same leader as the other members."""
         known = self._group_leaders.setdefault(group, {}).setdefault(generation, leader)
         if known != leader:
             self._fail(f"generations: {known} and {leader} lead generation {generation} of {group}")
@@ -103,24 +114,28 @@ class KafkaInvariants:
         )
 
     def old_generation_committed(self, group: str, generation: int) -> None:
-        """Offsets were accepted although the generation was old when they were sent."""
+        """Fail the run, because the coordinator accepted offsets from a generation that was already outdated
+        when they were sent."""
         self._fail(f"generations: generation {generation} of {group} has committed after a later one began")
 
     def deletes(self, place: Place, offset: int) -> None:
-        """A client asks to delete the records below this offset."""
+        """Record that a client is about to delete the records below this offset."""
         group = self._group(place)
         assert group is not None, place
         group.requested_starts.add(offset)
 
     def deleted(self, place: Place, offset: int, start: int) -> None:
-        """A broker says that they are deleted, and where the log starts."""
+        """Check the log start that a broker reported after deleting the records below ``offset``."""
         if start < offset:
-            self._fail(f"deleted records: {place} starts at {start}, but those below {offset} are deleted")
+            self._fail(
+                f"deleted records: {place} starts at {start}, although the records below {offset} were "
+                "deleted"
+            )
 
     def changed(self, what: str, wanted: object, found: object) -> None:
-        """A client looks whether a change took effect."""
+        """Check that a requested change to a topic took effect."""
         if found != wanted:
-            self._fail(f"changed topics: {what} is {found!r}, and was to be {wanted!r}")
+            self._fail(f"changed topics: {what} is {found!r}, expected {wanted!r}")
 
     def _fail(self, text: str) -> None:
         self._observed.fail(Violation(text))
@@ -129,7 +144,7 @@ class KafkaInvariants:
         return next((group for group in self._observed.groups.values() if group.name == place), None)
 
     def _committed_batches(self, place: Place) -> dict[int, LoggedEntry]:
-        """Base offset -> entry."""
+        """Return the committed batch entries of a partition, by base offset."""
         seen, batches = self._batches.get(place, (0, {}))
         group = self._group(place)
         assert group is not None, place

@@ -39,7 +39,8 @@ F = TypeVar("F", bound=Feed)
 
 
 class _Answers(KafkaInvariants):
-    """Those invariants that do not compare answers with what brokers have logged."""
+    """The subset of the Kafka invariants that needs no record of the brokers' logs, which total-loss runs do
+    not keep."""
 
     def __init__(self, observed: InvariantChecker) -> None:
         super().__init__(observed)
@@ -59,7 +60,7 @@ class LossClients:
     """The Kafka clients of one cluster.
 
     Args:
-        cluster: it listens to Kafka clients. An attribute, too.
+        cluster: a cluster with a Kafka listener.
         rng: decides what they do.
     """
 
@@ -82,7 +83,7 @@ class LossClients:
         )
 
     def check(self) -> None:
-        """Raise the first Violation in what brokers have answered."""
+        """Raise a Violation for the first problem found in the brokers' responses, if any."""
         if self._invariants.problems:
             raise Violation(self._invariants.problems[0])
 
@@ -93,7 +94,7 @@ class LossClients:
 
         Args:
             begin: returns what to write next. Each value goes to another partition.
-            committed: is told what is there for good.
+            committed: called with each transaction whose commit was acknowledged.
         """
         client = self._client(node)
         await client.load(topic)
@@ -120,7 +121,7 @@ class LossClients:
         )
         while True:
             try:
-                await producer.begin()  # from now on, an earlier process of this name commits nothing
+                await producer.begin()  # this fences any earlier process with the same transactional id
             except TransactionFailed:
                 continue
             places = await member.join()
@@ -135,11 +136,11 @@ class LossClients:
                     await producer.send_offsets(member, offsets)
 
                 if records and not await _transact(producer, write):
-                    member.must_join = True  # and begin at the group's offsets again
+                    member.must_join = True  # rejoin, to resume at the group's committed offsets
 
 
 async def _transact(producer: TransactionalProducer, write: Callable[[], Awaitable[None]]) -> bool:
-    """Carry out one transaction. Returns whether it is known to be committed."""
+    """Run one transaction, and return whether it is known to be committed."""
     try:
         await producer.begin()
         await write()

@@ -29,7 +29,8 @@ from simulator.kafka.client import BACKOFF_SECONDS, Disconnected, KafkaClient
 
 IN_FLIGHT_MAX: Final = 5
 _MAY_BE_WRITTEN: Final = (ErrorCode.request_timed_out, ErrorCode.not_enough_replicas_after_append)
-"""From every other error clients conclude that nothing was written."""
+"""The errors after which a batch may have been written. Clients treat every other error as proof that it was
+not."""
 _REPEATABLE: Final = (
     *_MAY_BE_WRITTEN,
     ErrorCode.corrupt_message,
@@ -47,8 +48,8 @@ class SendFailed(Exception):
     """A record was not acknowledged.
 
     Args:
-        reason: why.
-        is_unknown: it may have been written.
+        reason: a short description of the failure.
+        is_unknown: whether the record may have been written nevertheless.
     """
 
     def __init__(self, reason: str, is_unknown: bool) -> None:
@@ -75,11 +76,11 @@ class _Batch:
     results: list[asyncio.Future[int]] = field(default_factory=list)
     sequence: int = NO_SEQUENCE
     is_numbered: bool = False
-    """It was sent. A repeated batch keeps its sequence number."""
+    """Whether the batch has been sent. A retried batch keeps its sequence number."""
     is_in_flight: bool = False
     may_be_written: bool = False
     disturbances: int = 0
-    """Those of its partition when it was last sent."""
+    """The partition's ``disturbances`` count when the batch was last sent."""
 
 
 @dataclass(eq=False, slots=True)
@@ -87,31 +88,31 @@ class _Partition:
     index: int
     place: Place
     batches: deque[_Batch] = field(default_factory=deque)
-    """All that are not settled, in the order of their records."""
+    """The batches whose outcome is still open, oldest first."""
     producer_id: int = NO_PRODUCER
     epoch: int = NO_PRODUCER
     next_sequence: int = 0
     acknowledged: int = 0
     """The sequence number after the last acknowledged record."""
     may_have_gap: bool = False
-    """A numbered batch was given up."""
+    """Whether the producer has given up on a batch that had a sequence number."""
     must_restart: bool = False
-    """There is a gap: sequence numbers begin again once nothing is in flight."""
+    """Whether there is a gap, so that sequence numbers must restart at 0 once nothing is in flight."""
     not_before: float = 0.0
-    """When to send again after an error."""
+    """The time at which the backoff after an error ends."""
     leader: int = -1
     disturbances: int = 0
-    """How often a batch failed or the leader changed."""
+    """The number of times that a batch has failed or the leader has changed."""
 
 
 class KafkaProducer:
-    """Writes to one topic.
+    """A producer that writes to one topic.
 
     Args:
-        client: reaches the brokers.
-        topic: the topic. The client knows it already.
-        partitions: how many it has.
-        settings: how it writes.
+        client: the connections to the brokers.
+        topic: the topic, whose metadata the client has already loaded.
+        partitions: the topic's number of partitions.
+        settings: the producer's settings.
     """
 
     def __init__(self, client: KafkaClient, topic: str, partitions: int, settings: Settings) -> None:
@@ -124,13 +125,13 @@ class KafkaProducer:
         self._loop = asyncio.get_running_loop()
 
     def add_partitions(self, count: int) -> None:
-        """The topic has so many partitions now."""
+        """Extend the producer's list of partitions to ``count``."""
         self._partitions += [
             _Partition(each, f"{self._topic}/{each}") for each in range(len(self._partitions), count)
         ]
 
     def send(self, partition: int, value: bytes) -> asyncio.Future[int]:
-        """Send a record. The result is its offset, or SendFailed."""
+        """Queue a record. Return a future for its offset, which may fail with SendFailed."""
         batches, settings = self._partitions[partition].batches, self._settings
         if not batches or batches[-1].is_numbered or len(batches[-1].values) >= settings.batch_records:
             batches.append(_Batch(self._loop.time() + settings.delivery_seconds))
@@ -142,7 +143,7 @@ class KafkaProducer:
         return result
 
     async def run(self) -> None:
-        """Send what there is, for ever."""
+        """Send queued batches until the task is cancelled."""
         while True:
             await self._news.wait()
             await asyncio.sleep(self._settings.linger_seconds)
@@ -157,7 +158,7 @@ class KafkaProducer:
     # -- sending ---------------------------------------------------------------------------------------------
 
     async def _identify(self) -> None:
-        """Ask for a producer id where there is none."""
+        """Request a producer id for the partitions that have none."""
         missing = [row for row in self._partitions if row.producer_id == NO_PRODUCER]
         if not missing:
             return
@@ -174,7 +175,7 @@ class KafkaProducer:
             row.producer_id, row.epoch = answer.producer_id, answer.producer_epoch
 
     def _send_ready(self) -> None:
-        """Send to each leader what may be sent now, one batch of each partition in a request."""
+        """Send every batch that is ready to its leader. Each request has at most one batch per partition."""
         while True:
             requests: dict[int, list[tuple[_Partition, _Batch]]] = {}
             for row in self._partitions:
@@ -224,7 +225,7 @@ class KafkaProducer:
                 row.next_sequence += len(batch.values)
 
     async def _deliver(self, leader: int, chosen: list[tuple[_Partition, _Batch]]) -> None:
-        """Send one request and take its answer."""
+        """Send one produce request and handle its response."""
         settings = self._settings
         rows = [{"index": row.index, "records": self._encode(row, batch)} for row, batch in chosen]
         topic = {"name": self._topic, "topic_id": self._client.topic_ids[self._topic], "partition_data": rows}
@@ -261,7 +262,7 @@ class KafkaProducer:
             base_sequence=batch.sequence,
         )
 
-    # -- answers ---------------------------------------------------------------------------------------------
+    # -- responses -------------------------------------------------------------------------------------------
 
     def _answered(self, chosen: Iterable[tuple[_Partition, _Batch]], answers: Iterable[Any]) -> None:
         found = {answer.index: answer for answer in answers}
@@ -281,7 +282,8 @@ class KafkaProducer:
                 self._give_up(row, batch, code.name)
 
     def _settle(self, row: _Partition, batch: _Batch, result: int | SendFailed) -> None:
-        """A batch is written, as far as its producer will ever know."""
+        """Resolve a batch that counts as written, with its base offset, or with an error if the offset is
+        unknown."""
         row.batches.remove(batch)
         row.acknowledged = max(row.acknowledged, batch.sequence + len(batch.values))
         for number, future in enumerate(batch.results):
@@ -291,7 +293,7 @@ class KafkaProducer:
                 future.set_exception(result)
 
     def _failed(self, row: _Partition, batch: _Batch, reason: str) -> None:
-        """Repeat a batch later, if that cannot write it twice."""
+        """Retry a failed batch after a backoff, or give up on it if a retry could write it twice."""
         batch.is_in_flight = False
         row.disturbances += 1
         if self._settings.enable_idempotence or not batch.may_be_written:
@@ -318,7 +320,7 @@ class KafkaProducer:
     # -- sequence numbers ------------------------------------------------------------------------------------
 
     def _told_of_gap(self, row: _Partition, batch: _Batch) -> None:
-        """Records before this batch are missing. They may be in the batches before it, which are repeated
+        """Handle a sequence gap error. The missing records may be in earlier batches, which are retried
         first."""
         batch.is_in_flight = False
         if batch is row.batches[0]:
@@ -328,7 +330,7 @@ class KafkaProducer:
         row.disturbances += 1
 
     def _settle_gap(self, row: _Partition) -> None:
-        """Once nothing numbered is left before a possible gap, continue or begin with sequence 0 again."""
+        """Once no sent batch remains unresolved, restart the sequence at 0 if it has a gap."""
         if any(batch.is_in_flight for batch in row.batches):
             return
         if row.may_have_gap and not any(batch.is_numbered for batch in row.batches):

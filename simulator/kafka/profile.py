@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Final
 
 KINDS: Final = 3
-"""How many real clients are imitated: :data:`simulator.kafka.client.KINDS`, which needs Kafka's schemas."""
+"""The length of :data:`simulator.kafka.client.KINDS`. It is repeated here because importing that module loads
+Kafka's schemas."""
 
 
 @dataclass(frozen=True)
@@ -15,35 +16,37 @@ class KafkaProfile:
     """The Kafka clients of one run, beside the native ones."""
 
     kind: int = 0
-    """Which real client they imitate."""
+    """The index in ``client.KINDS`` of the real client to imitate."""
     producers: int = 1
     values: int = 40
-    """For each producer and partition."""
+    """The number of values that each producer sends to each partition."""
     idempotent: float = 0.7
-    """Share of the producers that are idempotent."""
+    """The fraction of the producers that are idempotent."""
     members: int = 0
-    """Members of each of the two groups, at-least-once and at-most-once, that read the pipeline's input."""
+    """The number of members in each of the two groups (at-least-once and at-most-once) that read the
+    pipeline's input."""
     assigned: tuple[int, ...] = ()
-    """Which of these groups have a coordinator that assigns the partitions (KIP-848), if the clients can do
-    that."""
+    """The indexes of the groups that use server-side assignment (KIP-848), if the client supports it."""
     mixed: tuple[int, ...] = ()
-    """Which of these groups change their protocol while they have members: each client chooses anew."""
+    """The indexes of the groups whose members alternate between the classic protocol and KIP-848."""
     changes: int = 0
-    """Changes of topics by an admin client: partitions, settings, and deleted records."""
+    """The number of changes that an admin client makes: added partitions, changed settings and deleted
+    records."""
     feeders: int = 0
-    """Transactional producers that write to the pipeline's input."""
+    """The number of transactional producers that write to the pipeline's input."""
     copiers: int = 0
-    """Members of a group that copies the pipeline's input to its output, exactly once."""
+    """The number of members in a group that copies the pipeline's input to its output, exactly once."""
     transactions: int = 8
-    """For each feeder."""
+    """The number of transactions per feeder."""
     classic: float = 0.7
-    """Share of the transactional producers that keep their epoch."""
+    """The fraction of the transactional producers that use the classic protocol, in which they keep their
+    epoch."""
     impatience: float = 0.1
-    """Share of the transactions that are aborted while their records are on their way."""
+    """The fraction of the transactions that are aborted while their records are still in flight."""
 
 
 def draw_kafka(seed: int) -> KafkaProfile | None:
-    """Draw the Kafka clients of a seed. None: the seed has none."""
+    """Draw the Kafka clients of a seed, or return None if it has none."""
     rng = random.Random(f"kafka {seed}")
     if rng.random() < 0.7:
         return None

@@ -33,23 +33,23 @@ _JOIN: Final = 0
 
 
 class Acquired(NamedTuple):
-    """A record that is the member's for some time."""
+    """A record that the member has acquired for a limited time."""
 
     broker_id: int
     partition: int
     offset: int
     value: bytes
     delivery: int
-    """How often it was given to somebody."""
+    """The number of times that the record has been delivered."""
 
 
 class ShareMember:
-    """One member.
+    """A member of a share group.
 
     Args:
-        client: reaches the brokers.
+        client: the connections to the brokers.
         group: the group's id.
-        topic: what it reads.
+        topic: the topic that the group reads.
     """
 
     def __init__(self, client: KafkaClient, group: str, topic: str) -> None:
@@ -60,21 +60,21 @@ class ShareMember:
         self._next_heartbeat = 0.0
         self._assigned: set[int] = set()
         self._sessions: dict[int, int] = {}
-        """Broker -> the epoch of its next request; it is missing before the first one."""
+        """The next share session epoch for each broker. A broker without a session has no entry."""
         self._places: dict[int, set[int]] = {}
-        """Broker -> the partitions of its session."""
+        """The partitions in the share session with each broker."""
         self._outcomes: dict[int, dict[int, dict[int, int]]] = {}
-        """Broker -> partition -> offset -> type of the acknowledgement."""
+        """The type of each pending acknowledgement, by broker, partition and offset."""
         self._turn = 0
 
     def end(self, record: Acquired, kind: int) -> None:
-        """Say what has become of a record."""
+        """Queue an acknowledgement (ACCEPT or RELEASE) for a record."""
         if record.broker_id in self._sessions:
             partition = self._outcomes.setdefault(record.broker_id, {}).setdefault(record.partition, {})
             partition[record.offset] = kind
 
     async def poll(self) -> list[Acquired]:
-        """The next records, or none for now."""
+        """Return the next records. The list may be empty."""
         await self._client.load(self._topic)
         if asyncio.get_running_loop().time() >= self._next_heartbeat:
             with suppress(Disconnected):
@@ -95,7 +95,7 @@ class ShareMember:
             return []
 
     def _forget(self, broker_id: int) -> None:
-        """The session is gone, and with it what the member had there."""
+        """Discard a broken share session, together with its pending acknowledgements."""
         self._sessions.pop(broker_id, None)
         self._places.pop(broker_id, None)
         self._outcomes.pop(broker_id, None)
@@ -181,7 +181,10 @@ class ShareMember:
                     if record.offset in counts:
                         found[record.offset] = bytes(record.value or b"")
         if counts.keys() != found.keys():
-            raise AssertionError(f"acquired {sorted(counts)}, and got {sorted(found)}")
+            raise AssertionError(
+                f"the member acquired offsets {sorted(counts)}, but the response has records only at "
+                f"{sorted(found)}"
+            )
         return [
             Acquired(broker_id, partition, offset, value, counts[offset]) for offset, value in found.items()
         ]

@@ -21,12 +21,12 @@ from simulator.kafka.transactions import TransactionalProducer, TransactionFaile
 COPIERS: Final = "kafka exactly once"
 """The copiers' group."""
 _WAIT_SECONDS: Final = 1.0
-"""How long a copier waits for records. It notices a rebalance afterwards."""
+"""The fetch wait time of a copier, which notices a rebalance only after its fetch returns."""
 _ABORT_CHANCE: Final = 0.2
 
 
 class TransactionalClients:
-    """What these clients do.
+    """The programs of the transactional Kafka clients: feeders and copiers.
 
     Args:
         profile: how many transactions they write, and of what kind.
@@ -34,8 +34,8 @@ class TransactionalClients:
         history: where they record what they do.
         rng: decides what they do.
         make_client: returns the client of a node; the second argument says whether it keeps its epoch.
-        counts: counts what happened to them.
-        committing: nodes of clients that wait for the answer to a commit.
+        counts: the event counters for the report.
+        committing: the nodes of the clients that are waiting for the response to a commit.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class TransactionalClients:
         return client, TransactionalProducer(client, node, rng.choice([2.0, 10.0]))
 
     async def feed(self, name: str, node: str) -> None:
-        """Write transactions to the first of the topics with transactions."""
+        """Write transactions to the pipeline's input topic."""
         rng = self._random
         topic = self._topics[0]
         client, producer = self._producer(node)
@@ -87,7 +87,7 @@ class TransactionalClients:
         partition: int,
         sources: Iterable[bytes],
     ) -> None:
-        """Send a value for each source."""
+        """Send one unique value for each item of ``sources``, with that item as its prefix."""
         place = f"{topic}/{partition}"
         values = [
             b"%s%s/%d" % (source and source + b"|", entry.name.encode(), len(entry.sent) + number)
@@ -105,7 +105,7 @@ class TransactionalClients:
         entry: Transaction,
         write: Callable[[], Awaitable[None]],
     ) -> bool:
-        """Carry out one transaction. Returns whether it is known to be committed."""
+        """Run one transaction, and return whether it is known to be committed."""
         loop = asyncio.get_running_loop()
         self._history.transactions[entry.name] = entry
         try:
@@ -148,7 +148,7 @@ class TransactionalClients:
         number = 0
         while True:
             try:
-                await producer.begin()  # from now on, an earlier process of this name commits nothing
+                await producer.begin()  # this fences any earlier process with the same transactional id
             except TransactionFailed:
                 continue
             places = await member.join()
@@ -174,4 +174,4 @@ class TransactionalClients:
                     await producer.send_offsets(member, offsets)
 
                 if not await self._transact(node, producer, entry, write):
-                    member.must_join = True  # and begin at the group's offsets again
+                    member.must_join = True  # rejoin, to resume at the group's committed offsets

@@ -27,10 +27,10 @@ from simulator.kafka.client import BACKOFF_SECONDS, Disconnected, KafkaClient, K
 from simulator.kafka.group import GroupMember
 
 _CLASSIC_VERSIONS: Final = {"produce": 11, "end_txn": 4, "txn_offset_commit": 4}
-"""The highest that say that a producer is classic."""
+"""The highest request versions at which brokers treat a producer as classic."""
 _REQUEST_SECONDS: Final = 2.0
 _PATIENCE_SECONDS: Final = 20.0
-"""How long it asks a coordinator or a leader again."""
+"""The time for which the producer retries a request to a coordinator or a leader."""
 _LATER: Final = (
     ErrorCode.concurrent_transactions,
     ErrorCode.coordinator_load_in_progress,
@@ -52,11 +52,11 @@ _WRITTEN: Final = (ErrorCode.none, ErrorCode.duplicate_sequence_number)
 
 
 class TransactionFailed(Exception):
-    """The transaction cannot go on.
+    """The transaction cannot continue.
 
     Args:
-        reason: why.
-        is_unknown: it may have been committed.
+        reason: a short description of the failure.
+        is_unknown: whether the transaction may have been committed nevertheless.
     """
 
     def __init__(self, reason: str, *, is_unknown: bool = False) -> None:
@@ -65,7 +65,7 @@ class TransactionFailed(Exception):
 
 
 def classic(kind: Kind) -> Kind:
-    """The same client before KIP-890."""
+    """Return the same kind of client, limited to request versions from before KIP-890."""
     versions = {name: min(kind.versions[name], highest) for name, highest in _CLASSIC_VERSIONS.items()}
     return replace(kind, versions={**kind.versions, **versions})
 
@@ -74,8 +74,8 @@ class TransactionalProducer:
     """Writes transactions, one after another.
 
     Args:
-        client: reaches the brokers. It knows the topics already.
-        transactional_id: fences earlier producers that have the same.
+        client: the connections to the brokers, with the topics' metadata already loaded.
+        transactional_id: the id, which fences earlier producers with the same id.
         timeout_seconds: the coordinator aborts transactions that are open for longer.
     """
 
@@ -89,7 +89,7 @@ class TransactionalProducer:
         self._sequences: dict[Place, int] = {}
         self._enlisted: set[Place | None] = set()
         self._needs_epoch = True
-        """The next transaction must have another epoch."""
+        """Whether the producer must request a new epoch before its next transaction."""
 
     # -- transactions ----------------------------------------------------------------------------------------
 
@@ -97,7 +97,7 @@ class TransactionalProducer:
         """Begin a transaction.
 
         Raises:
-            TransactionFailed: another producer has the transactional id, or no coordinator answers.
+            TransactionFailed: another producer has the transactional id, or no coordinator responds.
         """
         self._enlisted.clear()
         if not self._needs_epoch:
@@ -117,7 +117,7 @@ class TransactionalProducer:
         """Write a batch for each value, several at a time.
 
         Raises:
-            TransactionFailed: not all are written.
+            TransactionFailed: some batches were not acknowledged.
         """
         place = f"{topic}/{partition}"
         if self._is_classic and place not in self._enlisted:
@@ -127,7 +127,8 @@ class TransactionalProducer:
                 v3_and_below_topics=[{"name": topic, "partitions": [partition]}],
             )
         self._enlisted.add(place)
-        needed_epoch, self._needs_epoch = self._needs_epoch, True  # unless all is written
+        # Assume failure, which requires a new epoch, until every batch is written.
+        needed_epoch, self._needs_epoch = self._needs_epoch, True
         first = self._sequences.get(place, 0)
         self._sequences[place] = first + len(batches)
         left = [(first + number, value) for number, value in enumerate(batches)]
@@ -177,7 +178,7 @@ class TransactionalProducer:
         """Commit a group's offsets with the transaction.
 
         Raises:
-            TransactionFailed, Disconnected, Refused: they may not be part of it.
+            TransactionFailed, Disconnected, Refused: the offsets may be missing from the transaction.
         """
         if self._is_classic and None not in self._enlisted:
             await self._ask("add_offsets_to_txn", group_id=member.group)
@@ -190,7 +191,7 @@ class TransactionalProducer:
         """Commit or abort.
 
         Raises:
-            TransactionFailed: it was aborted, or nobody knows.
+            TransactionFailed: the transaction was aborted, or its outcome is unknown.
         """
         if not self._enlisted:
             return
@@ -202,11 +203,13 @@ class TransactionalProducer:
     # -- the coordinator -------------------------------------------------------------------------------------
 
     async def _ask(self, name: str, *, prefix: str = "", **values: Any) -> Any:
-        """The coordinator's answer, after as many attempts as it needs."""
+        """Send a request to the coordinator and return its response. Retry temporary errors for
+        ``_PATIENCE_SECONDS``."""
         loop = asyncio.get_running_loop()
         end = loop.time() + _PATIENCE_SECONDS
         is_unknown = False
-        needed_epoch, self._needs_epoch = self._needs_epoch, True  # unless the first attempt is answered
+        # Assume that a new epoch is needed, until the request succeeds without any lost response.
+        needed_epoch, self._needs_epoch = self._needs_epoch, True
         identity = (
             {}
             if name == "init_producer_id"

@@ -19,13 +19,14 @@ from simulator.life.site import Site
 from simulator.life.trouble import Trouble
 
 _AHEAD_MS: Final = 2 * 3_600_000
-"""Local time that was taken for UTC."""
+"""The error of the store's clock: two hours, as if local time had been mistaken for UTC."""
 _SHORT_RUNS_MAX: Final = 6
 _NIGHT_S: Final = 3600.0
 _WRITTEN_AGAIN_S: Final = 3 * LOOK_S
-"""Much later, cuts would have joined their tails anyway."""
+"""The time within which a lost object must be rewritten. A much longer limit would prove nothing, because
+later cuts merge their tails anyway."""
 _HANGING_S: Final = 45.0
-"""So much longer it may take after requests to a store that was away."""
+"""Extra time for runs with faults, in which requests may hang after an outage of the store."""
 _OLD: Final = "old"
 
 
@@ -35,7 +36,7 @@ class ArchiveSteps:
     Args:
         site: the cluster.
         programs: its clients.
-        trouble: the faults meanwhile.
+        trouble: injects faults during the steps.
     """
 
     def __init__(self, site: Site, programs: Programs, trouble: Trouble) -> None:
@@ -44,7 +45,7 @@ class ArchiveSteps:
         self._trouble = trouble
 
     def possible(self) -> dict[str, Callable[[], None]]:
-        """The steps that can be taken now."""
+        """Return the steps that can be taken now."""
         if not self._site.uses_archive:
             return {}
         return {
@@ -59,15 +60,18 @@ class ArchiveSteps:
     # -- the store -------------------------------------------------------------------------------------------
 
     def _set_clock_back(self) -> None:
-        """It has been ahead all the time."""
+        """Set the store's clock back, as if it had been ahead all along and were now corrected."""
         site = self._site
         site.cluster.loop.adjust_clock("store", jump_ms=-_AHEAD_MS)
         self._trouble.maybe()
         site.run_for(2 * LOOK_S)
 
     def _lose_objects(self) -> None:
-        """The store loses volumes of which disks still have the records, or tails of the newest cut.
-        Sometimes the disks are to drop their copies just then."""
+        """Remove or damage objects in the archive, and check that brokers write them again.
+
+        The objects are volumes whose records are still on disk, or a tail of the newest cut. Sometimes the
+        topic's local retention is set to 0 at the same moment, so that brokers want to drop their copies.
+        """
         site, rng, archive = self._site, self._site.random, self._site.archive
         site.wait("a volume", lambda: bool(self._volumes_on_disks()))
         site.wait_for_cut()
@@ -77,7 +81,8 @@ class ArchiveSteps:
         tails = set() if volumes and rng.random() < 0.5 else set(rng.sample(self._tails(), 1))
         drops = rng.random() < 0.5
         for name in (*volumes, *tails):
-            unseen = [archive.flip_bit] if name in volumes and not drops else []  # in a listing
+            # A listing of the archive does not reveal a flipped bit.
+            unseen = [archive.flip_bit] if name in volumes and not drops else []
             rng.choice([archive.remove, archive.cut_short, *unseen])(name)
         site.note(f"  the store has lost {len(volumes)} volumes and {len(tails)} tails")
         if drops:
@@ -94,19 +99,21 @@ class ArchiveSteps:
             site.run_for(LOOK_S)
             site.ask(lambda log: log.alter_topic(ORDERS, {"local_retention_bytes": None}))
         self._trouble.wait()
-        site.run_for(2 * FRESH_S)  # until then a disk may drop what it has just seen in the archive
+        # Until a scan is outdated, a broker may drop records because that scan found them in the archive.
+        site.run_for(2 * FRESH_S)
 
     def _wait_until_whole(self, lacking: Callable[[], list[str]]) -> None:
         seconds = _WRITTEN_AGAIN_S + (_HANGING_S if self._site.profile.trouble else 0.0)
         if not self._site.comes(lambda: not lacking(), seconds):
-            raise Violation(f"not written again: the archive lacks {lacking()}")
+            raise Violation(f"not written again: the archive still lacks {lacking()}")
 
     def _tails(self) -> list[str]:
         cut = self._site.archive.newest
         return [] if cut is None else [tail.name for tail in cut.tails]
 
     def _volumes_on_disks(self) -> list[str]:
-        """Names of the volumes of one topic whose records are also on the disk of every replica."""
+        """Return the names of the volumes of ``ORDERS`` whose records are also on the disk of every
+        replica."""
         replicas = [each for each in self._site.replicas() if each.log.spec.topic == ORDERS]
         found = set()
         for replica in replicas:
@@ -120,7 +127,8 @@ class ArchiveSteps:
         return sorted(found)
 
     def _run_shortly(self) -> None:
-        """A topic is deleted, and then the cluster never runs for as long as cuts are kept."""
+        """Delete a topic, and check that its volumes are removed even if the cluster never stays up for as
+        long as cuts are kept."""
         site = self._site
         self._programs.kill()
         folder = f"{VOLUMES}/{site.ask(_fill_old_topic)}"
@@ -133,7 +141,9 @@ class ArchiveSteps:
             site.shut_down()
             site.run_for(_NIGHT_S)
             site.start(self._trouble.at_start)
-        raise Violation(f"never removed: the archive has {site.archive.names(folder)} of a deleted topic")
+        raise Violation(
+            f"never removed: the archive still has {site.archive.names(folder)} of a deleted topic"
+        )
 
     # -- starts from the disks -------------------------------------------------------------------------------
 
@@ -146,8 +156,11 @@ class ArchiveSteps:
             site.end(site.cluster.stop_broker)
 
     def _move(self) -> None:
-        """The cluster goes on with a copy of its archive at another address. Or the bucket is gone, and
-        brokers fill a new one, if their disks have everything."""
+        """Restart the cluster with its archive at a new address.
+
+        Either the archive is copied there, or the old bucket is deleted and the brokers fill the new one. The
+        latter happens only if their disks still have all records.
+        """
         site, old = self._site, self._site.archive
         is_gone = site.random.random() < 0.5 and not any(
             each.log.start_offset for each in self._site.replicas()
@@ -187,8 +200,8 @@ class ArchiveSteps:
         site.wait_for_cut()
 
     def _fail_to_restore(self) -> None:
-        """The store has lost all but cuts and volumes. Somebody tries to go on from there, and then starts
-        the old disks."""
+        """Remove everything but cuts and volumes from the archive, attempt a restore, and then start the
+        cluster from its old disks."""
         site, archive = self._site, self._site.archive
         self._stop()
         for name in archive.names():
@@ -202,7 +215,7 @@ class ArchiveSteps:
 
 
 async def _fill_old_topic(log: aio.Log) -> str:
-    """Create a topic with enough for a volume. Returns its id."""
+    """Create a topic with enough records for a volume, and return its id."""
     await log.create_topic(_OLD, 1, config=SEGMENTS, exist_ok=True)
     async with log.producer(linger_ms=0, compression="none") as producer:
         for _ in range(4):

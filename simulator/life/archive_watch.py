@@ -10,11 +10,11 @@ from simulator.environment.bucket import SimStore
 
 
 class ArchiveWatch:
-    """One folder of a store.
+    """Direct access to a cluster's folder in the simulated object store.
 
     Args:
-        store: that has it.
-        folder: the cluster's.
+        store: the object store.
+        folder: the cluster's folder in that store.
     """
 
     def __init__(self, store: SimStore, folder: str) -> None:
@@ -28,7 +28,7 @@ class ArchiveWatch:
         return sorted(name.removeprefix(self.folder) for name in self._objects if name.startswith(prefix))
 
     def content(self, name: str) -> bytes | None:
-        """Of an object; None: it is not there."""
+        """Return the content of an object, or None if it does not exist."""
         found = self._objects.get(self.folder + name)
         return None if found is None else found[0]
 
@@ -47,7 +47,7 @@ class ArchiveWatch:
         return [self._cut(name) for name in self.names(CUTS)]
 
     def needed_by(self, path: str) -> str:
-        """A cut that names this object of the store as one of its tails; empty: there is none."""
+        """Return the name of a cut that lists this object as one of its tails, or "" if there is none."""
         name = path.removeprefix(self.folder)
         if not name.startswith(f"{TAILS}/"):
             return ""
@@ -55,16 +55,16 @@ class ArchiveWatch:
         return next(cuts, "")
 
     def remove(self, name: str) -> None:
-        """Somebody else removes an object."""
+        """Remove an object without the cluster's knowledge."""
         del self._objects[self.folder + name]
 
     def cut_short(self, name: str) -> None:
-        """An object loses its second half."""
+        """Truncate an object to half its size."""
         data, time_ms = self._objects[self.folder + name]
         self._objects[self.folder + name] = data[: len(data) // 2], time_ms
 
     def flip_bit(self, name: str) -> None:
-        """A bit of an object flips, at a place that depends on its content."""
+        """Flip one bit of an object, at a position that depends on its content."""
         data, time_ms = self._objects[self.folder + name]
         changed = bytearray(data)
         changed[crc32(data) % len(data)] ^= 1
@@ -76,6 +76,6 @@ class ArchiveWatch:
             self._store.write(other.folder + name, self._objects[self.folder + name][0])
 
     def remove_all(self) -> None:
-        """The bucket is deleted."""
+        """Remove all objects, as if the bucket had been deleted."""
         for name in self.names():
             self.remove(name)

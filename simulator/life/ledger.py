@@ -35,44 +35,44 @@ class Entry:
 
     topic: str
     name: bytes
-    """Its key, which no other record has."""
+    """The record's key, which is unique."""
     transaction: bytes = b""
     place: Place | None = None
-    """Known once it is acknowledged or read."""
+    """The record's partition and offset. The value is None until the record is acknowledged or read."""
     safe_s: float = math.inf
-    """Since when it is known to be in the topic."""
+    """The time from which the record is known to be in the topic."""
     may_be_lost: bool = False
     is_deleted: bool = False
-    """It was in a topic that is deleted now."""
+    """Whether the record was in a topic that has since been deleted."""
 
 
 class Ledger:
-    """The accounts of one life.
+    """The records that one lifecycle run has sent, and what is known about each.
 
     Args:
-        time: the clock of the whole life, in seconds.
+        time: the clock of the whole run, in seconds.
     """
 
     def __init__(self, time: Callable[[], float]) -> None:
         self._time = time
         self._entries: dict[str, dict[bytes, Entry]] = {}
         self._holders: dict[str, dict[Place, bytes]] = {}
-        """Topic -> who has had each offset."""
+        """The key of the record that has had each offset, by topic and place."""
         self._deleting: set[str] = set()
         self._replaced_s: dict[str, float] = {}
-        """Topic -> when it was last deleted."""
+        """The time at which each topic was last deleted."""
         self._unsure: set[bytes] = set()
-        """Records that may have gone to a topic or to the next one of its name."""
+        """The records that may be in either a deleted topic or its successor with the same name."""
         self.acknowledged_s: dict[str, float] = {}
-        """Topic -> when it has last acknowledged a record."""
+        """The time at which each topic last acknowledged a record."""
         self.acknowledged = 0
         self.lost = 0
-        """Acknowledged records that were lost as the manual allows."""
+        """The number of acknowledged records that were lost in ways that the manual allows."""
 
     # -- what programs do ------------------------------------------------------------------------------------
 
     def send(self, topic: str, transaction: bytes = b"") -> Entry:
-        """A program is about to send a record."""
+        """Register a record that a program is about to send."""
         entries = self._entries.setdefault(topic, {})
         entry = Entry(topic, b"%s/%d" % (topic.encode(), len(entries)), transaction)
         entries[entry.name] = entry
@@ -81,10 +81,10 @@ class Ledger:
         return entry
 
     def acknowledge(self, entry: Entry, place: Place) -> None:
-        """It was acknowledged, or its transaction was.
+        """Record that a record, or its transaction, was acknowledged.
 
         Raises:
-            Violation: offset given twice.
+            Violation: another record has had the same offset.
         """
         self.acknowledged += 1
         self.acknowledged_s[entry.topic] = self._time()
@@ -93,19 +93,19 @@ class Ledger:
             self.seen(entry.topic, place, entry.name)
 
     def seen(self, topic: str, place: Place, name: bytes) -> None:
-        """A program knows that this record has this offset.
+        """Record that a program has seen this record at this offset.
 
         Raises:
-            Violation: offset given twice.
+            Violation: another record has had the same offset.
         """
         holder = self._holders.setdefault(topic, {}).setdefault(place, name)
         if holder != name:
             raise Violation(f"offset given twice: {holder!r} and {name!r} were both at {place}")
 
-    # -- what may take records -------------------------------------------------------------------------------
+    # -- events that may remove records ----------------------------------------------------------------------
 
     def begin_deletion(self, topic: str) -> None:
-        """A topic is about to be deleted."""
+        """Record that a topic is about to be deleted."""
         self._deleting.add(topic)
         for entry in self._entries.get(topic, {}).values():
             entry.is_deleted = entry.place is not None
@@ -113,33 +113,37 @@ class Ledger:
         self._holders.pop(topic, None)
 
     def end_deletion(self, topic: str) -> None:
-        """The deletion was answered: what is sent from now on and acknowledged is in the next topic."""
+        """Record that the deletion was confirmed. Records that are sent and acknowledged from now on are in
+        the new topic."""
         self._deleting.discard(topic)
         self._replaced_s[topic] = self._time()
 
     def allow_loss(self, topic: str, since_s: float) -> None:
-        """What the topic has acknowledged since then may be lost, also if the answer is still under way."""
+        """Allow the loss of records that were acknowledged since ``since_s``, including those whose response
+        is still in flight."""
         for entry in self._entries.get(topic, {}).values():
             entry.may_be_lost |= entry.safe_s >= since_s
 
     def allow_loss_at(self, topic: str, partition: int, offsets: range) -> None:
-        """The records at these offsets may be lost."""
+        """Allow the loss of the records at these offsets."""
         for entry in self._entries.get(topic, {}).values():
             if entry.place is not None and entry.place.partition == partition:
                 entry.may_be_lost |= entry.place.offset in offsets
 
     def allow_torn_transactions(self) -> None:
-        """Those that there were may be there in part."""
+        """Allow all transactions so far to be incomplete."""
         for entries in self._entries.values():
             for entry in entries.values():
                 entry.transaction = b""
 
     def go_back(self, topic: str, to_s: float, partitions: int) -> None:
-        """The cluster is as it was at some time since ``to_s``, when the topic had so many partitions."""
+        """Record that the cluster was restored to its state at ``to_s`` or later, in which the topic had
+        ``partitions`` partitions."""
         holders = self._holders.get(topic, {})
         for place in [each for each in holders if each.partition >= partitions]:
-            del holders[place]  # if it is added again, it is another partition
-        if self._replaced_s.get(topic, -math.inf) >= to_s:  # it may be the topic before
+            del holders[place]  # a partition that is added again starts with new offsets
+        # the restore may have brought back the deleted topic
+        if self._replaced_s.get(topic, -math.inf) >= to_s:
             holders.clear()
             for entry in self._entries.get(topic, {}).values():
                 entry.is_deleted = False
@@ -148,7 +152,8 @@ class Ledger:
     # -- the audit -------------------------------------------------------------------------------------------
 
     def misses(self, topic: str, found: Sequence[tuple[Place, bytes]], began_s: float) -> bool:
-        """Whether a reader has not found a record that has to be there. Arguments as of :meth:`check`."""
+        """Return whether a reader missed a record that must exist. The arguments are those of
+        :meth:`check`."""
         there = {name for _, name in found} | self._unsure
         return any(
             each.safe_s < began_s and not each.may_be_lost and each.name not in there
@@ -162,7 +167,8 @@ class Ledger:
         everything: Sequence[tuple[Place, bytes]],
         began_s: float,
     ) -> list[tuple[Place, bytes]]:
-        """Acknowledged records that a reader did not get because it ended at a transaction that was open.
+        """Return the acknowledged records that a reader did not get because it stopped at an open
+        transaction.
 
         Args:
             found: the committed records that it got.
@@ -182,21 +188,21 @@ class Ledger:
         return held
 
     def check(self, topic: str, found: Sequence[tuple[Place, bytes]], began_s: float) -> None:
-        """Compare what a new reader has found in a topic with the accounts.
+        """Compare the records that a new reader found in a topic with the ledger.
 
         Args:
             found: places and names of all records.
             began_s: when it began to read.
 
         Raises:
-            Violation: one of the anomalies.
+            Violation: the topic has one of the anomalies that the module's docstring lists.
         """
         entries, there = self._entries.get(topic, {}), dict[bytes, Place]()
         for place, name in found:
             if there.setdefault(name, place) != place:
                 raise Violation(f"duplicate: {name!r} is at {there[name]} and at {place}")
             if entries[name].is_deleted:
-                raise Violation(f"back from deletion: {name!r} is at {place}")
+                raise Violation(f"back from deletion: {name!r} of a deleted topic is at {place}")
             self.seen(topic, place, name)
         for entry in entries.values():
             if entry.name not in self._unsure:
@@ -208,12 +214,18 @@ class Ledger:
             entry.place, entry.safe_s, entry.may_be_lost = place, min(entry.safe_s, self._time()), False
         elif entry.safe_s < began_s:
             if not entry.may_be_lost:
-                raise Violation(f"lost write: {entry.name!r} was at {entry.place}, and is at {place} now")
+                raise Violation(
+                    f"lost write: expected {entry.name!r} at {entry.place}, but its place is now {place}"
+                )
             entry.place, entry.safe_s = None, math.inf
             self.lost += 1
 
     def _check_transactions(self, topic: str, there: dict[bytes, Place], began_s: float) -> None:
-        """Markers reach partitions one after another, so only what an earlier reader has seen counts."""
+        """Check that no transaction is incomplete.
+
+        Markers reach the partitions one after another, so only transactions that were known to be committed
+        before this read began are checked.
+        """
         entries = [each for each in self._entries.get(topic, {}).values() if each.transaction]
         known = {each.transaction for each in entries if each.name in there and each.safe_s < began_s}
         for entry in entries:

@@ -47,7 +47,10 @@ class Maintenance:
         for broker_id in site.random.sample(site.brokers, len(site.brokers)):
             self._restart(broker_id)
         if (after := self._replica_ids()) != before:
-            raise Violation(f"copied: a rolling restart created the replicas {sorted(after - before)}")
+            raise Violation(
+                "copied: a rolling restart should move no data, but it created the replicas "
+                f"{sorted(after - before)}"
+            )
 
     def _restart(self, broker_id: int) -> None:
         site = self._site
@@ -59,7 +62,7 @@ class Maintenance:
         self._bring_back(broker_id)
 
     def _drain_and_return(self) -> None:
-        """Drain a node for good, stop it before it is empty, and start it again with its disk."""
+        """Start to drain a node permanently, stop it before it is empty, and start it again with its disk."""
         site = self._site
         self._wait_until_settled()
         broker_id = site.random.choice(site.brokers)
@@ -86,7 +89,9 @@ class Maintenance:
                 )
             except DataDirError as error:
                 if count == len(order):
-                    raise Violation(f"start refused: all disks are there, and: {error}") from error
+                    raise Violation(
+                        f"start refused: the cluster did not start although all disks are present: {error}"
+                    ) from error
                 continue
             for each in planned:
                 cluster.start_broker(each)
@@ -124,7 +129,10 @@ class Maintenance:
         for broker_id, broker in site.cluster.brokers.items():
             site.cluster.run(broker.ready(), node=broker_name(broker_id))
         if site.controllers.joins:
-            raise Violation(f"second broker: one was to join on the nodes {sorted(site.controllers.joins)}")
+            raise Violation(
+                "second broker: the controller wanted to add a broker on the nodes "
+                f"{sorted(site.controllers.joins)}, which already have one"
+            )
         site.wait("a majority without any one node", self._survives_any_node)
         self._wait_until_settled()
 

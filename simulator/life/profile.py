@@ -19,7 +19,7 @@ STEPS: Final = {
     "drain and return": 1.0,
     "return one at a time": 1.0,
 }
-"""Every step, and how often it is taken relative to the others while it is possible."""
+"""The weight of each step, which sets how often it is chosen among the steps that are possible."""
 ARCHIVE_STEPS: Final = {
     "total loss": 2.0,
     "shut down and go on elsewhere": 0.7,
@@ -33,44 +33,45 @@ ARCHIVE_STEPS: Final = {
     "try a restore that fails": 0.5,
     "restore from a damaged archive": 1.0,
 }
-"""For clusters with an archive. The last one ends a life."""
+"""The weights of the steps that need an archive. "restore from a damaged archive" ends the run."""
 LIVES: Final = 0.15
-"""How many runs begin with the life of another cluster."""
+"""The fraction of seeds that begin with a lifecycle run."""
 OLD_LEVELS: Final = (1, 4)
 """Feature levels of earlier releases."""
 
 
 @dataclass(frozen=True)
 class LifeProfile:
-    """The settings of one life."""
+    """The settings of one lifecycle run."""
 
     brokers: int = 3
-    """At its beginning."""
+    """The initial number of brokers."""
     steps: int = 6
     weights: dict[str, float] = field(default_factory=lambda: STEPS | ARCHIVE_STEPS)
     has_archive: bool = False
     level: int = 0
-    """The highest feature level of the release with which it begins; 0: this release."""
+    """The highest feature level of the release that the cluster starts with. With 0, it starts with the
+    current release."""
     has_interval: bool = False
-    """One topic has ``flush="interval"``. What power cuts may take of it breaks invariants of Raft, so these
-    are not checked."""
+    """Whether one topic has ``flush="interval"``. Power cuts may then lose entries in ways that break Raft's
+    invariants, so those are not checked."""
     trouble: float = 0.5
-    """How likely a fault is at each point of a step that has room for one."""
+    """The probability of a fault at each point of a step that allows one."""
     replace_after_ms: int = 30_000
     election_timeout_ms: int = 500
     latency: float = 0.002
-    """The longest, in seconds."""
+    """The maximum network latency, in seconds."""
     sync_seconds: float = 0.003
     """The longest duration of a synced write."""
 
 
 def draw_life(seed: int) -> LifeProfile | None:
-    """Draw the life of a seed. None: it has none."""
+    """Draw the lifecycle run of a seed, or return None if it has none."""
     return any_life(seed) if random.Random(f"operator {seed}").random() < LIVES else None
 
 
 def any_life(seed: int) -> LifeProfile:
-    """Draw the life that a seed has, or would have."""
+    """Draw a lifecycle profile for a seed, whether or not the seed normally has one."""
     rng = random.Random(f"life {seed}")
     return LifeProfile(
         brokers=rng.choice([1, 3, 3, 4, 5, 6]),

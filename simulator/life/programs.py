@@ -55,14 +55,14 @@ _CATCH_UP_S: Final = 30.0
 
 
 class Programs:
-    """The programs of one life.
+    """The client programs of one lifecycle run.
 
     Args:
-        site: where they run.
-        rng: for what they do.
+        site: the cluster that they use.
+        rng: decides what they do.
 
     Attributes:
-        topics: those that there are.
+        topics: the topics that have been created.
     """
 
     def __init__(self, site: Site, rng: random.Random) -> None:
@@ -73,10 +73,10 @@ class Programs:
         self._programs: dict[str, Callable[[aio.Log], Coroutine[Any, Any, None]]] = {}
         self._running: dict[str, asyncio.Task[None]] = {}
         self._positions: dict[tuple[str, int], int] = {}
-        """The table's."""
+        """The next offset of each partition that the table reads, as the table has stored it."""
         self._in_table: set[bytes] = set()
         self._processed: set[bytes] = set()
-        """By the group."""
+        """The keys of the records that the group has processed."""
 
     def begin(self) -> None:
         """Create the topics, and start all programs."""
@@ -96,7 +96,7 @@ class Programs:
         self._programs[f"writer of {topic}"] = partial(self._write, topic)
 
     def replicate(self, brokers: int) -> None:
-        """Give all topics as many replicas as suit so many brokers."""
+        """Set the replication factor of all topics to suit a cluster of this many brokers."""
 
         async def replicate(log: aio.Log) -> None:
             for topic in self.topics:
@@ -106,17 +106,17 @@ class Programs:
 
     @property
     def nodes(self) -> list[str]:
-        """Those of the programs that run."""
+        """The nodes of the running programs."""
         return list(self._running)
 
     def start(self, nodes: Iterable[str] | None = None) -> None:
-        """Start these programs, or all, unless they run."""
+        """Start these programs, or all by default. Skip those that are already running."""
         for node in self._programs if nodes is None else nodes:
             if node not in self._running:
                 self._running[node] = self._site.cluster.loop.run_as(node, self._keep_running(node))
 
     def kill(self, nodes: Iterable[str] | None = None) -> None:
-        """Kill these programs, or all."""
+        """Kill these programs, or all by default."""
         self._raise_failures()
         for node in self.nodes if nodes is None else nodes:
             self._site.cluster.loop.kill(node)
@@ -137,7 +137,7 @@ class Programs:
     # -- the programs ----------------------------------------------------------------------------------------
 
     async def write(self, producer: aio.Producer, topic: str, partition: int | None = None) -> None:
-        """Write a record, and note how that ends."""
+        """Write a record, and enter its outcome in the ledger."""
         entry = self.ledger.send(topic)
         value = bytes(self._random.randrange(_VALUE_BYTES_MAX) if topic == ORDERS else 1)
         with suppress(RaftlogError):
@@ -170,7 +170,8 @@ class Programs:
                 await asyncio.sleep(self._random.uniform(0.0, 2.0))
 
     async def _fill_table(self, log: aio.Log) -> None:
-        """Like a program that stores offsets with its results: it knows no terms."""
+        """Consume like a program that stores its offsets with its results, and therefore has no leader epochs
+        to validate them with."""
         async with log.consumer(assign=list(self._positions), auto_offset_reset="none") as consumer:
             for place, offset in self._positions.items():
                 await consumer.seek(place, offset)
@@ -178,9 +179,11 @@ class Programs:
                 try:
                     records = await consumer.poll(5.0)
                 except LogTruncated:
-                    return  # it begins again with what it has stored
+                    return  # the program restarts from its stored offsets
                 except OffsetOutOfRange as error:
-                    raise Violation(f"stored offset: the table cannot go on: {error}") from error
+                    raise Violation(
+                        f"stored offset: the table cannot resume at its stored offset: {error}"
+                    ) from error
                 for record in records:
                     self.ledger.seen(record.topic, Place(record.partition, record.offset), _name(record))
                     self._in_table.add(_name(record))
@@ -197,12 +200,12 @@ class Programs:
     # -- the audit -------------------------------------------------------------------------------------------
 
     def audit(self) -> None:
-        """Check that all writers get on, that the topics have what they must, and that the table and the
-        group get all of that.
+        """Check that all writers make progress, that the topics contain every record that they must, and that
+        the table and the group receive all of those.
 
         Raises:
             Violation: one of the ledger's anomalies, or a reader has skipped a record.
-            NoProgress: a topic takes no records.
+            NoProgress: a topic accepts no records.
         """
         site, since_s = self._site, self._site.time()
 
@@ -211,7 +214,7 @@ class Programs:
             return [each for each in self.topics if self.ledger.acknowledged_s.get(each, 0.0) <= since_s]
 
         if not site.comes(lambda: not idle()):
-            raise NoProgress(f"nothing is acknowledged any more by {', '.join(idle())}")
+            raise NoProgress(f"these topics no longer acknowledge records: {', '.join(idle())}")
         names = {}
         for topic in self.topics:
             began_s, found = site.time(), site.ask(partial(_read, topic))
@@ -224,8 +227,8 @@ class Programs:
         self._catch_up("the group", self._processed, names[EVENTS])
 
     def audit_remains(self) -> None:
-        """After a restore from a damaged archive: write to each partition, and compare what can be read. Some
-        transactions may never end, so this reads them, too.
+        """Write to each partition after a restore from a damaged archive, and check the records that are
+        still readable. This includes uncommitted records, because some transactions may never end.
 
         Raises:
             Violation: one of the ledger's anomalies.
@@ -246,7 +249,7 @@ class Programs:
         has_all = self._site.comes(lambda: wanted <= has, _CATCH_UP_S)
         self._raise_failures()
         if not has_all:
-            raise Violation(f"skipped: {reader} has not got {sorted(wanted - has)[:5]}")
+            raise Violation(f"skipped: {reader} never received {sorted(wanted - has)[:5]}")
 
 
 def _name(record: Record) -> bytes:
@@ -254,14 +257,14 @@ def _name(record: Record) -> bytes:
 
 
 async def _begin_group(log: aio.Log) -> None:
-    """The group begins while its topic is empty, so every record is for it."""
+    """Start the group while its topic is empty, so that it must receive every record."""
     async with log.consumer(EVENTS, **_GROUP) as consumer:
         for partition in range(PARTITIONS):
             await consumer.position((EVENTS, partition))
 
 
 async def _read(topic: str, log: aio.Log) -> list[tuple[Place, bytes]]:
-    """Places and names of all committed records."""
+    """Return the place and key of every committed record."""
     async with log.consumer(topic) as consumer:
         return [
             (Place(record.partition, record.offset), _name(record))
@@ -270,7 +273,8 @@ async def _read(topic: str, log: aio.Log) -> list[tuple[Place, bytes]]:
 
 
 async def _read_remains(topic: str, log: aio.Log) -> list[tuple[Place, bytes]]:
-    """Places and names of all records, committed or not, but for those that are reported as missing."""
+    """Return the place and key of every record, committed or not. Skip ranges that the broker reports as
+    damaged."""
     found = []
     async with log.consumer(topic, isolation="read_uncommitted") as consumer:
         while True:

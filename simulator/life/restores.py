@@ -24,16 +24,16 @@ _OFFSETS: Final = 1 << 63
 
 
 class Restores:
-    """These steps.
+    """The steps that restore a cluster from its archive.
 
     Args:
         site: the cluster.
         programs: its clients.
-        trouble: the faults meanwhile.
+        trouble: injects faults during the steps.
 
     Attributes:
-        is_damaged: the cluster has begun without something that cuts had. Programs cannot be expected to go
-            on by themselves then, so the life is over.
+        is_damaged: whether the cluster was restored from a damaged archive. Programs cannot be expected to
+            continue by themselves after that, so the run ends.
     """
 
     def __init__(self, site: Site, programs: Programs, trouble: Trouble) -> None:
@@ -43,7 +43,7 @@ class Restores:
         self.is_damaged = False
 
     def possible(self) -> dict[str, Callable[[], None]]:
-        """The steps that can be taken now."""
+        """Return the steps that can be taken now."""
         if not self._site.uses_archive:
             return {}
         return {
@@ -61,7 +61,8 @@ class Restores:
         self._programs.kill()
 
     def _lose_all(self) -> None:
-        """All disks are lost at once. Sometimes those of the next cluster are, too, soon after its start."""
+        """Lose all disks at once and restore the cluster. Sometimes lose the restored cluster too, soon after
+        its start."""
         rng = self._site.random
         self._trouble.maybe()
         for is_next_lost in rng.choice([[False], [True, False]]):
@@ -74,7 +75,8 @@ class Restores:
         self._go_on()
 
     def _open_copy(self) -> None:
-        """The region is lost, and another one has a copy of the archive."""
+        """Lose the cluster and its archive, and restore from a copy of the archive, as after the loss of a
+        region."""
         site, old = self._site, self._site.archive
         self._lose()
         site.name_another_archive()
@@ -83,7 +85,7 @@ class Restores:
         self._go_on()
 
     def _own_cuts(self) -> list[Cut]:
-        """Cuts of the running cluster of which the archive has everything, the newest last."""
+        """Return the cuts of the running cluster that are complete in the archive, oldest first."""
         site = self._site
         return [
             cut
@@ -106,7 +108,9 @@ class Restores:
         site = self._site
         missing = self._restore(number)
         if any("was asked for" not in each for each in missing):
-            raise Violation(f"false alarm: the archive is whole, and the start says: {missing}")
+            raise Violation(
+                f"false alarm: the archive is intact, but the restore reported missing data: {missing}"
+            )
         if is_store_away:
             site.note("  the store is away from now on")
             site.cluster.store.is_away = True
@@ -114,17 +118,20 @@ class Restores:
         self._programs.start()
 
     def _restore(self, number: int | None = None) -> tuple[str, ...]:
-        """Start another cluster. Returns what the start says to be missing."""
+        """Restore a new cluster, and return the restore's messages about missing data."""
         site = self._site
         brokers = site.random.randint(1, BROKERS_MAX)
         site.note(f"  {brokers} new brokers go on from the archive")
         try:
             return site.go_on_elsewhere(brokers, number, is_damaged=self.is_damaged).missing
         except DamagedData as error:
-            raise Violation(f"no restore: {error}") from error
+            raise Violation(
+                f"no restore: the cluster could not be restored from its archive: {error}"
+            ) from error
 
     def _reckon(self) -> None:
-        """Tell the ledger what the new cluster need not have."""
+        """Prepare the topics of a restored cluster, and tell the ledger which records the restore may have
+        lost."""
         site, ledger = self._site, self._programs.ledger
         site.ask(lambda log: log.create_topic(SCRATCH, PARTITIONS, exist_ok=True))
         self._programs.replicate(len(site.brokers))
@@ -136,7 +143,8 @@ class Restores:
     # -- damage ----------------------------------------------------------------------------------------------
 
     def _restore_damaged(self) -> None:
-        """One object is damaged or gone. What the start does not say to be missing has to be there."""
+        """Damage or remove one object, and restore the cluster. Every record that the restore does not report
+        as missing must be present."""
         site, rng, archive = self._site, self._site.random, self._site.archive
         site.wait("two cuts", lambda: len(self._own_cuts()) > 1)
         self._lose()
@@ -158,12 +166,13 @@ class Restores:
         site.note(f"  the start says: {said}")
         self._reckon()
         self._allow(said)
-        if harm == archive.flip_bit and name in volumes:  # nobody knows before it is read
+        # The restore cannot report this damage, which shows only when the volume is read.
+        if harm == archive.flip_bit and name in volumes:
             self._allow_volume(name)
         self._programs.audit_remains()
 
     def _allow(self, said: str) -> None:
-        """Tell the ledger what a start has said to be missing."""
+        """Allow the loss of the records that the restore's messages report as missing."""
         ledger = self._programs.ledger
         for topic, partition, first, last in _LOST.findall(said):
             ledger.allow_loss_at(topic, int(partition), range(int(first), int(last) + 1))

@@ -21,15 +21,15 @@ _GAP_S_MAX: Final = 1.5
 
 
 class Life:
-    """One life. Each step has a number, and its own Random seeded with the seed and that number. So a
-    life that fails can be repeated without some of its steps.
+    """One lifecycle run. Each step has a number, and its own Random seeded with the seed and that number. A
+    failing run can therefore be repeated without some of its steps.
 
     Args:
         seed: everything random derives from it.
-        profile: its settings.
+        profile: the settings of the run.
 
     Attributes:
-        steps: how often each was taken.
+        steps: how often each kind of step was taken.
     """
 
     def __init__(self, seed: int, profile: LifeProfile) -> None:
@@ -46,7 +46,7 @@ class Life:
 
     @property
     def counts(self) -> Counter[str]:
-        """How much has happened."""
+        """The event counters for the report."""
         ledger = self._programs.ledger
         records = {"records acknowledged in lives": ledger.acknowledged, "losses allowed": ledger.lost}
         return self.site.counts + Counter(records)
@@ -56,12 +56,12 @@ class Life:
 
         Args:
             first: the number of the first step in reports.
-            skip: such numbers of steps to leave out.
+            skip: the numbers of the steps to leave out, as shown in reports.
 
         Raises:
             Violation: a guarantee was broken.
             SimulationError: the cluster made no progress.
-            RaftlogError: it has refused what the manual says to do.
+            RaftlogError: the cluster rejected an operation that the manual describes.
         """
         with hurried(UPKEEP):
             self.site.found()
@@ -92,5 +92,6 @@ class Life:
         self._change_metadata()
 
     def _change_metadata(self) -> None:
-        """That needs a majority of their voters, which programs that run do not."""
+        """Check that the metadata can still be changed. That needs a majority of the metadata group's voters,
+        which running programs do not."""
         self.site.ask(lambda log: log.drain(self.site.brokers, undo=True))

@@ -45,29 +45,31 @@ from simulator.workloads.next_cluster import restore, shut_down
 T = TypeVar("T")
 
 PATIENCE_S: Final = 90.0
-"""Whatever an operator waits for comes within this time."""
+"""The timeout for anything that the operator waits for."""
 CALM_PATIENCE_S: Final = 20.0
-"""Or this one, in a life without faults and without elections that wait for lost power."""
+"""The shorter timeout for runs without faults and without ``flush="interval"``, under which elections may
+have to wait after a power cut."""
 LET_IN_S: Final = 15.0
-"""So soon after a start of all, each broker lets clients in."""
+"""Every broker must accept clients within this time after a start of the whole cluster."""
 _LOOK_S: Final = 0.1
 OPERATOR: Final = "operator"
 
 
 class Site:
-    """The cluster of one life. After a total loss it is another one, whose clocks go on.
+    """The cluster of one lifecycle run. After a total loss, a new cluster replaces it, and the clocks
+    continue.
 
     Args:
         seed: everything random derives from it.
-        profile: the life's settings.
+        profile: the settings of the run.
 
     Attributes:
-        counts: how much has happened.
-        random: that of the present step.
-        cluster: the present one.
-        away: disks of machines that were taken away.
-        saved_s: all that was acknowledged before this time has been in a cut.
-        whole_since_s: the archive has all that cuts name which are newer.
+        counts: the event counters for the report.
+        random: the random generator of the current step.
+        cluster: the current cluster.
+        away: the disks of machines that were removed.
+        saved_s: every record that was acknowledged before this time has been saved in a cut.
+        whole_since_s: cuts that are newer than this time are complete in the archive.
         log: what has happened, in readable form.
     """
 
@@ -102,7 +104,7 @@ class Site:
         return cluster
 
     def _take_charge(self) -> None:
-        """Give the present cluster a controller, and watch its archive."""
+        """Give the current cluster a controller, and watch for removals from its archive."""
         self._lost = set()
         policy = Policy(replace_after_ms=self.profile.replace_after_ms)
         self.controllers = Reassignments(self.cluster, policy, self._lost)
@@ -110,13 +112,13 @@ class Site:
         self._broken = ""
 
     def close(self) -> None:
-        """End the present cluster's simulation."""
+        """End the current cluster's simulation."""
         self.cluster.close()
 
-    # -- looking and waiting ---------------------------------------------------------------------------------
+    # -- inspecting and waiting ------------------------------------------------------------------------------
 
     def time(self) -> float:
-        """The clock of the whole life."""
+        """Return the virtual time, which continues across restored clusters."""
         return self.cluster.loop.time()
 
     def note(self, what: str) -> None:
@@ -126,11 +128,11 @@ class Site:
 
     @property
     def brokers(self) -> list[int]:
-        """The brokers whose machines are there."""
+        """The ids of the brokers whose machines have not been removed."""
         return sorted(self.cluster.disks)
 
     def replicas(self) -> list[PartitionReplica]:
-        """Those of all topics, on all brokers that run."""
+        """Return the replicas of all topics on all running brokers."""
         brokers = self.cluster.brokers.values()
         return [each for broker in brokers for each in broker.replicas if isinstance(each, PartitionReplica)]
 
@@ -147,34 +149,35 @@ class Site:
 
     @property
     def archive(self) -> ArchiveWatch:
-        """The same, from outside."""
+        """Direct access to the cluster's folder in its archive, without simulated requests."""
         return ArchiveWatch(self.cluster.store, self._folder_at(self._config.archive))
 
     @property
     def uses_archive(self) -> bool:
-        """Whether the cluster has an archive, which it does not before its upgrade."""
+        """Whether the cluster uses an archive. A cluster of an earlier release does not until it is
+        upgraded."""
         return self.profile.has_archive and not self.cluster.level
 
     def _removed(self, path: str) -> None:
         self.cluster.invariants.removed_from_archive(path)
         if cut := self.archive.needed_by(path):
-            self._broken = f"named stays: {cut} names what was removed: {path}"
+            self._broken = f"named stays: {cut} refers to an object that was removed: {path}"
 
     def run_for(self, seconds: float) -> None:
         """Let time pass.
 
         Raises:
-            Violation: a broker has ended by itself, or removed what a cut names.
+            Violation: a broker has ended by itself, or has removed an object that a cut refers to.
         """
         self.cluster.loop.run_for(seconds)
         if self._broken:
             raise Violation(self._broken)
         for broker_id, broker in self.cluster.brokers.items():
             if broker.failed.done() and broker_id not in self.away:
-                raise Violation(f"ended: broker {broker_id}: {broker.failed.result()!r}")
+                raise Violation(f"ended: broker {broker_id} failed unexpectedly: {broker.failed.result()!r}")
 
     def comes(self, condition: Callable[[], bool], seconds: float | None = None) -> bool:
-        """Wait for a condition. Returns whether it holds."""
+        """Wait for a condition, and return whether it became true before the timeout."""
         until = self.time() + (seconds or self._patience_s)
         while not condition():
             if self.time() > until:
@@ -186,21 +189,21 @@ class Site:
         """Wait for a condition.
 
         Raises:
-            NoProgress: it does not come.
+            NoProgress: the condition did not become true before the timeout.
         """
         if not self.comes(condition):
-            raise NoProgress(f"not within {self._patience_s:.0f} s: {what}")
+            raise NoProgress(f"timed out after {self._patience_s:.0f} s while waiting for {what}")
 
     def connect(self, node: str) -> aio.Log:
-        """The Log of a program, in its process."""
+        """Return a client in the simulated process ``node``."""
         cluster = self.cluster
         return aio.Log(cluster.bootstrap, lambda _: cluster.client(node))
 
     def ask(self, work: Callable[[aio.Log], Awaitable[T]]) -> T:
-        """Run a program of the operator, and again if it fails for what may pass.
+        """Run ``work`` with the operator's client, and retry it after temporary errors.
 
         Raises:
-            RaftlogError: another error, or the last one.
+            RaftlogError: the error is not temporary, or it lasted for ``PATIENCE_S``.
         """
 
         async def program() -> T:
@@ -218,7 +221,8 @@ class Site:
             self.run_for(_LOOK_S)
 
     def wait_for_cut(self) -> None:
-        """Wait until a cut has all that was acknowledged by now, in an archive that lacks nothing."""
+        """Wait for a cut that contains everything acknowledged so far. Cuts from now on count as complete in
+        the archive."""
         now_s = self.time()
         self.wait("a cut", lambda: self._saved_until() > now_s)
         self.whole_since_s = now_s
@@ -230,14 +234,14 @@ class Site:
         return self.saved_s
 
     def time_of(self, cut: Cut) -> float:
-        """A cut has all that was acknowledged before this time."""
-        age_ms = self.cluster.loop.wall_ms() - cut.wall_ms + 2  # both are rounded
+        """Return the time before which every acknowledged record is in this cut."""
+        age_ms = self.cluster.loop.wall_ms() - cut.wall_ms + 2  # add 2 ms because both times are rounded
         return self.time() - age_ms / 1000
 
     # -- machines --------------------------------------------------------------------------------------------
 
     def found(self) -> None:
-        """Begin the life."""
+        """Bootstrap the first cluster and start its controller."""
         cluster = self.cluster
         if self.profile.has_archive:
             cluster.run(take(self.bucket, cluster.plan.cluster_id, None, cluster.loop.wall_ms()))
@@ -245,17 +249,17 @@ class Site:
         self.controllers.run_controller()
 
     def add_machine(self) -> None:
-        """A new broker joins."""
+        """Add a new broker, retrying until it has joined."""
         self.wait("a new broker", lambda: self.controllers.join_broker() is not None)
 
     def take_away(self, broker_id: int) -> None:
-        """A machine is stopped for good, in any way."""
+        """Remove a machine permanently, by a graceful stop, a kill or a power cut."""
         cluster = self.cluster
         self.random.choice([cluster.stop_broker, cluster.kill_broker, cluster.cut_power])(broker_id)
         self.away[broker_id] = cluster.disks.pop(broker_id)
 
     def lose_disk(self, broker_id: int) -> None:
-        """A broker loses all that it has."""
+        """Kill a broker and destroy its disk."""
         self.cluster.kill_broker(broker_id)
         self.cluster.invariants.distrust(broker_id)
         del self.cluster.disks[broker_id]
@@ -264,14 +268,14 @@ class Site:
     # -- all at once -----------------------------------------------------------------------------------------
 
     def end(self, how: Callable[[int], None]) -> None:
-        """End the controller and every broker, in any order."""
+        """Kill the controller, then end every broker with ``how``, in random order."""
         self._saved_until()
         self.controllers.kill_controllers()
         for broker_id in self.random.sample(sorted(self.cluster.brokers), len(self.cluster.brokers)):
             how(broker_id)
 
     def shut_down(self) -> None:
-        """As ``raftlog shutdown`` does, when no program is connected."""
+        """Shut the cluster down as ``raftlog shutdown`` does when no program is connected."""
         if self.uses_archive:
             began_s = self.time()
             shut_down(self.cluster, self.bucket)
@@ -279,15 +283,16 @@ class Site:
         self.end(self.cluster.stop_broker)
 
     def start(self, meanwhile: Callable[[], None], *, moves: bool = False, take_over: bool = False) -> None:
-        """As ``raftlog start`` does. Sometimes machines are back for that which were taken away.
+        """Start the cluster as ``raftlog start`` does. Sometimes machines that were removed come back for the
+        duration of the start.
 
         Args:
             meanwhile: called when all brokers listen.
-            moves: with ``--move-archive``.
-            take_over: with ``--take-over``.
+            moves: whether to act as with ``--move-archive``.
+            take_over: whether to act as with ``--take-over``.
 
         Raises:
-            Violation: the start is refused, or a broker keeps clients out.
+            Violation: the start is rejected, or a broker does not accept clients in time.
         """
         cluster = self.cluster
         back = [each for each in sorted(self.away) if self.random.random() < 0.2]
@@ -296,7 +301,9 @@ class Site:
             plan = self.plan(cluster.disks)
             claim = self._claim(plan.log, moves=moves, take_over=take_over)
         except RaftlogError as error:
-            raise Violation(f"start refused: all disks are there, and: {error}") from error
+            raise Violation(
+                f"start refused: the cluster did not start although all disks are present: {error}"
+            ) from error
         started = sorted(plan.nodes)
         for broker_id in started:
             cluster.start_broker(broker_id)
@@ -304,7 +311,10 @@ class Site:
         meanwhile()
         staying = [each for each in cluster.disks if each not in back]
         if not self.comes(lambda: not self._closed(staying), LET_IN_S):
-            raise Violation(f"kept out: brokers {self._closed(staying)} let nobody in for {LET_IN_S:.0f} s")
+            raise Violation(
+                f"kept out: brokers {self._closed(staying)} accepted no clients for {LET_IN_S:.0f} s after "
+                "the start"
+            )
         self._finish_move(claim)
         for broker_id in back:
             if broker_id in started:
@@ -337,7 +347,7 @@ class Site:
         return cluster.run(work, seconds=PATIENCE_S)
 
     def _finish_move(self, claim: Claim) -> None:
-        """Tell the brokers where the archive is from now on, and say that in the old one."""
+        """Give the brokers the archive's new address, and record the move in the old archive."""
         cluster, (command, left, _) = self.cluster, claim
 
         async def finish(command: MoveArchive) -> None:
@@ -354,35 +364,35 @@ class Site:
             cluster.run(finish(command), node=OPERATOR, seconds=2 * PATIENCE_S)
 
     def name_another_archive(self) -> None:
-        """From the next start on, the settings name an archive at a new address."""
+        """Change the archive's address in the settings, with effect from the next start."""
         self._config = self._config.model_copy(update={"archive": f"{self._config.archive}+"})
         self.cluster.config = self._config
 
     def take_over(self, cluster_id: str, number: int | None = None) -> Cut:
-        """Take the archive for a new cluster, and return the cut from which that begins.
+        """Take over the archive for a new cluster, and return the cut from which that cluster is restored.
 
         Args:
-            number: of the cut to go on from; None: the newest.
+            number: the number of the cut to restore, or None for the newest.
 
         Raises:
-            DamagedData: nothing can begin there.
+            DamagedData: the archive cannot be restored.
         """
         cluster = self.cluster
         newest = cluster.run(find_cut(self.bucket, cluster_id, has_data=False, take_over=True))
-        assert newest is not None, "the life has waited for its first cut"
+        assert newest is not None, "the archive has no cut, although the run waited for its first one"
         taking = Takeover(self.bucket, cluster_id, newest, number).take(
             cluster.loop.wall_ms(), take_over=True
         )
         return cluster.run(taking, seconds=PATIENCE_S)
 
     def go_on_elsewhere(self, brokers: int, number: int | None = None, *, is_damaged: bool = False) -> Cut:
-        """No broker runs, and all disks are gone: a new cluster goes on from the archive. Returns the cut
-        with which it has taken that.
+        """Restore a new cluster from the archive, after all brokers have ended and all disks are lost. Return
+        the cut with which it took over the archive.
 
         Args:
-            brokers: how many it has.
-            number: of the cut to go on from; None: the newest.
-            is_damaged: the archive has lost something, so that invariants of the cluster do not hold.
+            brokers: the number of brokers in the new cluster.
+            number: the number of the cut to restore, or None for the newest.
+            is_damaged: whether the archive has lost data, in which case the invariants are not checked.
         """
         before, cluster = self.cluster, self._new_cluster(brokers)
         if is_damaged:

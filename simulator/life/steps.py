@@ -30,7 +30,8 @@ BROKERS_MAX: Final = 6
 PARTITIONS_MAX: Final = 6
 _ASK_AGAIN_S: Final = 0.3
 _UNSYNCED_S: Final = FLUSH_INTERVAL_S + 2 * LONGEST_S
-"""What ``flush="interval"`` has acknowledged longer ago is synced, also after a pause or a kill."""
+"""With ``flush="interval"``, a record that was acknowledged longer ago than this is synced, even after a
+pause or a kill."""
 
 
 class Steps:
@@ -39,7 +40,7 @@ class Steps:
     Args:
         site: the cluster.
         programs: its clients.
-        trouble: the faults meanwhile.
+        trouble: injects faults during the steps.
     """
 
     def __init__(self, site: Site, programs: Programs, trouble: Trouble) -> None:
@@ -48,7 +49,7 @@ class Steps:
         self._trouble = trouble
 
     def possible(self) -> dict[str, Callable[[], None]]:
-        """The steps that can be taken now."""
+        """Return the steps that can be taken now."""
         count = len(self._site.brokers)
         steps = {
             "scale down": (self._scale_down, count > 1),
@@ -84,7 +85,8 @@ class Steps:
         self._maybe_end_all(0.5)
 
     async def _are_empty_soon(self, brokers: Collection[int], log: aio.Log) -> bool:
-        """Ask again and again for a moment, as a script does."""
+        """Poll for up to a second, as an operator's script would, and return whether these brokers have been
+        drained."""
         pause_s, until_s = self._site.random.choice([0.01, _ASK_AGAIN_S]), self._site.time() + 1.0
         while self._site.time() < until_s:
             described = [each for each in (await log.describe_cluster()).brokers if each.id in brokers]
@@ -103,7 +105,7 @@ class Steps:
         self._maybe_end_all(0.3)
 
     def _lose_disk(self) -> None:
-        """One disk is lost while everything has its three replicas, and a new broker joins."""
+        """Wait until every partition has three replicas, destroy one disk, and add a new broker."""
         site = self._site
         self._programs.replicate(len(site.brokers))
         site.wait("three replicas of everything", self._is_replicated)
@@ -132,14 +134,15 @@ class Steps:
     # -- all at once -----------------------------------------------------------------------------------------
 
     def _maybe_end_all(self, probability: float) -> None:
-        """Perhaps all brokers end and start again, amid another step."""
+        """With this probability, end and restart all brokers in the middle of another step."""
         rng = self._site.random
         if rng.random() < probability:
             self._site.run_for(rng.choice([0.0, rng.uniform(0.0, 2.0)]))
             rng.choice([self._stop_and_start, self._cut_power])()
 
     def _stop_and_start(self) -> None:
-        """With ``raftlog shutdown`` when the programs have ended, or with ``--force`` while they go on."""
+        """Stop and start the cluster, either as ``raftlog shutdown`` does after the programs have ended, or
+        as ``--force`` does while they run."""
         site = self._site
         self._trouble.wait()
         if site.random.random() < 0.5:
@@ -172,11 +175,14 @@ class Steps:
             cluster.stop_broker(broker_id)
             cluster.start_broker(broker_id)
             cluster.run(cluster.brokers[broker_id].ready(), node=broker_name(broker_id))
-        site.comes(self._are_all_upgraded, PATIENCE_S)  # those that were taken away have to be forgotten
+        # Brokers that were removed must first disappear from the metadata.
+        site.comes(self._are_all_upgraded, PATIENCE_S)
         self._trouble.maybe()
         level = site.ask(lambda log: log.upgrade())
         if level != FEATURE_LEVEL_MAX:
-            raise Violation(f"upgrade: the feature level is {level}")
+            raise Violation(
+                f"upgrade: the feature level is {level} after the upgrade, expected the highest level"
+            )
         if site.uses_archive:
             self.use_archive()
 
@@ -185,7 +191,7 @@ class Steps:
         return image is not None and all(each.level == FEATURE_LEVEL_MAX for each in image.brokers.values())
 
     def use_archive(self) -> None:
-        """The cluster has got its archive."""
+        """Add the topic that needs an archive, and wait for a cut."""
         self._programs.add_topic(PAYMENTS)
         self._programs.start()
         self._site.wait_for_cut()
@@ -193,7 +199,8 @@ class Steps:
     # -- topics ----------------------------------------------------------------------------------------------
 
     def _make_again(self) -> None:
-        """Delete a topic, create it, and write to each partition at once, also with another client."""
+        """Delete a topic, recreate it, and immediately write to each partition. A second client, which does
+        not know of the deletion, writes too."""
         site, rng, ledger = self._site, self._site.random, self._programs.ledger
         partitions = rng.randint(1, PARTITIONS_MAX)
         replication = rng.choice([1, min(len(site.brokers), REPLICATION)])
@@ -208,7 +215,7 @@ class Steps:
                 log.producer(linger_ms=0) as own,
             ):
                 before = 0
-                with suppress(UnknownTopic):  # an earlier try has deleted it
+                with suppress(UnknownTopic):  # an earlier attempt may have deleted the topic
                     before = len((await log.describe_topic(SCRATCH)).partitions)
                     await asyncio.gather(write(own, before), write(untold, before))
                     begin_trouble()
@@ -231,7 +238,8 @@ class Steps:
         self._maybe_end_all(0.2)
 
     def _add_partitions(self) -> None:
-        """Add a partition and write to it, while the group has no member, or one that may die."""
+        """Add a partition and write to it. The group's only member is killed either before or shortly
+        afterwards."""
         site, rng = self._site, self._site.random
 
         async def add(log: aio.Log) -> None:

@@ -17,11 +17,11 @@ LONGEST_S: Final = 3.0
 
 
 class Trouble:
-    """Injects the faults of one life.
+    """Injects the faults of one lifecycle run.
 
     Args:
-        site: whose brokers, controller and store have them.
-        programs: which have them, too.
+        site: the cluster, whose brokers, controller and store the faults affect.
+        programs: the clients, which the faults also affect.
     """
 
     def __init__(self, site: Site, programs: Programs) -> None:
@@ -39,7 +39,8 @@ class Trouble:
         }
 
     def maybe(self) -> None:
-        """Perhaps begin a fault, once the one before is over."""
+        """With the probability ``profile.trouble``, wait for the previous fault to end and inject a new
+        one."""
         site = self._site
         if site.random.random() < site.profile.trouble:
             self.wait()
@@ -59,7 +60,7 @@ class Trouble:
         self._until_s = max(self._until_s, self._site.time() + seconds + 0.001)
 
     def cut_off(self, broker_id: int) -> None:
-        """Programs still reach the broker."""
+        """Isolate a broker from the other brokers for a while. Programs can still reach it."""
         network, name = self._site.cluster.network, broker_name(broker_id)
         network.partition([name], [broker_name(each) for each in self._site.brokers if each != broker_id])
         self._end_later(lambda: network.heal(name), 1.0)
@@ -96,8 +97,11 @@ class Trouble:
         self._end_later(lambda: setattr(store, "is_away", False))
 
     def at_start(self) -> None:
-        """All brokers have just been started. Perhaps one loses its connections when it has asked the first
-        leader of the metadata whether its own are current: that question gets no answer."""
+        """Sometimes inject a fault just after all brokers have started.
+
+        One broker loses its connections right after asking the metadata leader whether its own metadata is
+        current, so that request gets no response.
+        """
         site = self._site
         if site.random.random() >= site.profile.trouble:
             return

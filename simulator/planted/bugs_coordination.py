@@ -44,7 +44,8 @@ _ZOMBIES: Final = _FAR_APART | {
         late_duplicates=False,
     ),
 }
-"""Workers are paused often: too long for their group, and not for their transactions."""
+"""Settings in which workers are often paused for longer than their session timeout, but not their transaction
+timeout."""
 
 
 def _planted(name: str, module: str, old: str, new: str, profile: Mapping[str, Any] = _PROFILE) -> Mutation:

@@ -20,7 +20,7 @@ _PROFILE: Final = {
     "last_voters": False,
     "work_seconds": 0.0,
 }
-"""The rest of the run takes no time."""
+"""Settings that enable the total-loss scenario and keep the rest of the run minimal."""
 
 CUTS: Final = (
     Mutation(

@@ -22,7 +22,7 @@ _NOTHING_ELSE: Final = {
     "is_restricted": False,
     "work_seconds": 0.0,
 }
-"""The rest of the run takes no time."""
+"""Settings that keep everything but the lifecycle run minimal."""
 
 
 def _bug(name: str, module: str, old: str, new: str, life: LifeProfile) -> Mutation:
@@ -30,7 +30,7 @@ def _bug(name: str, module: str, old: str, new: str, life: LifeProfile) -> Mutat
 
 
 def _life(*steps: str, count: int = 2, **settings: Any) -> LifeProfile:
-    """A short life that has only these steps."""
+    """Return the profile of a short lifecycle run that has only these steps."""
     return LifeProfile(steps=count, weights=dict.fromkeys(steps, 1.0), **{"trouble": 0.0, **settings})
 
 

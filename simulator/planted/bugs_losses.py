@@ -17,7 +17,7 @@ _SYNCED: Final = {
     "is_restricted": False,
 }
 _VOTES: Final = _SYNCED | {"values": 5, "partitions": 3, "compacted": None, "latency": (0.05, 0.1)}
-"""Little is written, and slowly: what a disk has synced last is often a vote."""
+"""Settings with few writes and a slow network, so that the last synced write on a disk is often a vote."""
 
 LOSSES: Final = (
     Mutation(

@@ -38,7 +38,8 @@ def _planted(
         "liveness": False,
         "pipeline": None,
         "compacted": None,
-        "clocks_ahead_ms": (),  # a delayed task would wait for as long as its leader's clock is behind
+        # Otherwise, a delayed task would wait for as long as its leader's clock is behind.
+        "clocks_ahead_ms": (),
     }
     return Mutation(name, module, old, new, faults, profile)
 

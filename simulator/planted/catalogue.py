@@ -29,7 +29,7 @@ from simulator.swarm import SEGMENT_BYTES_MIN, SMALL_UNCOMMITTED_LIMIT, Profile
 
 _MOVES: Final = {"brokers": 5, "replication": 3}
 _RECORDS_ALONE: Final = {"partitions": 3, "pipeline": None, "compacted": None, "total_loss": False}
-"""Quick runs, for bugs that few of them show."""
+"""Settings for short runs, for bugs that only a few seeds reveal."""
 _INTERVAL: Final = {
     "topic": {"segment_bytes": SEGMENT_BYTES_MIN, "flush": "interval", "flush_interval_ms": 5_000}
 }
@@ -373,7 +373,7 @@ MUTATIONS: Final = (
 
 
 class PatchFailed(Exception):
-    """The piece of source is missing, or occurs more than once."""
+    """The source fragment of a planted bug is missing, or occurs more than once."""
 
 
 def patched_source(mutation: Mutation, source: str) -> str:
@@ -389,7 +389,7 @@ def patched_source(mutation: Mutation, source: str) -> str:
 
 
 def check_applies(mutation: Mutation) -> None:
-    """Check that the piece is in the source, and the syntax of what replaces it.
+    """Check that the fragment is in the module's source, and that the patched source compiles.
 
     Raises:
         PatchFailed, SyntaxError: the mutation does not apply any more.
@@ -402,9 +402,11 @@ def check_applies(mutation: Mutation) -> None:
 
 
 def shaped(mutation: Mutation, profile: Profile) -> Profile:
-    """Give a profile the faults and settings that reveal a rare bug. Kafka clients, queues, lives,
-    workers of ``log.process`` and groups at the limit of their voters take part only where the bug is theirs
-    to find."""
+    """Give a profile the faults and settings that reveal a rare bug.
+
+    Kafka clients, queues, lifecycle runs, ``log.process`` workers and the ``last_voters`` scenario are
+    included only if the bug's own profile requests them.
+    """
     kafka, queue = mutation.profile.get("kafka"), mutation.profile.get("queue")
     profile = replace(profile, kafka=kafka, queue=queue, life=None, last_voters=False, unflushed_bytes_max=0)
     profile = replace(profile, processors=mutation.profile.get("processors"))

@@ -23,7 +23,7 @@ raftlog."""
 
 
 class Failure(NamedTuple):
-    """How a run with a planted bug has failed."""
+    """The verdict and the message of a failed run with a planted bug."""
 
     verdict: str
     text: str
@@ -59,8 +59,8 @@ class _Finder(MetaPathFinder):
 
 
 def _run_mutant(answer: Connection, mutation: Mutation, seed: int) -> None:
-    """Import everything again with the bug in it, and run the seed. Runs in a process of its own. Answers
-    with the fields of Failure, or None."""
+    """Reimport all modules with the bug planted, and run the seed. This runs in a forked process, and sends
+    back the fields of Failure, or None if the run passed."""
     end_with_parent()
     sys.meta_path.insert(0, _Finder(mutation))
     for name in [name for name in sys.modules if name.partition(".")[0] in PACKAGES]:
@@ -72,12 +72,12 @@ def _run_mutant(answer: Connection, mutation: Mutation, seed: int) -> None:
 
 
 def plant(mutation: Mutation, seed: int) -> Failure | None:
-    """Plant a bug in a copy of this process, and run a seed there. None: the run did not show it.
+    """Plant a bug in a forked copy of this process, and run a seed there. Return None if the run passed.
 
     Raises:
-        PatchFailed: the copy ended without an answer.
+        PatchFailed: the forked process ended without sending a result.
     """
-    context = get_context("fork")  # what it has imported, the copy need not read again
+    context = get_context("fork")  # a forked process need not import third-party packages again
     receiver, sender = context.Pipe(duplex=False)
     process = context.Process(target=_run_mutant, args=(sender, mutation, seed))
     process.start()
@@ -85,7 +85,7 @@ def plant(mutation: Mutation, seed: int) -> Failure | None:
     try:
         failure = receiver.recv()
     except EOFError:
-        raise PatchFailed(f"{mutation.name!r} does not run") from None
+        raise PatchFailed(f"{mutation.name!r} does not run: its process ended without a result") from None
     finally:
         process.join()
     return None if failure is None else Failure(*failure)

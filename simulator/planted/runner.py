@@ -31,17 +31,17 @@ from simulator.swarm import draw, is_large
 from simulator.workers import worker_pool
 
 KEPT_SEEDS: Final = Path(__file__).with_name("kept_seeds.json")
-"""Name of a planted bug -> the seed that finds it."""
+"""The file that maps the name of each planted bug to the seed that detects it."""
 NOTES: Final = Path(__file__).parents[2] / ".planted.jsonl"
-"""What an interrupted command has found out."""
+"""The file in which outcomes are saved, so that an interrupted command can resume."""
 SEARCH_S: Final = 240.0
-"""So long all processes search for one bug."""
+"""The time limit of the search for one bug, in which all processes take part."""
 _SHORT_SEARCH: Final = 0.125
-"""What share of that the short search has."""
+"""The fraction of ``SEARCH_S`` that the first, short search takes."""
 
 
 class Trial(NamedTuple):
-    """A run that may show a bug, or the same run without it."""
+    """A run with a planted bug, or the same run without it."""
 
     bug: Mutation
     seed: int
@@ -49,7 +49,7 @@ class Trial(NamedTuple):
 
     @property
     def key(self) -> str:
-        """The same for trials with the same outcome."""
+        """A hash that is equal for trials that perform the same run, and therefore have the same outcome."""
         run = repr(shaped(self.bug, draw(self.seed)))
         return hashlib.sha256(f"{self.bug if self.is_planted else ''} {run}".encode()).hexdigest()
 
@@ -60,7 +60,7 @@ class Outcome(NamedTuple):
     verdict: str
     text: str = ""
     faults: tuple[str, ...] = ()
-    """Those that were injected, if a run without a bug has failed."""
+    """The faults that were injected, if a run without a bug has failed."""
 
     @property
     def is_failure(self) -> bool:
@@ -71,11 +71,11 @@ class Outcome(NamedTuple):
 
 
 UNUSABLE: Final = "does not run"
-"""The source with the bug in it ends the process."""
+"""The verdict for a planted bug that ends the process before the run has a result."""
 
 
 def attempt(trial: Trial) -> Outcome:
-    """Make a trial, in a process of the pool."""
+    """Run a trial. This is called in a worker process."""
     if trial.is_planted:
         try:
             failure = plant(trial.bug, trial.seed)
@@ -88,7 +88,8 @@ def attempt(trial: Trial) -> Outcome:
 
 
 class Notes:
-    """The outcomes of trials, in a file that begins with a digest of the sources."""
+    """The saved outcomes of trials. Their file begins with a digest of the sources, and is discarded if that
+    has changed."""
 
     def __init__(self) -> None:
         lines = NOTES.read_text(encoding="utf-8").splitlines() if NOTES.exists() else []
@@ -102,7 +103,8 @@ class Notes:
 
     @cached_property
     def _sources(self) -> str:
-        """Planted bugs are not part of this: their trials have other keys when they change."""
+        """A digest of the source files. The files of planted bugs are excluded, because changing a bug
+        already changes the keys of its trials."""
         digest = hashlib.sha256()
         for package in PACKAGES:
             for path in sorted((NOTES.parent / package).rglob("*.py")):
@@ -117,13 +119,13 @@ class Notes:
 
 
 class Hunt:
-    """The trials of one command.
+    """Runs the trials of one ``--mutations`` command.
 
     Args:
-        pool: its processes.
-        jobs: how many these are.
-        kept: the kept seeds.
-        keep: write down new ones.
+        pool: the worker processes.
+        jobs: the number of worker processes.
+        kept: the saved seed of each bug.
+        keep: whether to save newly found seeds.
     """
 
     def __init__(self, pool: Executor, jobs: int, kept: dict[str, int], *, keep: bool) -> None:
@@ -133,10 +135,10 @@ class Hunt:
         self._keep = keep
         self._notes = Notes()
         self.broken: dict[str, str] = {}
-        """Runs that fail without a bug -> the command that repeats it."""
+        """For each run that fails without a bug, the command that repeats it."""
 
     def try_kept(self, bugs: Sequence[Mutation]) -> list[str]:
-        """Plant bugs in the runs that have shown them before. Returns the names of those that show there."""
+        """Try each bug with its kept seed. Return the names of the bugs that were detected."""
         kept = self._kept
         found = []
         for trial, outcome in self._make([Trial(bug, kept[bug.name]) for bug in bugs if bug.name in kept]):
@@ -144,14 +146,14 @@ class Hunt:
                 found.append(trial)
                 self._print(trial, outcome)
             else:
-                print(f"seed {trial.seed:3d}    does not show any more: {trial.bug.name}", flush=True)
+                print(f"seed {trial.seed:3d}    no longer detects: {trial.bug.name}", flush=True)
         without = {trial.key: trial for trial in [Trial(*each[:2], is_planted=False) for each in found]}
         for _ in self._make(list(without.values())):
             pass
         return [trial.bug.name for trial in found if self._passes(trial)]
 
     def search(self, bug: Mutation, seeds: int, seconds: float) -> bool:
-        """Plant a bug in other runs, until one shows it or the time is over."""
+        """Try a bug with other seeds, until one detects it or the time is up. Return whether one did."""
         order, end = search_order(bug, self._kept, seeds), time.monotonic() + seconds
         while order and time.monotonic() < end:
             now, order = order[: self._jobs], order[self._jobs :]
@@ -178,7 +180,8 @@ class Hunt:
         return not outcome.is_failure
 
     def _make(self, trials: Sequence[Trial]) -> Iterator[tuple[Trial, Outcome]]:
-        """Make trials, as far as their outcome is not known, and return each as it ends."""
+        """Run the trials that have no saved outcome, and yield every trial with its outcome as soon as that
+        is known."""
         running = {}
         for trial in trials:
             known = self._notes.outcomes.get(trial.key)
@@ -200,17 +203,17 @@ class Hunt:
 def run_all(
     seeds: int, only: str = "", *, jobs: int = 1, keep: bool = False, part: tuple[int, int] = (1, 1)
 ) -> list[str]:
-    """Plant every bug and print what has shown it.
+    """Plant every bug, and print which seed detects it.
 
     Args:
-        seeds: how many to try, from 0 on, for a bug that no kept seed shows.
+        seeds: how many seeds to try, starting at 0, for a bug that no kept seed detects.
         only: plant only bugs with this text in their name.
-        jobs: in how many processes.
-        keep: write down which seeds have shown them.
+        jobs: the number of worker processes.
+        keep: whether to save the seeds that detect the bugs.
         part: (i, n) plants only the i-th of n consecutive parts of these bugs, counted from 1.
 
     Returns:
-        What is wrong: names of bugs that no run has shown, and runs that fail without a bug.
+        The names of undetected bugs, and the commands of runs that fail without a bug.
 
     Raises:
         PatchFailed: no bug has such a name.
@@ -249,7 +252,7 @@ def run_all(
 
 
 def _inapplicable(bugs: Sequence[Mutation]) -> list[str]:
-    """Names of bugs whose piece of source has changed."""
+    """Return the names of the bugs that no longer apply because the source has changed."""
     found = []
     for bug in bugs:
         try:
@@ -267,14 +270,15 @@ def read_kept() -> dict[str, int]:
 
 
 def write_kept(kept: Mapping[str, int]) -> None:
-    """Write down the seeds of all bugs that there are, in their order."""
+    """Save the seeds in catalogue order, omitting bugs that no longer exist."""
     names = [mutation.name for mutation in catalogue.MUTATIONS]
     text = json.dumps({name: kept[name] for name in names if name in kept}, indent=2)
     KEPT_SEEDS.write_text(text + "\n", encoding="utf-8")
 
 
 def search_order(bug: Mutation, kept: Mapping[str, int], seeds: int) -> list[int]:
-    """Return the seeds to try: its own, those that find bugs in the same runs, then the first ones."""
+    """Return the seeds to try: the bug's own kept seed, then those of bugs with the same faults and settings,
+    then the seeds from 0 upwards."""
     alike = [
         each.name for each in catalogue.MUTATIONS if (each.faults, each.profile) == (bug.faults, bug.profile)
     ]

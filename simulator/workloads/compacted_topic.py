@@ -1,10 +1,10 @@
 """A compacted topic under faults: writers of keys, readers that rebuild the table, and their checks.
 
-Each writer has keys of its own, to which it writes numbered values and tombstones, in transactions or
-without. A reader reads the whole topic again and again. Whatever faults and compactions there are, it ends
-with values that are not older than those that were acknowledged before it began (*the newest stays*). So it
-never has a key whose deletion was acknowledged (*nothing returns*). At the end all replicas read the same
-volumes, and equal names stand for equal bytes.
+Each writer has its own keys, to which it writes numbered values and tombstones, with or without transactions.
+A reader reads the whole topic repeatedly. Despite faults and compactions, it must end with values at least as
+new as those that were acknowledged before it began. In particular, a key whose deletion was acknowledged must
+not reappear. At the end, all replicas must use the same volumes, and each volume file must match its
+checksum.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from simulator.environment.sim_cluster import SimCluster
 
 TOPIC: Final = "table"
 _KEYS: Final = 4
-"""Of each writer."""
+"""The number of keys that each writer uses at a time."""
 _READ_SECONDS: Final = 120.0
 
 
@@ -43,13 +43,13 @@ class CompactedProfile:
     """How many times each writer writes to some of its keys."""
     value_bytes: int = 4_000
     transactions: float = 0.3
-    """Share of the writers that write in transactions."""
+    """The fraction of the writers that use transactions."""
     settings: dict[str, Any] = field(default_factory=dict)
-    """Of the topic."""
+    """The settings of the topic."""
 
 
 def draw_compacted(seed: int) -> CompactedProfile | None:
-    """Draw the compacted topic of a seed. None: the seed has none."""
+    """Draw the compacted topic of a seed, or return None if it has none."""
     rng = random.Random(f"compacted {seed}")
     if rng.random() < 0.7:
         return None
@@ -75,7 +75,8 @@ class _Write:
     offset: int = -1
 
     def is_within(self, end: int) -> bool:
-        """Whether it cannot be beyond a reader's end, where it may have replaced what that was to read."""
+        """Return whether this write failed or is known to be below the reader's end offset. A write beyond
+        that offset may have replaced, through compaction, the value that the reader should have seen."""
         return self.outcome is Outcome.FAILED or 0 <= self.offset < end
 
 
@@ -84,12 +85,12 @@ class CompactedTopic:
 
     Args:
         cluster: the cluster that they use.
-        profile: how many there are, and the topic's settings.
+        profile: the number of clients, and the topic's settings.
         replication: the topic's replication factor.
         rng: decides what they do.
 
     Attributes:
-        counts: what has happened.
+        counts: the event counters for the report.
     """
 
     def __init__(
@@ -101,9 +102,9 @@ class CompactedTopic:
         self._replication = replication
         self._random = rng
         self._writes: dict[bytes, list[_Write]] = {}
-        """Key -> what was written, in order."""
+        """The writes to each key, in order."""
         self._generations: Counter[str] = Counter()
-        """Writer -> how many times it has taken new keys."""
+        """The number of times that each writer has switched to new keys."""
         self._writers: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
@@ -129,7 +130,7 @@ class CompactedTopic:
             damaged: (broker, path) of volumes that faults have damaged. Some may not have been read since.
 
         Raises:
-            Violation: a reader or a replica has something else than it should.
+            Violation: a reader saw a wrong value, or a replica has a wrong volume.
         """
         for task in self._writers:
             task.result()
@@ -138,7 +139,10 @@ class CompactedTopic:
         self._cluster.loop.kill("table-reader")
         wait_until(self._have_equal_volumes)
         if not self._cluster.run(self._read("table-auditor"), node="table-auditor", seconds=_READ_SECONDS):
-            raise Violation("compaction: nobody can read the compacted topic in time, without faults")
+            raise Violation(
+                "compaction: the compacted topic could not be read within delete_retention_ms, although "
+                "all faults have ended"
+            )
         self._check_names(damaged)
 
     async def _create(self) -> None:
@@ -152,8 +156,10 @@ class CompactedTopic:
     # -- writers ---------------------------------------------------------------------------------------------
 
     async def _write(self, node: str) -> None:
-        """Write to some keys, now and then to new ones, so that some tombstones are the last word. After an
-        error nobody can know the order of what was written, so the writer also goes on with new keys."""
+        """Write to a few keys, and sometimes switch to new ones, so that some keys end with a tombstone.
+
+        The writer also switches keys after an error, because the order of its earlier writes is then unknown.
+        """
         rng, left = self._random, self._profile.rounds
         log = self._log(node)
         is_transactional = rng.random() < self._profile.transactions
@@ -235,7 +241,8 @@ class CompactedTopic:
             await asyncio.sleep(self._random.choice([0.1, 1.0]))
 
     async def _read(self, node: str) -> bool:
-        """Read the whole topic and check what is in it. Returns False if that took too long to be judged."""
+        """Read the whole topic and check its contents. Return False without checking if the read took so long
+        that tombstones may have expired."""
         loop = asyncio.get_running_loop()
         since = loop.time()
         acknowledged = {
@@ -243,7 +250,7 @@ class CompactedTopic:
             for key, writes in self._writes.items()
         }
         client = self._cluster.client(node)
-        # A slow reader of the table sees compactions on its way.
+        # Read slowly half of the time, so that compactions happen during the read.
         is_slow = node == "table-reader" and self._random.random() < 0.5
         config = ConsumerConfig(prefetch_bytes=(64 << 10) if is_slow else (32 << 20))
         consumer = ConsumerCore(client, config, (TOPIC,), loop, loop.call_soon)
@@ -253,7 +260,7 @@ class CompactedTopic:
         found: dict[bytes, bytes | None] = {}
         while not consumer.all_stopped():
             for record in consumer.take(5 if is_slow else 1000):
-                assert record.key is not None, "writers send keys"
+                assert record.key is not None, "found a record without a key, but every writer sends keys"
                 found[bytes(record.key)] = None if record.value is None else bytes(record.value)
             await asyncio.sleep(0.1 if is_slow else 0.01)
         await consumer.close()
@@ -291,14 +298,15 @@ class CompactedTopic:
         ]
 
     def _have_equal_volumes(self) -> bool:
-        """All replicas read the volumes that their state names."""
+        """Return whether every replica uses the volumes that its replicated state lists."""
         return all(
             replica.log.volumes.listed == replica.machine.volumes and not replica.log.volumes.needs_volumes
             for _, replica in self._replicas()
         )
 
     def _check_names(self, damaged: Container[tuple[int, str]]) -> None:
-        """Compare the volumes with their names."""
+        """Check that each listed volume file exists and, unless a fault has damaged it, matches its
+        checksum."""
         for broker_id, replica in self._replicas():
             disk = self._cluster.disks[broker_id]
             self.counts["volumes"] += len(replica.log.volumes.listed)
@@ -307,11 +315,11 @@ class CompactedTopic:
                 if path not in disk.paths():
                     raise Violation(f"compaction: broker {broker_id} lacks {path}")
                 if (broker_id, path) not in damaged and sha256(disk.content(path)).digest() != volume.sha256:
-                    raise Violation(f"compaction: broker {broker_id} has other bytes in {path}")
+                    raise Violation(f"compaction: {path} on broker {broker_id} does not match its checksum")
 
 
 class _Abort(Exception):
-    """Ends a transaction without a commit."""
+    """Raised inside a transaction to abort it."""
 
 
 def _show(value: bytes | None) -> str:

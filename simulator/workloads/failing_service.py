@@ -32,7 +32,7 @@ class Trouble:
 
 
 class FailingService:
-    """Decides which calls fail, and which good records the workers may take for bad ones.
+    """Decides which calls fail, and which good records the workers are allowed to treat as bad.
 
     Args:
         trouble: what goes wrong, or None if nothing does.
@@ -65,7 +65,11 @@ class FailingService:
         return Output(b"", partition=99)
 
     def _note_failure(self, failed: dict[int, tuple[float, float]], numbers: list[int], now: float) -> None:
-        """Note the records that the policy may judge without a witness, because few have failed for long."""
+        """Record a failure of these records.
+
+        If only a few records keep failing for a long time, the failure policy cannot tell an outage from bad
+        records. Remember those records, because they may become dead letters.
+        """
         for number in numbers:
             failed[number] = failed.get(number, (now, now))[0], now
         recent = {number: first for number, (first, last) in failed.items() if last > now - LONE_AT_END_S}
@@ -83,8 +87,8 @@ class FailingService:
     def excused(self, dead_letters: Iterable[Record]) -> set[int]:
         """Return the numbers of the records that may be dead letters although they are good.
 
-        These are lone records in a long outage, and records whose workers the nemesis has killed again and
-        again, which looks as if the record had killed them.
+        These are the few records that kept failing during a long outage, and records whose workers the
+        nemesis killed repeatedly, so that the record appears to have killed them.
         """
         if self._trouble is None:
             return set()

@@ -1,6 +1,7 @@
-"""After a run with an archive: the cluster is shut down, all of its disks are gone, and another one goes on.
+"""Restores a second cluster from the archive, at the end of a run that has one. The first cluster is shut
+down, and none of its disks is reused.
 
-It has any number of brokers, and one of them is interrupted while it gets its data.
+The second cluster has a random number of brokers, and one of them is interrupted during its restore.
 
 =================== ====================================================================================
 invariant           how it is checked
@@ -8,7 +9,7 @@ invariant           how it is checked
 equal beginnings    before the first broker starts, all replicas of a group have the same files
 =================== ====================================================================================
 
-Then everything is read again, and the checker compares that, too.
+The workload then reads all records from the second cluster, and the checker examines that read too.
 """
 
 from __future__ import annotations
@@ -36,15 +37,15 @@ _SAVE_S: Final = 600.0
 _RESTORE_S: Final = 600.0
 
 Beginning: TypeAlias = dict[str, bytes]
-"""Name of a file of a replica -> its content."""
+"""The files that a replica starts with, as a mapping from name to content."""
 
 
 def go_on_elsewhere(first: SimCluster, seed: int) -> SimCluster:
-    """Shut a cluster down in its archive, and start another one from there.
+    """Save a cluster to its archive, and start another cluster from that archive.
 
     Raises:
-        Violation: equal beginnings.
-        NoProgress: the first one cannot be saved.
+        Violation: two restored replicas of a group have different files.
+        NoProgress: the first cluster cannot be saved.
     """
     rng = random.Random(f"next cluster {seed}")
     bucket = SimBucket(
@@ -63,10 +64,10 @@ def go_on_elsewhere(first: SimCluster, seed: int) -> SimCluster:
 
 
 def restore(cluster: SimCluster, store: SimStore, bucket: SimBucket, cut: Cut, rng: random.Random) -> None:
-    """Write what a cut has onto the disks of a new cluster, one of whose brokers is interrupted.
+    """Restore a cut onto the disks of a new cluster. One broker's restore is interrupted and repeated.
 
     Raises:
-        Violation: equal beginnings.
+        Violation: two restored replicas of a group have different files.
     """
     cluster.store = store
     store.on_remove = cluster.invariants.removed_from_archive
@@ -85,7 +86,7 @@ def restore(cluster: SimCluster, store: SimStore, bucket: SimBucket, cut: Cut, r
 
 
 def shut_down(cluster: SimCluster, bucket: SimBucket) -> Cut:
-    """As ``raftlog shutdown`` does. Returns the cut."""
+    """Save the cluster to its archive, as ``raftlog shutdown`` does, and return the final cut."""
     for broker in cluster.brokers.values():
         broker.is_saving_for_shutdown = True
     problem = ""
@@ -99,7 +100,7 @@ def shut_down(cluster: SimCluster, bucket: SimBucket) -> Cut:
                 level = min(broker.feature_level for broker in cluster.brokers.values())
                 cluster.run(save(bucket, cluster.plan.cluster_id, level, tails, 0))
                 cut = cluster.run(newest_cut(bucket))
-                assert cut is not None, "it was just created"
+                assert cut is not None, "the archive has no cut, although one was just saved"
                 return cut
             problem = "a group has no leader"
         except RaftlogError as error:
@@ -119,9 +120,9 @@ def _end_process(cluster: SimCluster, broker_id: int) -> None:
 
 
 async def _beginnings(disk: Disk) -> dict[GroupKey, Beginning]:
-    """What the replicas on a disk begin with."""
+    """Return the files of each replica on a restored disk."""
     manifest, found = await load_manifest(disk), {}
-    assert manifest is not None, "it was restored"
+    assert manifest is not None, "the restored disk has no manifest"
     for spec in manifest.replicas:
         folder = replica_folder(spec.replica_id)
         files = {name: await _read(disk, f"{folder}/{name}") for name in await disk.list(folder)}
@@ -146,4 +147,4 @@ def _compare(brokers: Iterable[dict[GroupKey, Beginning]]) -> None:
             if different:
                 where = f"partition {key[1]} of topic {key[0].hex()}"
                 names = ", ".join(sorted(different))
-                raise Violation(f"equal beginnings: two replicas of {where} begin with different {names}")
+                raise Violation(f"equal beginnings: two restored replicas of {where} differ in {names}")

@@ -32,7 +32,7 @@ WORK_CHANCE: Final = 0.3
 
 
 class OffsetCommitter:
-    """One member of such a group.
+    """One member of a group that commits offsets without transactions.
 
     Args:
         group: one of ``GROUPS``.
@@ -117,7 +117,7 @@ async def visit(log: aio.Log, topic: str) -> None:
 
 
 def is_forgotten(replicas: list[GroupReplica]) -> bool:
-    """Whether no coordinator knows the abandoned group any more."""
+    """Return whether the abandoned group has been removed from every coordinator."""
     return not any(
         ABANDONED in replica.machine.groups or ABANDONED in replica.machine.offsets for replica in replicas
     )

@@ -45,23 +45,24 @@ IN: Final = "in"
 OUT: Final = "out"
 GROUP: Final = "workers"
 COMMITS_MAX: Final = 3
-"""How often a producer asks for the outcome of its commit before it gives up."""
+"""The number of times that a producer tries a commit whose outcome is in doubt, before it gives up."""
 LEAVE_CHANCE: Final = 0.01
-"""Probability that a worker leaves its group after a poll. It joins again."""
+"""The probability that a worker leaves its group after a poll, and then rejoins."""
 VALUE_BYTES_MAX: Final = 12_000
 AUDIT_SECONDS: Final = 120.0
 SEEK_CHANCE: Final = 0.2
 """Probability that a watcher seeks or pauses after a poll."""
 SEEKS_MAX: Final = 100
-"""Of each watcher: in a long run, to read again and again would take most of the processor time."""
+"""The maximum number of seeks per watcher. Without a limit, rereading would take most of a long run's CPU
+time."""
 PAUSE_CHANCE: Final = 0.5
-"""Probability that it pauses then."""
+"""The probability that a watcher that seeks or pauses chooses to pause."""
 FETCH_BYTES_MAX: Final = 1024
-"""Of a watcher: an answer has no room for all that is new."""
+"""The fetch size of watchers. It is small, so that one response cannot hold all new records."""
 
 
 class Pipeline:
-    """The clients of one run.
+    """The transactional producers, consumer groups and watchers of one run.
 
     Args:
         cluster: the cluster that they use.
@@ -85,9 +86,9 @@ class Pipeline:
         self.history = history
         self.random = rng
         self.clients: dict[str, asyncio.Task[None]] = {}
-        """Node -> its task."""
+        """The task of each client, by node name."""
         self.committing: set[str] = set()
-        """Nodes of clients that wait for the answer to a commit."""
+        """The nodes of the clients that are waiting for the response to a commit."""
         self.counts: Counter[str] = Counter()
         self.kafka_groups: tuple[str, ...] = ()
         """Groups of Kafka clients that read the same input."""
@@ -96,11 +97,11 @@ class Pipeline:
         self._names: Counter[str] = Counter()
         self._left: Counter[str] = Counter()
         self._sessions: dict[str, str] = {}
-        """Worker -> its current name as a reader."""
+        """The current reader name of each worker in the history."""
         self._consumers: dict[str, Consumer] = {}
-        """Worker -> its consumer."""
+        """The consumer of each worker."""
         self._watchers: dict[str, Consumer] = {}
-        """Watcher -> its consumer."""
+        """The consumer of each watcher."""
         cluster.invariants.ownership.holds = self._holds
         self._late_duplicates = LateDuplicates(cluster, random.Random(rng.getrandbits(64)), self.counts)
 
@@ -108,7 +109,8 @@ class Pipeline:
 
     def start(self) -> None:
         """Create the topics and start all clients."""
-        setattr(transaction_coordinator, "EPOCH_MAX", self.profile.epoch_max)  # noqa: B010 - a constant, to type checkers
+        # mypy rejects assignment to a Final
+        setattr(transaction_coordinator, "EPOCH_MAX", self.profile.epoch_max)  # noqa: B010
         profile = self.profile
         self.cluster.run(self._create(), node="admin")
         if profile.offsets_retention_ms is not None:
@@ -132,9 +134,11 @@ class Pipeline:
         self._start(node)
 
     def _start(self, node: str) -> None:
-        """Start the client of a node. Faults choose among the sorted names of nodes, so other names would
-        change what a seed means. A ``taker`` is an :class:`OffsetCommitter`, and the ``surveyor`` looks up
-        end offsets."""
+        """Start the client of a node.
+
+        A ``taker`` is an :class:`OffsetCommitter`, and the ``surveyor`` looks up end offsets. Do not rename
+        nodes: faults choose from the sorted node names, so that would change the run of every seed.
+        """
         self.committing.discard(node)
         self._incarnations[node] += 1
         name = f"{node}.{self._incarnations[node]}"
@@ -169,7 +173,7 @@ class Pipeline:
         await committer.work(self.log(node))
 
     def log(self, node: str) -> aio.Log:
-        """A client in a process of its own."""
+        """Return a client in the simulated process ``node``."""
         return aio.Log(self.cluster.bootstrap, lambda _: self.cluster.client(node))
 
     async def _create(self) -> None:
@@ -245,12 +249,12 @@ class Pipeline:
         asyncio.get_running_loop().create_task(_note(send, delivery))
 
     def _stalls(self, share: float = 1.0) -> bool:
-        """Decide whether to pause. Never at the end of a run, which a single worker would then not reach
-        in time."""
+        """Decide whether to pause. Never pause at the end of a run, because a single worker would then not
+        catch up in time."""
         return not self._is_ending and self.random.random() < self.profile.stall * share
 
     async def _perhaps_stall(self) -> None:
-        """Perhaps pause, as user code may."""
+        """Sometimes pause, as slow user code would."""
         if self._stalls():
             await asyncio.sleep(self.random.choice([0.1, 1.0, max(self.profile.timeout_ms) / 1000]))
 
@@ -278,9 +282,9 @@ class Pipeline:
 
     @contextmanager
     def _is_committing(self) -> Iterator[None]:
-        """Mark the client in this block as waiting for the answer to a commit."""
+        """Mark the client as waiting for the response to a commit while this block runs."""
         node = current_node.get()
-        assert node is not None, "clients run on nodes of their own"
+        assert node is not None, "expected to run on a client's node, but no node is current"
         self.committing.add(node.name)
         try:
             yield
@@ -292,7 +296,7 @@ class Pipeline:
         impossible."""
         self._count(error)
         if entry.end_asked is None:
-            entry.outcome = Outcome.FAILED  # nobody has asked for a commit
+            entry.outcome = Outcome.FAILED  # no commit was requested
         if error.fatal or isinstance(error, CommitInDoubt):
             raise error
         await transaction.abort(10.0)
@@ -355,7 +359,8 @@ class Pipeline:
         ]
 
     def _new_session(self, name: str) -> None:
-        """Give a worker a new reader's name, because it continues at the group's offset."""
+        """Give a worker a new reader name in the history, because it resumes at the group's committed
+        offset."""
         session = self._sessions[name] = self._new_name(f"{name} reads")
         self.history.committed_only.add(session)
 
@@ -369,8 +374,8 @@ class Pipeline:
     async def _process(
         self, producer: Producer, consumer: Consumer, records: list[Record], name: str
     ) -> bool:
-        """Process records in one transaction with their offsets. False: it was aborted, and they must be
-        read again."""
+        """Process records in one transaction, together with their offsets. Return False if the transaction
+        was aborted, in which case the records must be read again."""
         rng = self.random
         name = self._new_name(name)
         entry = self.history.transactions[name] = TransactionEntry(name, GROUP)
@@ -410,8 +415,8 @@ class Pipeline:
     async def _watch(
         self, name: str, node: str, isolation: Literal["read_committed", "read_uncommitted"]
     ) -> None:
-        """Read everything. Now and then read a part again, or leave a partition out for a while, so that the
-        fetch sessions change while answers are under way."""
+        """Read both topics. Sometimes seek back or pause a partition, so that fetch sessions change while
+        responses are in flight."""
         rng = random.Random(name)
         readers: dict[Place, str] = {}
         seeks = 0
@@ -441,7 +446,7 @@ class Pipeline:
             seeks += 1
 
     def _new_watcher(self, name: str, isolation: str) -> str:
-        """A reader's name for what a watcher reads from a new position on."""
+        """Return a new reader name for a watcher that starts at a new position."""
         reader = self._new_name(f"{name} reads")
         if isolation == "read_committed":
             self.history.committed_only.add(reader)
@@ -478,7 +483,8 @@ class Pipeline:
     def close(self) -> None:
         """Undo all patches, however the run ended."""
         self._late_duplicates.stop()
-        setattr(transaction_coordinator, "EPOCH_MAX", PipelineProfile.epoch_max)  # noqa: B010 - a constant, to type checkers
+        # mypy rejects assignment to a Final
+        setattr(transaction_coordinator, "EPOCH_MAX", PipelineProfile.epoch_max)  # noqa: B010
 
     @property
     def feeders_done(self) -> bool:
@@ -523,8 +529,8 @@ class Pipeline:
         ]
 
     def _lead_everything(self, leaders: list[Replica[Any]]) -> bool:
-        """Whether every partition has one of these leaders. Without a leader, nobody can tell which
-        transactions are open."""
+        """Return whether these leaders cover every partition. Without a partition's leader, its open
+        transactions are unknown."""
         led = {(each.log.spec.topic_id, each.log.spec.partition) for each in leaders}
         return led.issuperset(
             (topic.topic_id, index)
@@ -551,13 +557,14 @@ class Pipeline:
         return True
 
     def _check_stable(self) -> None:
-        """When no transaction is under way, no partition may have an open one."""
+        """Check that no partition has an open transaction, once the coordinators have none."""
         for replica in self._leaders():
             if isinstance(replica, PartitionReplica) and replica.machine.open:
                 machine, spec = replica.machine, replica.log.spec
                 raise Violation(
-                    f"hanging transaction: {machine.open} in {spec.topic}/{spec.partition}, the last stable "
-                    f"offset is {machine.last_stable_offset} of {machine.next_offset}"
+                    f"hanging transaction: {machine.open} is still open in {spec.topic}/{spec.partition}; "
+                    f"the last stable offset is {machine.last_stable_offset} and the end offset is "
+                    f"{machine.next_offset}"
                 )
 
     def _groups(self) -> tuple[str, ...]:
@@ -617,7 +624,7 @@ async def _note(send: Send, delivery: Any) -> None:
 
 
 def _begins(records: Iterable[Record]) -> dict[TopicPartition, tuple[int, int]]:
-    """The offsets of the first of these records."""
+    """Return the lowest offset of these records in each partition."""
     begins: dict[TopicPartition, tuple[int, int]] = {}
     for record in records:
         begins.setdefault(TopicPartition(record.topic, record.partition), (record.offset, -1))

@@ -9,10 +9,10 @@ from typing import Final
 from raftlog.broker.coordinators.transaction_coordinator import EPOCH_MAX
 
 CLIENT_FAULTS: Final = {"client pause": 1.0, "client partition": 1.0, "kill coordinator": 1.0}
-"""Faults only for runs with groups and transactions, and how often they happen."""
+"""The weights of faults that occur only in runs with groups and transactions."""
 OFFSETS_RETENTION_MS: Final = 60_000
-"""Longer than any fault keeps all members of a group away, and than the transactions of a killed producer
-stay open."""
+"""This retention is longer than any fault keeps all members of a group away, and longer than a killed
+producer's transaction stays open."""
 
 
 @dataclass(frozen=True)
@@ -25,31 +25,31 @@ class PipelineProfile:
     shares_ids: bool = False
     """All feeders share one transactional id, so each new one fences the one before."""
     transactions: int = 12
-    """Per feeder."""
+    """The number of transactions per feeder."""
     workers: int = 2
     offset_committers: int = 0
-    """Members of each of the two groups that commit offsets without transactions: one at-least-once, one
-    at-most-once."""
+    """The number of members in each of the two groups that commit offsets without transactions. One group is
+    at-least-once, and the other at-most-once."""
     timeout_ms: tuple[int, ...] = (2_000, 10_000)
     """Transaction timeouts; one is drawn for each producer."""
     session_timeout_ms: int = 3_000
     rebalance_timeout_ms: int = 3_000
     stall: float = 0.05
-    """How often a client or its user's code pauses within a transaction."""
+    """The probability that a client pauses at a step of its transaction, as slow user code would."""
     late_duplicates: bool = False
-    """Copies of earlier requests arrive again."""
+    """Whether late copies of earlier requests are injected."""
     large_values: float = 0.0
-    """Share of values that are padded, so that segments roll and snapshots are made."""
+    """The fraction of values that are padded, so that segments roll and snapshots are taken."""
     epoch_max: int = EPOCH_MAX
-    """The last epoch that a coordinator gives to a producer id. With a small one, producer ids are replaced
-    often."""
+    """The highest epoch that a coordinator gives to a producer id. A small value makes it replace producer
+    ids often."""
     offsets_retention_ms: int | None = None
-    """After this time, the group whose only member left at the start must be forgotten, and no other group.
-    """
+    """The retention time of group offsets. The group whose only member left at the start must expire after
+    this time, and no other group may."""
 
 
 def draw_pipeline(seed: int) -> PipelineProfile | None:
-    """Draw the pipeline of a seed. None: the seed has none."""
+    """Draw the pipeline of a seed, or return None if it has none."""
     rng = random.Random(f"pipeline {seed}")
     if rng.random() < 0.4:
         return None

@@ -45,19 +45,20 @@ class ProcessorsProfile:
     workers: int = 2
     records: int = 120
     batch_size: int | None = 3
-    """None stands for a plain function of one record, whose calls overlap with the previous commit."""
+    """The batch size of the model. With None, the workers run a plain function of one record instead, whose
+    calls overlap with the previous commit."""
     threads: int = 4
     batch_records: int = 20
     is_stateful: bool = False
     """Whether the workers run the stages of ``stateful_processors`` instead of a model."""
     stalls: float = 0.02
-    """With state, the chance that a worker stalls at a step of its transaction."""
+    """The probability that a stateful worker stalls at a step of its transaction."""
     only_stalls_at: str | None = None
-    """With state, the only step at which workers stall. They then stall one at a time, and nothing blocks the
-    state topic, so that another worker takes over promptly.
-    """
+    """If set, stateful workers stall only at this step. They then stall one at a time, and nothing blocks the
+    state topic, so that another worker takes over promptly."""
     idle: str | None = None
-    """With state, the setting ``idle``. It is only for runs in which no fault can delay the feeder."""
+    """The ``idle`` setting of stateful workers. Use it only in runs in which no fault can delay the
+    feeder."""
     order: Literal["partition", "none", "key"] = "partition"
     trouble: Trouble | None = None
     """The failures of the function's service. Without any, the workers count retries instead of waiting."""
@@ -74,7 +75,7 @@ def draw_processors(seed: int, brokers: int) -> ProcessorsProfile | None:
         batch_size=rng.choice([None, None, 1, 3, 8]),
         threads=rng.choice([1, 4]),
         batch_records=rng.choice([2, 5, 20, 100]),
-        is_stateful=rng.random() < 0.4 and brokers <= 3,  # with more, a run takes minutes
+        is_stateful=rng.random() < 0.4 and brokers <= 3,  # with more brokers, a run takes minutes
         only_stalls_at=rng.choice([None, None, "sent"]),
     )
     if rng.random() < 0.3:
@@ -141,12 +142,12 @@ class Processors:
                     self.counts[type(error).__name__] += 1
                 if self.profile.batch_size is not None:
                     await asyncio.sleep(rng.choice([0, 0, 0, 0.05, 0.5]))
-                elif rng.random() < 0.1:  # a worker takes a batch ahead only if it has a backlog
+                elif rng.random() < 0.1:  # a worker prefetches a batch only if it has a backlog
                     await asyncio.sleep(rng.uniform(0.2, 2.0))
             await self.despite_errors(producer.flush())
 
     async def despite_errors(self, job: Coroutine[Any, Any, object]) -> None:
-        """Run a job, and only count a RaftlogError that it raises."""
+        """Run a job. If it raises a RaftlogError, count the error instead of propagating it."""
         try:
             await job
         except RaftlogError as error:

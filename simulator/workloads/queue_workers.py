@@ -1,21 +1,21 @@
-"""A queue of tasks under faults: those who put tasks there, workers that do them, and their checks.
+"""A task queue under faults: clients that put tasks, workers that run them, and their checks.
 
-Some workers end a task by itself, others together with an output, in a transaction. In some runs there are
-members of a share group among them, which speak Kafka's protocol. Now and then a worker fails, stalls or
-dies. At the end
+Some workers simply acknowledge each task. Others finish it in a transaction, together with an output. In some
+runs, some workers are members of a share group and use Kafka's protocol. Workers sometimes fail, stall or
+die. The final checks are:
 
 - each task whose ``put`` returned was done by a worker, was cancelled, or is a dead letter (*nothing lost*);
-- no output of a transaction is there twice, and no result (*finished once*); where all workers have results,
+- no transactional output and no result appears twice (*finished once*), and if all workers write results,
   each task has one;
-- no task of an aborted transaction was begun, and none that was cancelled before anybody had it;
-- a dead letter has had all of its attempts, those of the share group's brokers too;
-- the queue's start has reached the end of the log, over all markers;
+- no worker started a task of an aborted transaction, or one that was cancelled before its delivery;
+- a dead letter has used up all of its attempts, also in a share group;
+- the queue's start has reached the end of the log, past any transaction markers;
 - all partitions have the same stored settings, although workers may have kept changing them;
 - a second group has done every task too, and ``result`` gives each group its own outcome;
 - an id that is put twice, around the addition of a partition, is one task.
 
-Meanwhile a leader never has two leases of a task, or of a key where one task of a key is done at a time. If
-no process and no link fails, no task is begun twice, however often leaders change.
+Throughout the run, a leader never has two leases on one task, or on one key if the queue is ordered by key.
+If no process and no link fails, no task is started twice, however often leaders change.
 """
 
 from __future__ import annotations
@@ -56,15 +56,16 @@ _CHANGED_SETTINGS: Final[tuple[dict[str, Any], ...]] = (
 """Each new worker draws one of these, if the settings change during the run."""
 _CUSTOM_IDS: Final = 6
 SLEEPER_S: Final = 45.0
-"""Long enough for the finished tasks behind one to be removed."""
+"""The delay of a long-delayed task. It is long enough for the finished tasks after it to be removed."""
 _RETRIES: Final = 2
 _LOOK_SECONDS: Final = 0.05
 LETTERS: Final = "dlq.jobs"
-"""Dead letters of the share group."""
+"""The dead-letter topic of the share group."""
 _ATTEMPTS_MAX: Final = 5
-"""Of share groups."""
+"""The maximum number of delivery attempts in a share group."""
 _MEMBER_FAILS_BELOW: Final = 3
-"""Without dead letters members release no record that was given out so often."""
+"""If the share group has no dead-letter topic, its members never release a record that has been delivered
+this many times."""
 
 
 @dataclass(frozen=True)
@@ -74,40 +75,43 @@ class QueueProfile:
     partitions: int = 2
     putters: int = 2
     tasks: int = 60
-    """Of each putter."""
+    """The number of tasks that each putter adds to the queue."""
     workers: int = 3
     transactional: float = 0.5
-    """Share of the workers that end their tasks in transactions."""
+    """The fraction of the workers that finish their tasks in transactions."""
     slow: float = 0.3
-    """Share of the tasks that take some time."""
+    """The fraction of the tasks that take some time."""
     failures: float = 0.05
-    """How often a worker fails, stalls or dies with a task."""
+    """The probability that a worker fails or stalls on a task. It is also the rate per second at which each
+    worker is killed."""
     aborted: float = 0.2
-    """Share of the tasks that are put there in transactions which are then aborted."""
+    """The fraction of the tasks that are put in a transaction which is then aborted."""
     members: int = 0
-    """Workers that are Kafka clients. They know neither delays nor keys, so then there are none."""
+    """The number of workers that are Kafka share consumers. They support neither delays nor key order, so
+    runs with such workers use neither."""
     buries: bool = False
-    """What they have failed to do gets dead letters."""
+    """Whether the share group writes the records that its members keep failing to a dead-letter topic."""
     is_ordered: bool = False
-    """One task of a key is done at a time."""
+    """Whether tasks with the same key run one at a time."""
     is_once: bool = False
-    """Nothing fails in this run, so no task may be begun twice."""
+    """Whether to check that no task is started twice. Set this only for runs in which nothing fails."""
     sleeper_s: float = 0.0
-    """The first task of each putter is due after so long, and holds back retention meanwhile."""
+    """If not 0, each putter's first task is delayed by this many seconds, and holds back retention
+    meanwhile."""
     has_results: bool = False
-    """Workers without transactions end their tasks with results."""
+    """Whether workers without transactions finish their tasks with a result."""
     turns: dict[str, Any] = field(default_factory=dict)
-    """Settings of the queue for priorities and rates."""
+    """The queue's settings for priorities and rate limits."""
     settings: dict[str, Any] = field(default_factory=dict)
-    """Of the topic."""
+    """The settings of the topic."""
     changes_settings: bool = False
-    """Workers start with different settings, so each replaces those of the others."""
+    """Whether workers start with different queue settings, so that each overwrites those of the others."""
     adds_partition: bool = False
     has_second_group: bool = False
 
 
 def draw_queue(seed: int) -> QueueProfile | None:
-    """Draw the queue of a seed. None: the seed has none."""
+    """Draw the queue of a seed, or return None if it has none."""
     rng = random.Random(f"queue {seed}")
     if rng.random() < 0.7:
         return None
@@ -148,11 +152,11 @@ class QueueClients:
 
     Args:
         cluster: the cluster that they use.
-        profile: how many there are, and what they do.
+        profile: how many clients there are, and what they do.
         rng: decides what they do.
 
     Attributes:
-        counts: what has happened.
+        counts: the event counters for the report.
     """
 
     def __init__(self, cluster: SimCluster, profile: QueueProfile, rng: random.Random) -> None:
@@ -163,19 +167,21 @@ class QueueClients:
         self._put: set[bytes] = set()
         """Tasks whose ``put`` returned."""
         self._forbidden: set[bytes] = set()
-        """Tasks that nobody may begin."""
+        """The tasks that no worker may start, because they were aborted or cancelled."""
         self._begun: Counter[bytes] = Counter()
         self._places: dict[tuple[int, int], bytes] = {}
-        """(partition, offset) -> the task there."""
+        """The value of the task at each (partition, offset)."""
         self._spent: set[bytes] = set()
-        """Tasks that a member of the share group may have had for the last time: then they are given up."""
+        """The tasks that may have reached the share group's last delivery attempt, after which the group may
+        drop them."""
         self._done: set[bytes] = set()
-        """Tasks that a worker without transactions has done, whether it could say so or not. Of the others,
-        their outputs show it."""
+        """The tasks that a non-transactional worker has completed, whether or not its acknowledgement
+        arrived. For transactional workers, the outputs show this."""
         self._keys: dict[tuple[int, int], bytes | None] = {}
-        """Partition and offset of each task that was begun -> its key."""
+        """The key of each task that was started, by (partition, offset)."""
         self._broken: list[str] = []
-        """What workers have found. They cannot raise it: then the task would be tried again."""
+        """The violations that workers have found. A worker cannot raise them, because the queue would only
+        retry the task."""
         self._ids: dict[bytes, str] = {}
         """The id of each task that is not cancelled, by value."""
         self._custom_ids: dict[str, tuple[int, int]] = {}
@@ -208,7 +214,7 @@ class QueueClients:
         self._keeper = loop.run_as("queue-keeper", self._keep())
 
     def are_putters_done(self) -> bool:
-        """Whether all tasks were put there."""
+        """Return whether all tasks have been put."""
         return all(task.done() for task in self._putters)
 
     def finish(self, wait_until: Callable[[Callable[[], bool]], None]) -> None:
@@ -239,13 +245,19 @@ class QueueClients:
         done = self._done | {value.removeprefix(b"done ") for value in out}
         lost = self._put - done - letters.keys() - buried.keys() - self._spent
         if lost:
-            raise Violation(f"queue: nobody has done {min(lost).decode()}, and {len(lost) - 1} others")
+            raise Violation(f"queue: no worker has done {min(lost).decode()} and {len(lost) - 1} other tasks")
         for value, attempts in letters.items():
             if attempts < _RETRIES + 1:
-                raise Violation(f"queue: {value.decode()} is a dead letter after {attempts} attempts")
+                raise Violation(
+                    f"queue: {value.decode()} is a dead letter after {attempts} attempts, before its "
+                    "retries were used up"
+                )
         for value, attempts in buried.items():
             if attempts < _ATTEMPTS_MAX:
-                raise Violation(f"queue: {value.decode()} was buried after {attempts} attempts")
+                raise Violation(
+                    f"queue: the share group dead-lettered {value.decode()} after {attempts} attempts, "
+                    "before its delivery limit"
+                )
         if self._profile.has_results:
             self._check_results()
         if self._profile.has_second_group:
@@ -277,7 +289,7 @@ class QueueClients:
                 self.counts["results of two groups"] += 1
 
     async def _read_results(self) -> Counter[tuple[int, ...]]:
-        """(partition, offset) of a task -> how many results it has."""
+        """Count the first group's results for each task, by (partition, offset)."""
         async with self._log("queue-auditor") as log:
             if RESULTS not in await log.topics():
                 return Counter()
@@ -299,14 +311,16 @@ class QueueClients:
         if self._profile.buries:
             await log.create_topic(LETTERS, config={"errors.deadletterqueue.group.enable": "true"})
         async with log.queue(TOPIC, group=GROUP) as queue:
-            await queue.size()  # the queue begins with the first task, whoever comes first
+            # This creates the queue at the first task, whichever kind of worker starts first.
+            await queue.size()
         if self._profile.has_second_group:
             async with log.queue(TOPIC, group=SECOND_GROUP) as queue:
                 await queue.create()
         await log.close()
 
     async def _read(self) -> tuple[list[bytes], dict[bytes, int], dict[bytes, int]]:
-        """All outputs, and the dead letters of native workers and of the share group, with their attempts."""
+        """Return all outputs, the native workers' dead letters, and the share group's dead letters. Each dead
+        letter maps to its number of attempts."""
         async with self._log("queue-auditor") as log:
             async with log.consumer(OUT) as consumer:
                 out = [record.value async for record in consumer.records(until="end")]
@@ -323,7 +337,7 @@ class QueueClients:
                 async for record in consumer.records(until="end")
             }
 
-    # -- those who put tasks there ---------------------------------------------------------------------------
+    # -- putters ---------------------------------------------------------------------------------------------
 
     async def _fill(self, node: str) -> None:
         rng, profile = self._random, self._profile
@@ -370,7 +384,9 @@ class QueueClients:
                     if not await queue.cancel(task_id) and not is_in_doubt:
                         raise Violation(f"queue: {value.decode()} was finished before it was due")
                     break
-                except RaftlogError:  # the task may not be cancelled, and the run does not last an hour
+                except RaftlogError:
+                    # Retry: the cancellation may not have happened, and the run ends long before the task is
+                    # due.
                     is_in_doubt = True
                     await asyncio.sleep(0.1)
         self._forbidden.add(value)
@@ -406,7 +422,7 @@ class QueueClients:
         self._workers[node] = self._cluster.loop.run_as(node, work)
 
     async def _keep(self) -> None:
-        """Replace workers that have died, kill some, and look at the leaders' leases."""
+        """Replace workers that have died, kill some at random, and check the leaders' leases."""
         rng, loop = self._random, self._cluster.loop
         while True:
             await asyncio.sleep(_LOOK_SECONDS)
@@ -422,12 +438,14 @@ class QueueClients:
     def _begin(self, value: bytes) -> None:
         self._begun[value] += 1
         if value in self._forbidden:
-            self._broken.append(f"queue: {value.decode()} was begun, and was aborted or cancelled before")
+            self._broken.append(
+                f"queue: {value.decode()} was started although it had been aborted or cancelled"
+            )
         if self._profile.is_once and self._begun[value] > 1:
-            self._broken.append(f"queue: {value.decode()} was begun twice, though nothing has failed")
+            self._broken.append(f"queue: {value.decode()} was started twice, although nothing has failed")
 
     async def _do(self, task: Task) -> None:
-        """The work on a task."""
+        """Simulate the work on a task, which sometimes fails or stalls."""
         rng = self._random
         self._keys[task.partition, task.offset] = task.key
         self._begin(bytes(task.value))
@@ -463,7 +481,7 @@ class QueueClients:
                     await asyncio.sleep(self._random.uniform(0.05, 0.5))
 
     async def _work(self, node: str) -> None:
-        """End each task by itself."""
+        """Run tasks, and finish each without a transaction."""
         async with self._log(node) as log:
             while True:
                 try:
@@ -477,7 +495,7 @@ class QueueClients:
                     await asyncio.sleep(self._random.uniform(0.05, 0.5))
 
     async def _transact(self, node: str) -> None:
-        """End each task together with an output."""
+        """Run tasks, and finish each in a transaction together with an output."""
         async with self._log(node) as log:
             while True:
                 try:
@@ -495,8 +513,9 @@ class QueueClients:
                     await asyncio.sleep(self._random.uniform(0.05, 0.5))
 
     async def _share(self, node: str) -> None:
-        """End tasks as a member of the share group."""
-        from simulator.kafka.client import KafkaClient  # with Kafka's schemas, whose loading takes a second
+        """Run tasks as a member of the share group."""
+        # Imported late, because loading Kafka's schemas takes a second.
+        from simulator.kafka.client import KafkaClient
         from simulator.kafka.invariants import KafkaInvariants
         from simulator.kafka.share_member import ACCEPT, JAVA, RELEASE, ShareMember
 
@@ -553,7 +572,10 @@ class QueueClients:
                 known = ((replica.log.spec.partition, each) for each in leased.offsets())
                 keys.update(key for each in known if (key := self._keys.get(each)) is not None)
                 if max(keys.values(), default=0) > 1:
-                    raise Violation(f"queue: {replica.name} has two tasks of {keys.most_common(1)} under way")
+                    raise Violation(
+                        f"queue: {replica.name} has leased several tasks of one key at once: "
+                        f"{keys.most_common(1)}"
+                    )
 
     def _is_finished(self) -> bool:
         """Return whether all partitions have a leader that knows every task to be finished in every group,
@@ -573,11 +595,11 @@ class QueueClients:
         return is_done and len({machine.queues.queue(GROUP).settings for machine in leaders.values()}) == 1
 
     def _are_outputs_decided(self) -> bool:
-        """Whether all transactions with outputs have ended. A killed worker's is open until it times out, and
-        hides those behind it from readers."""
+        """Return whether all transactions with outputs have ended. The transaction of a killed worker stays
+        open until it times out, and hides later outputs from readers."""
         leaders = [replica.machine for topic in (OUT, RESULTS) for replica in self._leaders(topic)]
         return bool(leaders) and all(each.last_stable_offset == each.next_offset for each in leaders)
 
 
 class _Failure(Exception):
-    """What a worker raises."""
+    """The error that a worker raises to fail a task."""

@@ -1,8 +1,9 @@
-"""A user without any permission, who tries every request of raftlog's protocol, again and again.
+"""A user without any permissions, who repeatedly tries every request of raftlog's protocol.
 
-The requests are made from the catalogue, with the names and ids of what there is. None of them may take
-effect or show anything. If an answer does not say so, the run fails at once. What the requests do in spite of
-their answers shows as an anomaly: the client's records are in the history as certainly not written.
+The requests are generated from the protocol's catalogue, with the names and ids of existing resources. No
+request may take effect or reveal anything. The run fails immediately if a response shows otherwise. A write
+that takes effect despite an error response is found by the checker, because the history lists all of this
+client's records as failed.
 """
 
 from __future__ import annotations
@@ -62,12 +63,13 @@ _LISTS: Final = (
     rpc.MetadataRequest,
     rpc.ProduceRequest,
 )
-"""Requests that are answered, with nothing or with an error for each partition."""
+"""The requests that get a response rather than PermissionDenied. The response is empty, or has an error for
+each partition."""
 
 
 class _Connection(RpcConnection):
-    """Keeps its methods when ``late_duplicates`` replaces those of RpcConnection. Nobody else may repeat its
-    requests."""
+    """A connection that keeps its methods when ``late_duplicates`` patches RpcConnection. This user's
+    requests must not be repeated by a client that has permissions."""
 
     __slots__ = ()
     request = RpcConnection.request
@@ -76,28 +78,28 @@ class _Connection(RpcConnection):
 
 @dataclass(slots=True)
 class _Things:
-    """What there is in a cluster, by name and id."""
+    """The names and ids of the resources in a cluster."""
 
     names: list[str] = field(default_factory=list)
-    """Of topics."""
+    """The names of all topics that are not internal."""
     groups: list[str] = field(default_factory=list)
     transactional_ids: list[str] = field(default_factory=list)
     places: dict[tuple[bytes, int], Place] = field(default_factory=dict)
-    """All partitions, and what the history calls them."""
+    """The name of each partition in the history, by (topic id, partition)."""
     coordinators: dict[str, tuple[bytes, int]] = field(default_factory=dict)
-    """Internal topic -> (topic id, number of partitions)."""
+    """The (topic id, number of partitions) of each internal topic."""
     secrets: set[str | bytes] = field(default_factory=set)
-    """What brokers must not tell the user of."""
+    """The names and ids that brokers must not reveal to the user."""
 
 
 class RestrictedClient:
-    """The client.
+    """The client of the user without permissions.
 
     Args:
-        cluster: which it tries to use.
-        history: is given the records that it sends.
+        cluster: the cluster under test.
+        history: the history in which the client records its sends.
         rng: decides what it tries.
-        counts: counts the refusals.
+        counts: counts the rejected requests.
     """
 
     def __init__(
@@ -113,7 +115,8 @@ class RestrictedClient:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Let Kafka clients, which do not log in, do everything and this client nothing. Then start it."""
+        """Create ACLs that allow everything to the anonymous Kafka clients and nothing to this user, then
+        start the client."""
         self._cluster.users[NODE] = PRINCIPAL
         acls = tuple(
             Acl(
@@ -141,7 +144,7 @@ class RestrictedClient:
             Violation: a request was served.
         """
         task = self._task
-        assert task is not None, "it was started"
+        assert task is not None, "stop() was called before start()"
         if task.done():
             task.result()
         self._cluster.loop.kill(NODE)
@@ -166,7 +169,7 @@ class RestrictedClient:
         return known
 
     async def _try(self) -> None:
-        """Send one request, and check that the answer tells nothing."""
+        """Send one request, and check that the response reveals nothing."""
         rng, there = self._random, self._look()
         if rng.random() < 0.03:
             message = _make(rng.choice(list(ONE_WAY.values())), rng, there)
@@ -192,7 +195,8 @@ class RestrictedClient:
             self._counts["answers without content to a user"] += 1
 
     def _look(self) -> _Things:
-        """What there is. The user has heard of it somehow."""
+        """Collect the cluster's resources directly from a broker, as if the user had learned their names
+        elsewhere."""
         found = _Things()
         broker = next(iter(self._cluster.brokers.values()), None)
         if broker is None:
@@ -214,8 +218,8 @@ class RestrictedClient:
         return found
 
     def _broker_for(self, request: Any) -> int:
-        """The broker that leads what the request is about, if there is one, or any: those that have just
-        started lead nothing."""
+        """Choose a broker for a request. Half of the time, prefer the leader of the request's partition.
+        Otherwise choose any broker, which also covers brokers that have just started and lead nothing."""
         if self._random.random() < 0.5:
             return self._random.choice(sorted(self._cluster.disks))
         place = _place_of(request)
@@ -226,7 +230,8 @@ class RestrictedClient:
         return self._random.choice(sorted(self._cluster.disks))
 
     def _with_records(self, message: Any, there: _Things) -> tuple[Any, Sequence[bytes]]:
-        """A produce request gets a batch for each partition, whose value is in the history."""
+        """Return the message and its payload. A produce request gets one batch per partition, which is
+        recorded in the history as failed."""
         if not isinstance(message, rpc.ProduceRequest):
             return message, ()
         batches = []
@@ -244,7 +249,7 @@ _FIELDS: Final = {kind: inspect.type_info(kind) for kind in (*REQUESTS.values(),
 
 
 def _make(kind: type[Any], rng: random.Random, there: _Things) -> Any:
-    """A message with random values that mean something, to the partition that they belong to."""
+    """Build a message with random but plausible values, addressed to a partition that matches them."""
     names = [*there.names, *there.groups, *there.transactional_ids, ""]
     words = {
         "name": there.names,
@@ -295,7 +300,7 @@ def _make(kind: type[Any], rng: random.Random, there: _Things) -> Any:
 
 
 def _coordinator(fields: dict[str, Any], there: _Things) -> tuple[bytes, int] | None:
-    """Where the coordinator of a request's group or transaction is."""
+    """Return the partition that coordinates the request's group or transaction, if it names one."""
     for name, topic in (("group_id", GROUPS_TOPIC), ("transactional_id", TRANSACTIONS_TOPIC)):
         if name in fields and topic in there.coordinators:
             topic_id, count = there.coordinators[topic]
@@ -304,7 +309,7 @@ def _coordinator(fields: dict[str, Any], there: _Things) -> tuple[bytes, int] | 
 
 
 def _place_of(request: Any) -> tuple[bytes, int] | None:
-    """The partition that a request is about; None for the metadata."""
+    """Return the partition that a request is about, or None for a metadata request."""
     partitions = getattr(request, "partitions", None)
     for each in (request, *(partitions if isinstance(partitions, list) else ())):
         if hasattr(each, "topic_id") and hasattr(each, "partition"):
@@ -313,7 +318,7 @@ def _place_of(request: Any) -> tuple[bytes, int] | None:
 
 
 def _leaves(answer: Any) -> Iterator[Any]:
-    """The texts and ids in an answer, without errors: these name what the user has asked for."""
+    """Yield the strings and ids in a response. Skip errors, which only repeat names from the request."""
     if isinstance(answer, rpc.WireError):
         return
     if isinstance(answer, rpc.MetadataResponse):

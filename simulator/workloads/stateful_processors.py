@@ -45,11 +45,13 @@ REJECTED_EVERY: Final = 29
 KEYS: Final = 4
 """The number of keys in use at a time. They change as the run proceeds, so that old keys are deleted."""
 STALL_S: Final = 2.5
-"""Longer than a session, and shorter than a transaction may take."""
+"""The duration of a stall. It is longer than the session timeout and shorter than the transaction timeout."""
 VISIT_S: Final = 2.2
-"""Long enough for a visitor to receive partitions from a worker that does not poll, and to commit."""
+"""The duration of a visit. It is long enough for the visitor to receive partitions from a worker that does
+not poll, and to commit."""
 RETURN_S: Final = 1.0
-"""Long enough for the partitions to return. With the visit, this is shorter than a transaction may take."""
+"""The time for the partitions to return after a visit. Together with the visit, it is shorter than the
+transaction timeout."""
 ABORTED_SHARE: Final = 0.15
 """The share of transactions that fail, so that the worker must roll its state back."""
 VISITOR: Final = "processor visitor"

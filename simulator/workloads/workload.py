@@ -1,7 +1,7 @@
 """One run: producers with unique values, consumers, a nemesis, and the final checks.
 
 Invariants are checked after every event (:mod:`simulator.checks.invariants`). At the end all faults end,
-every replica is read, and the checker compares that with what clients were told.
+every replica is read, and the checker compares that with the responses that clients received.
 """
 
 from __future__ import annotations
@@ -69,10 +69,10 @@ _READ_BYTES: Final = 1 << 20
 
 
 class Workload:
-    """One run.
+    """One run of the simulator: a cluster, its clients, its faults and the final checks.
 
     Args:
-        profile: its settings.
+        profile: the settings of the run.
     """
 
     def __init__(self, profile: Profile) -> None:
@@ -125,7 +125,8 @@ class Workload:
             rng, counts = random.Random(f"user of {profile.seed}"), self.cluster.invariants.counts
             self.restricted = RestrictedClient(self.cluster, self.history, rng, counts)
         self.life: Life | None = None
-        """The life of another cluster, if the profile has one and it has begun."""
+        """The lifecycle run, which uses a separate cluster. It is None if the profile has none or it has not
+        begun."""
         self.shown = self.cluster
         """The cluster whose events explain a failure."""
         self._clients: dict[str, asyncio.Task[None]] = {}
@@ -187,8 +188,9 @@ class Workload:
         if self.processors is not None:
             self.processors.start()
         if self.restricted is not None:
-            # Brokers have got their producer ids by then. So the ACLs are the last command in their logs, of
-            # which a broker does not know after a restart whether it is committed.
+            # Wait until brokers have reserved their producer ids, so that the ACLs become the last command in
+            # the metadata log. After a restart, a broker does not know whether that last command is
+            # committed.
             cluster.loop.run_for(POLL_SECONDS)
             self.restricted.start()
         for number in range(profile.fault_count):
@@ -211,7 +213,8 @@ class Workload:
         return self.history
 
     def _live(self, profile: LifeProfile) -> None:
-        from simulator.life.run import Life  # loads Ray's package, for the product's plan of a start
+        # Imported late, because lifecycle runs use the product's startup plan, which imports Ray.
+        from simulator.life.run import Life
 
         life = self.life = Life(self.profile.seed, profile)
         try:
@@ -224,7 +227,7 @@ class Workload:
             life.site.close()
 
     def _go_on_elsewhere(self) -> None:
-        """Shut the cluster down, and read everything from one that goes on from its archive."""
+        """Shut the cluster down, restore another one from its archive, and read all records from that one."""
         successor = go_on_elsewhere(self.cluster, self.profile.seed)
         try:
             successor.run(self._audit(successor, "heir"), node="heir", seconds=QUIET_SECONDS)
@@ -260,7 +263,7 @@ class Workload:
             self._wait_until(self.queue.are_putters_done)
             loop = self.cluster.loop
             for name in map(broker_name, sorted(self.cluster.disks)):
-                if loop.wall_ms(name) < loop.wall_ms():  # delayed tasks would wait for it
+                if loop.wall_ms(name) < loop.wall_ms():  # delayed tasks would wait for a clock that is behind
                     loop.set_clock(name)
             self.queue.finish(self._wait_until)
         self._wait_until(self._all_equal)
@@ -276,7 +279,7 @@ class Workload:
         reader = self._clients["reader"]
         assert not reader.done() or reader.exception() is None, reader.exception()
         loop.kill("reader")
-        self._wait_until(self._all_equal)  # again: there may have been an election
+        self._wait_until(self._all_equal)  # wait again, because there may have been an election
         self._check_replicas()
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
@@ -286,7 +289,9 @@ class Workload:
         until = loop.time() + QUIET_SECONDS
         while not condition():
             if loop.time() > until:
-                raise NoProgress(f"not within {QUIET_SECONDS:.0f} s: {condition.__qualname__}")
+                raise NoProgress(
+                    f"the condition {condition.__qualname__} did not hold within {QUIET_SECONDS:.0f} s"
+                )
             if nemesis.has_ended_processes:
                 nemesis.heal()
                 loop.run_for(RESTART_SECONDS)
@@ -294,7 +299,7 @@ class Workload:
                 loop.run_for(POLL_SECONDS)
 
     def _check_stable_leaders(self) -> None:
-        """Without faults and without work there must be no elections."""
+        """Check that an idle cluster without faults holds no elections."""
         loop = self.cluster.loop
         loop.run_for(SETTLE_SECONDS)
         self._wait_until(self._all_equal)  # leadership may still return to the preferred broker after a clog
@@ -316,7 +321,8 @@ class Workload:
             if loop.time() > until:
                 up = sorted(set(self.cluster.brokers) - self.nemesis.isolated)
                 raise NoProgress(
-                    f"brokers {up} are a quorum and acknowledged nothing in {PROGRESS_SECONDS:.0f} s"
+                    f"brokers {up} are a quorum, but did not acknowledge a write to every partition within "
+                    f"{PROGRESS_SECONDS:.0f} s"
                 )
         work.result()
 
@@ -338,7 +344,7 @@ class Workload:
         return self.random.choice(sorted([*self._clients, *others]))
 
     def _committing(self) -> list[str]:
-        """The nodes of clients that wait for the answer to a commit."""
+        """Return the nodes of the clients that are waiting for the response to a commit."""
         committing = set() if self.pipeline is None else self.pipeline.committing
         return sorted(committing if self.kafka is None else committing | self.kafka.committing)
 
@@ -356,8 +362,8 @@ class Workload:
             self._start_client(node)
 
     def _rush(self) -> None:
-        """Give the brokers more to do than they can at once: dozens of partitions, clients that all come
-        together, and restarts of brokers."""
+        """Overload the brokers: create dozens of partitions, connect several clients at once, and restart
+        brokers."""
         cluster, profile = self.cluster, self.profile
         cluster.work_seconds = profile.work_seconds
         rng = random.Random(f"rush {profile.seed}")
@@ -372,7 +378,8 @@ class Workload:
             cluster.stop_broker(broker_id)
             if not together:
                 cluster.start_broker(broker_id)
-                self._wait_until(self._is_settled)  # else the next one may end a majority or an election
+                # Otherwise, stopping the next broker could break a majority or interrupt an election.
+                self._wait_until(self._is_settled)
         for broker_id in restarted if together else ():
             cluster.start_broker(broker_id)
         self._wait_until(lambda: all(visit.done() for visit in visits))
@@ -384,7 +391,7 @@ class Workload:
         cluster.work_seconds = 0.0
 
     async def _visit(self, number: int) -> None:
-        """Write to some partitions, and read from all until something comes."""
+        """Write to some partitions, and read from all until a record arrives."""
         loop = asyncio.get_running_loop()
         client = self.cluster.client(f"visitor-{number}")
         producer = ProducerCore(client, ProducerConfig(linger_ms=0), loop, loop.call_soon)
@@ -492,7 +499,7 @@ class Workload:
         producer.sender.stop()
         await client.close()
 
-    # -- the accounts ----------------------------------------------------------------------------------------
+    # -- final reads and checks ------------------------------------------------------------------------------
 
     async def _audit(self, cluster: SimCluster, reader: str) -> None:
         """Read everything from the beginning with a new client."""
@@ -521,7 +528,8 @@ class Workload:
                 try:
                     row = await read_archived(replica) + await self._read(replica, first)
                 except (DamagedData, CorruptFrame):
-                    await asyncio.sleep(RESTART_SECONDS)  # nobody had noticed this damage; now it is repaired
+                    # This read was the first to find the damage. Wait for the repair.
+                    await asyncio.sleep(RESTART_SECONDS)
                 except OffsetOutOfRange:
                     pass  # retention dropped it meanwhile
                 else:
@@ -563,8 +571,8 @@ class Workload:
         return found
 
     def _all_equal(self) -> bool:
-        """Whether all reassignments are done, and all replicas have applied their whole log, which is equally
-        long."""
+        """Return whether all reassignments are done, and the replicas of each partition have applied their
+        whole logs, up to the same index."""
         return self.nemesis.reassignments.all_moves_done() and all(
             len({replica.node.applied for replica in replicas}) == 1
             and all(replica.node.applied == replica.node.last_index for replica in replicas)
@@ -572,7 +580,7 @@ class Workload:
         )
 
     def _is_settled(self) -> bool:
-        """Whether also every partition has a leader that serves."""
+        """Return whether all replicas are equal and every partition has a leader that serves requests."""
         return self._all_equal() and all(
             any(replica.staged is not None for replica in replicas)
             for replicas in self._by_partition().values()
@@ -589,7 +597,8 @@ class Workload:
 
 
 def _has_own_checks(topic: str) -> bool:
-    """Whether the clients of a topic check it, because its values are written more than once."""
+    """Return whether a topic is checked by its own clients instead of the checker, because its values are not
+    unique."""
     return topic in (COMPACTED, LETTERS) or topic.startswith((QUEUE, PROCESSED))
 
 

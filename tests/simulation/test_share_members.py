@@ -29,9 +29,9 @@ def test_records_that_members_fail_are_dead_lettered() -> None:
 @pytest.mark.slow
 def test_missing_dead_letters_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def write_none(*_: object) -> None:
-        """A planted bug."""
+        """Drop the dead letters. This is the planted bug."""
 
     monkeypatch.setattr(dead_letters, "write_dead_letters", write_none)
     result = run_once(PROFILE)
     assert result.verdict is Verdict.CORRECTNESS
-    assert "nobody has done putter-0/" in result.text
+    assert "no worker has done putter-0/" in result.text
