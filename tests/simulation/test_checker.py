@@ -14,7 +14,8 @@ VALUES = [b"a", b"b", b"c", b"d"]
 
 
 def good() -> History:
-    """One producer, four values at offsets 0 to 3, a consumer, and two replicas that hold the same."""
+    """Return a correct history: one producer, four values at offsets 0 to 3, one consumer, and two identical
+    replicas."""
     history = History()
     for offset, value in enumerate(VALUES):
         history.sends[value] = Send("p", "t/0", value, Outcome.OK, offset, 1.0)
@@ -131,7 +132,8 @@ def test_a_good_history_has_no_anomaly() -> None:
 
 
 def test_permitted_behaviour_is_not_flagged() -> None:
-    """Send skips between producers, an unknown send that is there, one that is not, an open one."""
+    """The history has interleaved producers, a send with an unknown outcome that was written, one that was
+    not, a failed send and an unfinished one."""
     history = good()
     history.sends[b"b"].producer = "q"
     history.sends[b"b"].outcome = Outcome.UNKNOWN
@@ -143,7 +145,7 @@ def test_permitted_behaviour_is_not_flagged() -> None:
 
 
 def without_the_first_two() -> History:
-    """Retention removed offsets 0 and 1; a consumer that was at 1 goes on at 2."""
+    """Return a history in which retention removed offsets 0 and 1, so a consumer at offset 1 resumes at 2."""
     history = good()
     history.starts["t/0"] = [0, 2]
     history.polls["c", "t/0"] = [(0, b"a"), (2, b"c"), (3, b"d")]
@@ -155,7 +157,7 @@ def without_the_first_two() -> History:
 def test_records_removed_by_retention_may_be_missing() -> None:
     history = without_the_first_two()
     assert check(history) == []
-    history.finals["replica 1", "t/0"].insert(0, (1, b"b"))  # it dropped less
+    history.finals["replica 1", "t/0"].insert(0, (1, b"b"))  # this replica has dropped fewer records
     assert check(history) == []
     history.polls["d", "t/0"] = [(2, b"c")]
     assert check(history) == []
@@ -177,7 +179,7 @@ def test_consumer_may_skip_only_to_a_log_start_offset() -> None:
 
 
 def test_gap_of_any_size_is_flagged() -> None:
-    """Listing its offsets took all memory."""
+    """The checker once ran out of memory by listing all offsets of a gap."""
     history = good()
     history.sends[b"e"] = Send("p", "t/0", b"e", Outcome.OK, 1 << 37, 1.0)
     for row in (*history.polls.values(), *history.finals.values()):

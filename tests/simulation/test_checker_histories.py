@@ -18,8 +18,11 @@ IN, OUT = "in/0", "out/0"
 
 
 def good() -> History:
-    """A group reads a, b, c. The first transaction made A of a and B of b, the second C of c; a third one
-    made X and was aborted. ``in/0`` holds a b c; ``out/0`` A B (commit) X (abort) C (commit)."""
+    """Return a correct history in which a group reads a, b and c from ``in/0``.
+
+    Transaction t1 turns a and b into A and B, and t2 turns c into C. Transaction t3 writes X and is aborted.
+    The log of ``out/0`` is: A B (commit) X (abort) C (commit).
+    """
     history = History()
     for offset, value in enumerate([b"a", b"b", b"c"]):
         history.sends[value] = Send("writer", IN, value, Outcome.OK, offset, 1.0)
@@ -76,7 +79,7 @@ def half_of_it_seen(history: History) -> None:
 
 
 def half_of_it_lost(history: History) -> None:
-    """Its producer died in doubt; one of its two values is there."""
+    """The producer of t1 died without learning the outcome, and only one of its two values is in the log."""
     history.transactions["t1"].outcome = Outcome.OPEN
     history.sends[b"B"].outcome = Outcome.OPEN
     for row in (*history.polls.values(), *history.finals.values()):
@@ -105,7 +108,7 @@ def positions_lag_behind(history: History) -> None:
 
 
 def positions_ahead(history: History) -> None:
-    """The second transaction did not commit; its offsets did."""
+    """The second transaction was aborted, but its offsets were committed."""
     history.transactions["t2"].outcome = Outcome.FAILED
     for row in (*history.polls.values(), *history.finals.values()):
         row[:] = [read for read in row if read[1] != b"C"]
@@ -131,7 +134,7 @@ def a_group_steps_back(history: History) -> None:
 
 
 def written_in_a_circle(history: History) -> None:
-    """t1 before t2 in out/0, t2 before t1 in out/1."""
+    """Make t1 write before t2 in out/0, and t2 write before t1 in out/1."""
     for value, offset, name in [(b"D", 0, "t2"), (b"E", 1, "t1")]:
         history.sends[value] = Send(f"{name} too", "out/1", value, Outcome.OK, offset, 1.5, name)
         history.transactions[name].sent.append(value)
@@ -147,7 +150,7 @@ def read_and_written_in_a_circle(history: History) -> None:
 
 
 def take(history: History, group: str, offsets: str, position: int) -> None:
-    """A group without transactions has processed what stands at these offsets, in this order."""
+    """Record that a group without transactions processed the records at these offsets, in this order."""
     history.promises[group] = group
     history.processed += [(group, IN, int(offset), b"abc"[int(offset) :][:1]) for offset in offsets]
     history.groups[group, IN] = position
@@ -210,7 +213,7 @@ def test_every_kind_has_a_bad_history() -> None:
     assert {kind for _, kind in (*BAD, *test_checker.BAD)} == set(Kind)
 
 
-# -- what is next to it and allowed --------------------------------------------------------------------------
+# -- similar histories that are correct ----------------------------------------------------------------------
 
 
 def dirty_readers_see_what_was_aborted(history: History) -> None:
@@ -218,7 +221,7 @@ def dirty_readers_see_what_was_aborted(history: History) -> None:
 
 
 def an_end_before_what_commits_meanwhile(history: History) -> None:
-    """Also before one that was aborted, and behind all there was."""
+    """An end offset may also be before an aborted record, or after all records."""
     history.transactions["t2"].committed = 4.1
     history.ends += [(OUT, 5, 4.0), (OUT, 3, 1.0), (IN, 3, 9.0), (IN, 2, 0.5)]
 
@@ -228,7 +231,8 @@ def in_doubt_and_committed(history: History) -> None:
 
 
 def in_doubt_and_gone(history: History) -> None:
-    """It was aborted after all: nothing of it is shown, its positions are not committed."""
+    """The transaction in doubt was aborted, so none of its records is visible and its offsets are not
+    committed."""
     history.transactions["t2"].outcome = Outcome.UNKNOWN
     for reader in ("reader", "auditor"):
         row = history.polls if reader == "reader" else history.finals
@@ -242,7 +246,7 @@ def seen_while_the_commit_is_under_way(history: History) -> None:
 
 
 def a_reader_that_is_between_two_values(history: History) -> None:
-    """Its next poll brings the rest."""
+    """The reader would get the rest of the transaction with its next poll."""
     history.polls["reader", OUT] = [(0, b"A")]
 
 
@@ -329,7 +333,7 @@ def test_cycles_of_any_shape_are_found() -> None:
 
 @pytest.mark.slow
 def test_a_hundred_thousand_operations_take_seconds() -> None:
-    """With each looked up among all others it would take longer than any test may."""
+    """A checker with quadratic running time would exceed the test's timeout."""
     history = History(committed_only={"reader", "auditor"})
     count = 50_000
     for number in range(count):

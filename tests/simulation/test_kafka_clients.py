@@ -18,7 +18,7 @@ from simulator.workloads.workload import Workload
 
 
 def calm(kind: int = 0) -> Workload:
-    """No faults."""
+    """Return a workload with Kafka clients and no faults."""
     kafka = KafkaProfile(kind, values=10, idempotent=1.0)
     return Workload(Profile(5, fault_count=0, values=5, partitions=1, kafka=kafka))
 
@@ -67,7 +67,7 @@ def test_groups_process_everything(assigned: tuple[int, ...], mixed: tuple[int, 
     assert workload.kafka is not None
     for group in workload.kafka.groups:
         taken = [each[1:] for each in history.processed if each[0] == group]
-        assert len(taken) == len(set(taken)), "nothing goes wrong, so nobody has to repeat anything"
+        assert len(taken) == len(set(taken)), "a record was processed twice in a run without faults"
         assert there == set(taken)
     counts = workload.kafka.counts
     assert bool(counts["Kafka members were assigned partitions"]) == bool(assigned or mixed)
@@ -85,7 +85,7 @@ def test_topics_change_while_they_are_used(kind: int) -> None:
         workload.close()
     assert workload.kafka is not None
     changed = {name for name in workload.kafka.counts if name.startswith("Kafka topics changed")}
-    assert len(changed) == 3, "partitions, records and settings"
+    assert len(changed) == 3, "expected changes to partitions, records and settings"
 
 
 @pytest.mark.slow_cases(

@@ -29,7 +29,8 @@ def test_remaining_voters_elect_a_leader_in_time(brokers: int) -> None:
 
 
 def test_an_election_that_takes_too_long_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Once brokers are away, each of the others wants to go first."""
+    """The planted bug makes every remaining replica claim priority over the other candidates once brokers are
+    down."""
     check = LastVoters._check
 
     def check_with_bug(*arguments: Any) -> None:

@@ -29,8 +29,8 @@ CASES: dict[str, tuple[Callable[[Any], object], bool]] = {
 
 @pytest.mark.parametrize("case", CASES)
 def test_rejected_request_is_not_resent(case: str) -> None:
-    """Found by seed 70110: a batch that a full disk had refused, as its producer was told, came again when
-    there was room. No connection does that."""
+    """Seed 70110 resent a batch that a full disk had rejected, and the copy was written although its producer
+    had been told of the failure. No real connection does that."""
     end, may = CASES[case]
     loop = SimLoop(1)
     try:

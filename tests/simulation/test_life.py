@@ -16,7 +16,7 @@ from simulator.swarm import Profile
 
 
 class Books:
-    """A ledger of one topic, in which everything takes a second."""
+    """A ledger of one topic, with a clock that advances by one second per operation."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -92,7 +92,7 @@ def test_recreated_topic_has_the_new_records_and_none_of_the_old() -> None:
         books.find()
     with pytest.raises(Violation, match="back from deletion"):
         books.find((0, new), (1, old))
-    books.ledger.go_back("t", old.safe_s, partitions=1)  # no cut has the deletion
+    books.ledger.go_back("t", old.safe_s, partitions=1)  # the restored cut is older than the deletion
     books.find((0, old))
 
 
@@ -114,7 +114,9 @@ def test_a_reader_may_end_at_an_open_transaction_and_nowhere_else() -> None:
     assert ledger.held_back("t", everything[:2], everything, began_s) == everything[3:]
     assert everything[1] not in ledger.held_back("t", everything[:1], everything, began_s)
     ledger.acknowledge(entries[2], Place(0, 2))
-    assert ledger.held_back("t", everything[:2], everything, began_s) == [], "it had committed"
+    assert ledger.held_back("t", everything[:2], everything, began_s) == [], (
+        "a committed transaction must not hold back any records"
+    )
 
 
 def test_some_seeds_have_a_life_of_each_kind() -> None:
@@ -125,7 +127,7 @@ def test_some_seeds_have_a_life_of_each_kind() -> None:
 
 
 def only(life: LifeProfile, seed: int = 0) -> Profile:
-    """A run that is this life, and next to nothing else."""
+    """Return a profile with this lifecycle run and a minimal main run."""
     return Profile(seed, brokers=1, replication=1, producers=1, values=1, fault_count=0, life=life)
 
 

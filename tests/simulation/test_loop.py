@@ -33,7 +33,7 @@ def loop() -> Iterator[SimLoop]:
     loop = SimLoop(7)
     yield loop
     loop.close()
-    gc.collect()  # warnings about what was dropped belong to this test
+    gc.collect()  # collect now, so that warnings about dropped objects are attributed to this test
 
 
 def test_time_is_virtual(loop: SimLoop) -> None:
@@ -76,7 +76,7 @@ def test_callbacks_of_one_node_are_fifo_and_nodes_are_shuffled() -> None:
             assert [i for name, i in seen if name == node] == list(range(50))
         orders.add(tuple(seen))
         loop.close()
-    assert len(orders) == 5, "every seed gives another order"
+    assert len(orders) == 5, "each seed should give a different order"
 
 
 def test_same_seed_same_trace_other_seed_other_trace() -> None:
@@ -102,7 +102,7 @@ def test_same_seed_same_trace_other_seed_other_trace() -> None:
 
 
 def test_random_bytes_of_the_operating_system_come_from_the_seed() -> None:
-    """Names of files, for example, which brokers tell each other."""
+    """These bytes end up in messages between brokers, for example as file names."""
 
     async def draw() -> list[object]:
         return [os.urandom(9), uuid.uuid4(), secrets.token_hex(9), random.SystemRandom().random()]
@@ -132,7 +132,7 @@ def test_garbage_collection_does_not_affect_a_run(loop: SimLoop) -> None:
     gc.collect()
     steps = loop.steps
     loop.run_until_complete(asyncio.sleep(1))
-    assert loop.steps - steps == 4, "the sleep's alone"
+    assert loop.steps - steps == 4, "only the callbacks of the sleep should run"
 
 
 def test_tasks_inherit_their_node_and_die_with_it(loop: SimLoop) -> None:
@@ -182,7 +182,7 @@ def test_kill_runs_no_finally_block(loop: SimLoop) -> None:
                 group.create_task(asyncio.sleep(50))
                 async for _ in numbers():
                     await asyncio.sleep(1.0)
-        except BaseException:  # what a killed task must not come to
+        except BaseException:  # a killed task must never reach this handler
             seen.append("except")
             raise
         finally:
@@ -193,7 +193,7 @@ def test_kill_runs_no_finally_block(loop: SimLoop) -> None:
     with loop.node("a"):
         loop.call_later(5.0, seen.append, "timer")
     loop.run_for(2.5)
-    loop.run_as("a", work())  # not even started
+    loop.run_as("a", work())  # this task is killed before it starts
     loop.kill("a")
     gc.collect()
     loop.run_for(100.0)
@@ -303,7 +303,7 @@ def test_deadlock_error_lists_the_waiting_tasks(loop: SimLoop) -> None:
 
 def test_limits_on_steps_and_time() -> None:
     async def spin() -> None:
-        while True:  # noqa: ASYNC110 - a livelock is what is wanted
+        while True:  # noqa: ASYNC110 - the test needs a livelock
             await asyncio.sleep(0)
 
     async def tick() -> None:
@@ -374,7 +374,7 @@ def test_real_io_and_real_clocks_are_rejected(loop: SimLoop) -> None:
         for clock in ("time()", "time_ns()", "monotonic()", "perf_counter()", "sleep(0)"):
             with pytest.raises(RuntimeError, match="runtime"):
                 eval(f"time.{clock}", {"__name__": "raftlog.broker.any", "time": time})
-        assert time.time(), "others may"
+        assert time.time(), "code outside raftlog should still be able to read the clock"
 
     loop.run_until_complete(main())
     failures: list[Exception] = []
@@ -423,7 +423,7 @@ def test_standard_asyncio_works_on_the_simulated_loop(loop: SimLoop) -> None:
 def test_leftover_work_of_a_killed_process_fails_silently(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its coroutines end with the loop, and whatever they wait for in ``finally`` blocks."""
+    """Closing the loop must also close coroutines that await in their ``finally`` blocks."""
     unraisable: list[Any] = []
     monkeypatch.setattr(sys, "unraisablehook", unraisable.append)
 

@@ -16,7 +16,7 @@ from simulator.environment.transport import SimTransport
 
 
 class Peer(asyncio.Protocol):
-    """Notes what it hears."""
+    """A protocol that records everything that it receives."""
 
     def __init__(self) -> None:
         self.received = bytearray()
@@ -33,7 +33,7 @@ class Peer(asyncio.Protocol):
         self.transport = transport
 
     def data_received(self, data: bytes) -> None:
-        assert not self.lost, "data after the connection was lost"
+        assert not self.lost, "data arrived after the connection was lost"
         self.received += data
         self.chunks.append(len(data))
         self.times.append(asyncio.get_running_loop().time())
@@ -42,7 +42,7 @@ class Peer(asyncio.Protocol):
         self.ended = True
 
     def connection_lost(self, exc: Exception | None) -> None:
-        assert not self.lost, "connection_lost twice"
+        assert not self.lost, "connection_lost was called twice"
         self.lost.append(exc)
 
     def pause_writing(self) -> None:
@@ -97,7 +97,8 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
 
 @pytest.fixture(scope="module", autouse=True)
 def _collect() -> Iterator[None]:
-    """What was dropped without being closed warns here, and warnings are errors."""
+    """Collect garbage after the module, so that objects that were never closed cause their warnings here.
+    Warnings are errors."""
     yield
     gc.collect()
 
@@ -111,7 +112,7 @@ def test_bytes_arrive_in_order_in_odd_chunks_after_a_delay(world: World) -> None
     world.until(lambda: len(there.received) == len(data))
     assert there.received == data
     assert there.times[0] >= start + 0.0001
-    assert len(set(there.chunks)) > 3, "chunks differ in size"
+    assert len(set(there.chunks)) > 3, "the chunks should differ in size"
 
 
 def test_both_directions_at_once(world: World) -> None:
@@ -296,7 +297,7 @@ def test_kill_of_a_process_tells_its_peers_and_frees_its_port(world: World) -> N
         world.connect("a", "b")
     world.listen("b")
     world.pair()
-    assert not there.lost, "nobody told the dead"
+    assert not there.lost, "a killed process should not get connection_lost"
 
 
 def test_kill_of_the_dialing_side(world: World) -> None:

@@ -1,5 +1,5 @@
-"""The invariant checker's own computations: quorums, overlapping configurations, what retention may drop,
-and what a disk has synced; and the map of damaged entries."""
+"""Tests the invariant checker's own computations: quorums, overlapping configurations, what retention may
+drop, and what a disk has synced. Also tests the map of damaged entries."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_quorum_is_a_majority_of_each_half(
 def test_only_overlapping_configurations_may_follow_one_another() -> None:
     one, other = ConfState((1, 2, 3)), ConfState((1, 2, 4))
     joint = ConfState((1, 2, 4), outgoing=(1, 2, 3))
-    assert not overlap(one, other), "1 3 and 2 4 are a quorum each"
+    assert not overlap(one, other), "{1, 3} and {2, 4} are disjoint quorums"
     assert overlap(one, joint)
     assert overlap(joint, other)
     assert overlap(one, ConfState((1, 2, 3), learners=(4,)))
@@ -47,7 +47,7 @@ def test_only_overlapping_configurations_may_follow_one_another() -> None:
 
 
 def partition(**policy: Any) -> tuple[Group, list[Entry]]:
-    """Ten batches, a second and 100 bytes each, and then SetLogStart(5)."""
+    """Return a group and its log: ten batches of 100 bytes, one second apart, followed by SetLogStart(5)."""
     group, entries, crc = Group("t/0", policy=TopicConfig(**policy)), [], 0
     for number in range(10):
         payload = number.to_bytes(8, "big") + bytes(92)
@@ -64,9 +64,9 @@ def partition(**policy: Any) -> tuple[Group, list[Entry]]:
     ("policy", "allowed"),
     [
         ({}, False),
-        ({"retention_ms": 6_000}, True),  # the newest one that goes is 6 seconds old
+        ({"retention_ms": 6_000}, True),  # the newest dropped batch is 6 seconds old
         ({"retention_ms": 6_001}, False),
-        ({"retention_bytes": 690}, True),  # five are kept, of 138 bytes each
+        ({"retention_bytes": 690}, True),  # five batches of 138 bytes each remain
         ({"retention_bytes": 691}, False),
         ({"retention_bytes": 691, "retention_ms": 5_000}, True),
     ],
@@ -80,7 +80,7 @@ def test_retention_may_drop_only_what_the_settings_allow(policy: dict[str, int],
         with pytest.raises(Violation, match="retention"):
             group.log_start_moved(5)
     with pytest.raises(Violation, match="retention"):
-        group.log_start_moved(7)  # nobody said so
+        group.log_start_moved(7)  # the log has no SetLogStart(7)
 
 
 def test_equal_index_and_term_is_the_same_entry() -> None:
@@ -98,10 +98,14 @@ def test_sync_tracking_accounts_for_later_syncs() -> None:
     assert (member.durable, member.sync_floor) == (0, 0)
     disk.commits_done = 1
     member.settle(disk)
-    assert (member.durable, member.sync_floor) == (5, 0), "it could still be taken for torn"
+    assert (member.durable, member.sync_floor) == (5, 0), (
+        "the sync floor should wait for a later commit to record the sync"
+    )
     disk.commits_done = 2
     member.settle(disk)
-    assert (member.durable, member.sync_floor) == (9, 0), "the second was begun before the first was synced"
+    assert (member.durable, member.sync_floor) == (9, 0), (
+        "commit 2 began before commit 1 was synced, so it cannot raise the sync floor"
+    )
     disk.commits_marked = 1
     member.settle(disk)
     assert (member.durable, member.sync_floor) == (9, 5)
@@ -126,7 +130,8 @@ def test_damage_map_leaves_one_good_copy_of_every_entry() -> None:
             broker_id: next(
                 extent
                 for extent in atlas.extents(broker_id)
-                if extent.path.endswith(".seg") and len(extent.path.split("/")[1]) == 4  # not the metadata
+                # skip the metadata replica
+                if extent.path.endswith(".seg") and len(extent.path.split("/")[1]) == 4
             )
             for broker_id in workload.cluster.disks
         }
@@ -134,11 +139,11 @@ def test_damage_map_leaves_one_good_copy_of_every_entry() -> None:
         for broker_id in (0, 1):
             assert atlas.may_damage(first[broker_id])
             atlas.mark_damaged(first[broker_id])
-        assert not atlas.may_damage(first[2]), "it would be the last one"
+        assert not atlas.may_damage(first[2]), "the last good copy must not be damaged"
         assert not atlas.may_lose(2)
         assert atlas.may_lose(0)
         assert atlas.damaged_brokers == {0, 1}
         behind = Extent(2, files[2].path, files[2].end - 1, files[2].end)
-        assert atlas.may_damage(behind), "another entry"
+        assert atlas.may_damage(behind), "a different entry should still have good copies"
     finally:
         workload.close()

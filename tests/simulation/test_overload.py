@@ -22,11 +22,12 @@ from simulator.swarm import Profile
 TOPIC = "many"
 PARTITIONS = 60
 WORK_SECONDS = 0.002
-"""For each message and each replica: as much work as thousands of partitions are for a real broker."""
+"""The simulated cost of each message and each replica. It loads a broker as much as thousands of partitions
+would."""
 
 
 def terms(cluster: SimCluster) -> dict[int, int]:
-    """Partition -> the term in which its leader serves."""
+    """Return the term of each partition's serving leader."""
     return {
         replica.log.spec.partition: replica.node.term
         for broker in cluster.brokers.values()
@@ -36,7 +37,7 @@ def terms(cluster: SimCluster) -> dict[int, int]:
 
 
 def wait_until_quiet(cluster: SimCluster) -> None:
-    """Every partition has a leader, and no group has anything left to say."""
+    """Wait until every partition has a leader and every group is quiet."""
 
     def is_quiet() -> bool:
         replicas = [replica for broker in cluster.brokers.values() for replica in broker.replicas]
@@ -47,7 +48,7 @@ def wait_until_quiet(cluster: SimCluster) -> None:
 
 @pytest.fixture
 def cluster() -> Iterator[SimCluster]:
-    config = BrokerConfig(preferred_leader_after_ms=600_000)  # whoever is elected remains the leader
+    config = BrokerConfig(preferred_leader_after_ms=600_000)  # disable the return to preferred leaders
     cluster = SimCluster(1, 3, config=config, work_seconds=WORK_SECONDS)
     cluster.start()
     admin = Admin(cluster.client("admin"))
@@ -96,7 +97,7 @@ def test_stalled_broker_is_replaced_as_leader_at_most_once(cluster: SimCluster, 
 
 @pytest.mark.parametrize("quiet_after_ms", [0, 500])
 def test_on_a_starved_machine_all_brokers_keep_their_groups(quiet_after_ms: int) -> None:
-    """Each of them runs for some milliseconds in a second or more."""
+    """Each broker gets only some milliseconds of CPU time at once, with pauses of a second or more."""
     config = BrokerConfig(preferred_leader_after_ms=600_000, quiet_after_ms=quiet_after_ms)
     cluster = SimCluster(1, 3, config=config, work_seconds=WORK_SECONDS / 4)
     cluster.start()
@@ -125,7 +126,7 @@ def test_quiesced_groups_leave_the_tick_set(cluster: SimCluster) -> None:
 
 
 RUSH = Profile(3, values=5, fault_count=0, work_seconds=0.0025)
-"""Dozens of partitions are created before the first fault, by brokers whose work takes time."""
+"""A run in which brokers whose work takes time create dozens of partitions, without any fault."""
 
 
 @pytest.mark.slow
@@ -161,5 +162,5 @@ def test_candidate_that_wins_too_late_does_not_count_as_a_replaced_leader() -> N
 def test_the_simulator_notices_a_leader_that_is_replaced_without_a_fault(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(BrokerLiveness, "heard_ms", lambda *_: 0)  # whoever is busy is taken for dead
+    monkeypatch.setattr(BrokerLiveness, "heard_ms", lambda *_: 0)  # treat every busy broker as dead
     assert run_once(replace(RUSH, seed=1)).kind == (Verdict.CORRECTNESS, "calm")

@@ -38,7 +38,7 @@ def test_every_request_is_tried_and_refused(monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.slow
 def test_empty_list_of_queues_is_not_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Found by seed 9000123."""
+    """Seed 9000123 reported an empty response to DescribeQueuesRequest as a violation."""
     monkeypatch.setattr(restricted_client, "REQUESTS", {DescribeQueuesRequest.api: DescribeQueuesRequest})
     result = run_once(PROFILE)
     assert result.verdict is Verdict.GOOD, result.text
@@ -53,13 +53,13 @@ def test_a_missing_check_is_found(monkeypatch: pytest.MonkeyPatch, kind: type[An
 
 @pytest.mark.slow
 def test_batches_that_are_written_without_a_check_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """There is no answer that says so."""
+    """No response reveals these writes, so the checker must find them in the log."""
 
     def find(self: RequestDispatcher, _connection: object, _operation: object, *place: Any) -> Any:
         return self._broker.replicas.partition(*place)
 
     def on_request(*arguments: Sequence[object]) -> None:
-        """Only one-way messages arrive."""
+        """Drop every request, so that only one-way messages are handled."""
 
     monkeypatch.setattr(RequestDispatcher, "_find_permitted", find)
     monkeypatch.setattr(RequestDispatcher, "_serve_user", on_request)

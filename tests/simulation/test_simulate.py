@@ -27,7 +27,7 @@ from simulator.workloads.workload import Workload
 
 
 def rich(profile: Profile, verdict: Verdict = Verdict.GOOD, text: str = "") -> Result:
-    """A result in which everything happened."""
+    """Return a result in which every kind of fault and event has occurred."""
     result = Result(profile, verdict, text)
     result.faults = Counter(
         dict.fromkeys(
@@ -75,7 +75,7 @@ def test_fault_that_never_occurs_in_fifty_seeds_is_a_failure(
         return result
 
     fake(monkeypatch, answer)
-    assert simulate.main(["--seeds", "49"]) == 0, "too few to tell"
+    assert simulate.main(["--seeds", "49"]) == 0, "coverage should not be checked with fewer than 50 seeds"
     assert simulate.main(["--seeds", "50"]) == 6
     assert f"never happened: {missing}" in capsys.readouterr().out
 
@@ -195,7 +195,7 @@ def test_a_failure_comes_with_its_trace(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_endless_run_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also one that never comes to its next step, and catches whatever it is told."""
+    """The run here never returns to the event loop, and catches every ``Exception``."""
 
     def turn(_workload: Workload) -> None:
         while True:
@@ -226,7 +226,7 @@ def test_a_mutation_that_no_longer_applies_is_an_error(source: str) -> None:
 
 @pytest.fixture
 def notes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
-    """Where outcomes are noted, next to the sources."""
+    """Redirect the file of saved outcomes to a temporary folder, next to empty source packages."""
     for package in runner.PACKAGES:
         (tmp_path / package).mkdir()
     monkeypatch.setattr(runner, "NOTES", tmp_path / "notes")
@@ -236,7 +236,7 @@ def notes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 @pytest.mark.slow
 @pytest.mark.usefixtures("notes")
 def test_a_planted_bug_is_found_in_a_process_of_its_own(capsys: pytest.CaptureFixture[str]) -> None:
-    """The same run passes without the bug."""
+    """The runner also checks that the same run passes without the bug."""
     assert runner.run_all(2, "an entry is committed when one replica has it") == []
     assert "correctness: durable before acknowledged" in capsys.readouterr().out
 
@@ -250,7 +250,8 @@ def test_unknown_planted_bug_name_is_an_error(capsys: pytest.CaptureFixture[str]
 
 
 class Planted:
-    """Two planted bugs that show in the same runs. Nothing is planted and nothing runs.
+    """Fakes two planted bugs with the same faults and settings. No bug is really planted, and no simulation
+    runs.
 
     Attributes:
         found_by: the seeds that find each bug.
@@ -271,7 +272,7 @@ class Planted:
         monkeypatch.setattr(catalogue, "MUTATIONS", bugs)
         monkeypatch.setattr(runner, "plant", self._plant)
         monkeypatch.setattr(runner, "run_once", self._without)
-        monkeypatch.setattr(runner, "worker_pool", ThreadPoolExecutor)  # sees what is replaced here
+        monkeypatch.setattr(runner, "worker_pool", ThreadPoolExecutor)  # threads see the patches above
 
     def _plant(self, mutation: Mutation, seed: int) -> Failure | None:
         if seed == self.interrupted:
@@ -325,7 +326,7 @@ def test_rare_bug_does_not_delay_the_others(
     assert simulate.main(["--mutations", "--seeds", "10"]) == 0
     said = capsys.readouterr().out
     assert said.index("b: crash") < said.index("a: crash")
-    assert planted.tried["a"] == list(range(10)), "none twice"
+    assert planted.tried["a"] == list(range(10)), "each seed should be tried once, in order"
 
 
 def test_a_bug_whose_source_has_changed_does_not_keep_others_from_being_tried(
@@ -342,7 +343,7 @@ def test_a_bug_whose_source_has_changed_does_not_keep_others_from_being_tried(
 def test_a_seed_that_fails_without_the_planted_bug_proves_nothing(
     planted: Planted, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """And it is a failure, also if another seed shows the bug."""
+    """Such a seed also fails the command, even if another seed detects the bug."""
     planted.found_by["b"] = {3, 5}
     planted.failing = {3}
     assert simulate.main(["--mutations", "--seeds", "6", "--keep"]) == 7
@@ -356,9 +357,11 @@ def test_the_seed_that_found_a_bug_is_kept_and_tried_first(
     planted: Planted, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert simulate.main(["--mutations", "--seeds", "6"]) == 0
-    assert planted.tried["b"] == [2, 0, 1, 3, 4, 5], "first the one that shows a bug in the same runs"
+    assert planted.tried["b"] == [2, 0, 1, 3, 4, 5], (
+        "the seed that found a bug with the same settings should be tried first"
+    )
     assert "--keep" in capsys.readouterr().out
-    assert runner.read_kept() == {}, "nobody has asked for it"
+    assert runner.read_kept() == {}, "seeds should not be saved without --keep"
     assert simulate.main(["--mutations", "--seeds", "6", "--keep"]) == 0
     planted.tried, planted.ran = {"a": [], "b": []}, []
     assert simulate.main(["--mutations", "--seeds", "4"]) == 0
@@ -384,7 +387,7 @@ def test_interrupted_search_resumes_where_it_stopped(planted: Planted, notes: Pa
     assert simulate.main(["--mutations", "--seeds", "6"]) == 0
     assert planted.tried == {"a": [0, 1, 2], "b": [2, 0, 1, 3, 4, 5]}
     assert planted.ran == [2, 5]
-    assert not notes.exists(), "the next command begins anew"
+    assert not notes.exists(), "a completed command should delete its saved outcomes"
 
 
 def test_search_restarts_after_a_source_change(planted: Planted, notes: Path) -> None:
@@ -397,13 +400,14 @@ def test_search_restarts_after_a_source_change(planted: Planted, notes: Path) ->
 
 
 def test_kept_seeds_belong_to_existing_planted_bugs() -> None:
-    """After a bug was renamed, ``python -m simulator --mutations --keep`` writes them down again."""
+    """If this fails after a bug was renamed, run ``python -m simulator --mutations --keep`` to save the seeds
+    again."""
     assert runner.read_kept().keys() <= {mutation.name for mutation in MUTATIONS}
 
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda each: each.name)
 def test_controller_of_a_customized_run_targets_the_actual_broker_count(mutation: Mutation) -> None:
-    """Else it never rests, and the run without the bug fails too."""
+    """Otherwise the controller never becomes idle, and the run fails even without the bug."""
     profile = catalogue.shaped(mutation, draw(2))
     assert profile.policy.brokers == profile.brokers
 

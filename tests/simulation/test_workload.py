@@ -27,8 +27,8 @@ from simulator.swarm import Profile, draw
 from simulator.workloads.workload import Workload
 
 SEEDS = (1, 5, 6, 8, 9, 11, 15, 35, 46)
-"""Short ones with all kinds of faults. `make simulate` runs 500, and checks that what they were to meet, they
-met."""
+"""Short seeds that together have all kinds of faults. `make simulate` runs 500 seeds, and checks that every
+kind of fault and event occurs."""
 SEEDS_TWICE = (5, 46, 6, 35)
 CANARY_SEEDS_MAX = 40
 
@@ -48,8 +48,8 @@ def test_guarantees_hold(seed: int) -> None:
     result = run_once(draw(seed))
     assert result.verdict is Verdict.GOOD, f"{result.text}\n{result.events}\n{result.stack}"
     enough = result.profile.values // 2
-    assert result.counts["sends ok"] >= enough, "the faults left next to nothing to check"
-    assert result.counts["records polled"], "nobody consumed"
+    assert result.counts["sends ok"] >= enough, "too few sends succeeded for the checks to mean much"
+    assert result.counts["records polled"], "no records were consumed"
 
 
 @pytest.mark.slow
@@ -94,7 +94,7 @@ def vote_not_written(patch: Patch) -> None:
 
 
 def promises_not_held_back(patch: Patch) -> None:
-    """Votes and the like leave before term and vote are synced."""
+    """Send votes and similar messages before the term and the vote are synced."""
 
     def assign(self: Durability) -> list[Any]:
         messages, self.unassigned = self.unassigned, []
@@ -134,7 +134,7 @@ def recovered_bytes_not_synced(patch: Patch) -> None:
 
 
 def recovery_cuts_below_the_floor(patch: Patch) -> None:
-    """The last tenth of the journal is taken for torn, synced or not."""
+    """Make recovery treat the last tenth of the journal as torn, even if it was synced."""
     check = scan._check_files
 
     def cut(scan: JournalScan, sequence_min: int) -> None:
@@ -168,6 +168,6 @@ def test_a_planted_bug_is_found(plant: Callable[[Patch], None], monkeypatch: Pat
     for seed in range(CANARY_SEEDS_MAX):
         try:
             run(draw(seed))
-        except Exception:  # noqa: BLE001 - any end but a good one will do
+        except Exception:  # noqa: BLE001 - any failure counts as detection
             return
     pytest.fail(f"{plant.__name__} was not found within {CANARY_SEEDS_MAX} seeds")
