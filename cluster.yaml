@@ -54,7 +54,7 @@ setup_commands:
   # With an archive, topics outlive these machines. Keys for it belong into ~/.bashrc, too. See docs/ARCHIVE.md.
   # - grep -q RAFTLOG_ARCHIVE ~/.bashrc || echo 'export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2' >> ~/.bashrc
   - test -d ~/raftlog-venv || python3.11 -m venv ~/raftlog-venv
-  - ~/raftlog-venv/bin/pip install --quiet 'ray[default]==2.60.0' ~/raftlog'[data,kafka,archive]'
+  - ~/raftlog-venv/bin/pip install --quiet 'ray[default]==2.61.0' ~/raftlog'[data,kafka,archive]'
   - mkdir -p ~/raftlog-data
 
 head_start_ray_commands:

@@ -110,7 +110,7 @@ setup_commands:
   # - grep -q RAFTLOG_ARCHIVE ~/.bashrc || echo 'export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2' >> ~/.bashrc
   - test -x ~/raftlog-venv/bin/python || (sudo apt-get update -q && sudo apt-get install -y -q python3-venv)
   - test -x ~/raftlog-venv/bin/python || python3 -m venv ~/raftlog-venv
-  - ~/raftlog-venv/bin/pip install --quiet 'ray[default]==2.60.0' boto3 ~/raftlog'[data,kafka,archive]'
+  - ~/raftlog-venv/bin/pip install --quiet 'ray[default]==2.61.0' boto3 ~/raftlog'[data,kafka,archive]'
 
 head_setup_commands: []
 

@@ -1,8 +1,9 @@
-"""A pipeline to try a deployment with: starts raftlog where it does not run, and bills orders exactly once.
+"""A pipeline to try a deployment with: it writes orders, and bills each of them exactly once.
 
-    ray job submit -- python deploy/pipeline.py --data-dir ~/raftlog-data
+    ray job submit -- python deploy/pipeline.py --connect
 
-Submit it again, also after it was killed: what is billed already is not billed again.
+Without ``--connect``, the program starts raftlog if it is not running.
+You can submit it again, also after it was killed, and no order is billed twice.
 """
 
 from __future__ import annotations
@@ -41,10 +42,14 @@ def main() -> None:
     )
     parser.add_argument("--cluster", default="default", help="name of the raftlog cluster")
     parser.add_argument("--data-dir", help="of the brokers, on every node; as in `raftlog start`")
+    parser.add_argument("--connect", action="store_true", help="fail if raftlog is not running")
     parser.add_argument("--orders", type=int, default=1000, help="how many to write (1000)")
     parser.add_argument("--workers", type=int, default=2, help="Ray actors that process (2)")
     arguments = parser.parse_args()
-    log = raftlog.start(arguments.cluster, data_dir=arguments.data_dir)
+    if arguments.connect:
+        log = raftlog.connect(arguments.cluster)
+    else:
+        log = raftlog.start(arguments.cluster, data_dir=arguments.data_dir)
     for topic in ("orders", "invoices"):
         log.create_topic(topic, partitions=6, exist_ok=True)
     produce(log, arguments.orders)

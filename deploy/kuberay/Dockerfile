@@ -1,9 +1,15 @@
-# Ray with raftlog in it: brokers outlive the job that starts them, so it is in the image and not shipped with a job.
+# Ray with raftlog. Brokers outlive the job that starts them, so raftlog is in the image and is not shipped with a job.
 #
 #     docker build -f deploy/kuberay/Dockerfile -t raftlog:1.2.0 .        # from the top of the repository
-FROM rayproject/ray:2.60.0-py311
+#
+# If you pass another RAY_VERSION with --build-arg, set the chart's value rayVersion to the same version.
+ARG RAY_VERSION=2.61.0
+FROM rayproject/ray:${RAY_VERSION}-py311
 
+ARG RAY_VERSION
+ARG EXTRAS=data,kafka,archive
 COPY --chown=ray:users pyproject.toml README.md LICENSE raftlog-src/
 COPY --chown=ray:users raftlog raftlog-src/raftlog
-RUN pip install --no-cache-dir './raftlog-src[data,kafka,archive]'
+# Ray is named here so that pip fails if an extra needs another version, instead of replacing Ray.
+RUN pip install --no-cache-dir "./raftlog-src[${EXTRAS}]" "ray==${RAY_VERSION}"
 COPY deploy/pipeline.py /opt/raftlog/pipeline.py

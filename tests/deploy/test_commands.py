@@ -18,7 +18,10 @@ from tools import manual
 ROOT = Path(__file__).parents[2]
 TEXTS = manual.hand_written()
 DEPLOYMENT = sorted(
-    [ROOT / "cluster.yaml", *(each for each in (ROOT / "deploy").rglob("*") if each.is_file())]
+    [
+        ROOT / "cluster.yaml",
+        *(each for each in (ROOT / "deploy").rglob("*") if each.is_file() and each.suffix != ".pyc"),
+    ]
 )
 RAFTLOG = re.compile(r"(?<![\w.-])raftlog ((?:[a-z]|--)(?:[^'`|>#;]|(?<= )'[^'`]*')*)")
 """`raftlog` as a command, with its arguments, quoted ones too, up to what is the shell's."""
@@ -60,7 +63,7 @@ def test_every_raftlog_command_is_one(path: Path) -> None:
                 raise AssertionError(f"{path.name}: {called}: {error}") from error
 
 
-@pytest.mark.parametrize("path", ["cluster.yaml", "deploy/aws.yaml", "deploy/kuberay/raycluster.yaml"])
+@pytest.mark.parametrize("path", ["cluster.yaml", "deploy/aws.yaml"])
 def test_a_deployment_says_how_to_start_raftlog_on_its_disk(path: str) -> None:
     text = (ROOT / path).read_text()
     starts = [parse(arguments) for arguments in commands(text) if arguments[0] == "start" and arguments[1:]]
@@ -72,7 +75,7 @@ def test_a_deployment_says_how_to_start_raftlog_on_its_disk(path: str) -> None:
         )
 
 
-@pytest.mark.parametrize("path", ["cluster.yaml", "deploy/aws.yaml", "deploy/kuberay/raycluster.yaml"])
+@pytest.mark.parametrize("path", ["cluster.yaml", "deploy/aws.yaml"])
 def test_the_port_for_kafka_clients_opens_to_others_and_only_after_logins_are_required(path: str) -> None:
     typed = re.findall(r"^#     .*", (ROOT / path).read_text(), re.MULTILINE)
     steps = [parse(arguments) for arguments in commands("\n".join(typed))]

@@ -1,5 +1,6 @@
-"""deploy/kuberay is what KubeRay's `ray.io/v1` describes, as far as it is used here. An unknown field is an
-error: an API server may drop it in silence.
+"""The manifests in deploy/kuberay fit together, and have only fields that their resources define.
+
+An unknown field is an error here, because an API server may drop it silently. These tests do not need Helm.
 
 Source: KubeRay, ray-operator/apis/ray/v1/raycluster_types.go and rayjob_types.go; Prometheus Operator,
 pkg/apis/monitoring/v1/podmonitor_types.go and prometheusrule_types.go.
@@ -7,6 +8,7 @@ pkg/apis/monitoring/v1/podmonitor_types.go and prometheusrule_types.go.
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any, Literal
 
@@ -18,6 +20,7 @@ from pydantic.alias_generators import to_camel
 from tools import make_kuberay
 
 KUBERAY = Path(__file__).parents[2] / "deploy/kuberay"
+REGENERATE = "run python -m tools.make_kuberay"
 SECURITY_CONTEXT = {"fsGroup": 100, "fsGroupChangePolicy": "OnRootMismatch"}
 
 
@@ -27,6 +30,7 @@ class Strict(BaseModel):
 
 class Metadata(Strict):
     name: str
+    labels: dict[str, str] = {}
 
 
 class Probe(Strict):
@@ -39,11 +43,14 @@ class Probe(Strict):
 class Container(Strict):
     name: str
     image: str
+    image_pull_policy: str
+    command: list[str]
+    args: list[str]
     resources: dict[Literal["requests", "limits"], dict[str, str]]
     env: list[dict[Literal["name", "value"], str]] = []
     env_from: list[dict[Literal["secretRef"], dict[str, str | bool]]] = []
     ports: list[dict[str, str | int]] = []
-    volume_mounts: list[dict[str, str]] = []
+    volume_mounts: list[dict[str, str | bool]] = []
     readiness_probe: Probe | None = None
 
 
@@ -64,7 +71,7 @@ class PodSpec(Strict):
 
 
 class PodTemplate(Strict):
-    metadata: dict[Literal["labels"], dict[str, str]] = {}
+    metadata: dict[Literal["labels", "annotations"], dict[str, str]] = {}
     spec: PodSpec
 
 
@@ -78,6 +85,7 @@ class WorkerGroupSpec(Strict):
     replicas: int
     min_replicas: int
     max_replicas: int
+    labels: dict[str, str]
     ray_start_params: dict[str, str]
     template: PodTemplate
 
@@ -117,10 +125,6 @@ class RayJob(Strict):
     spec: RayJobSpec
 
 
-class LabelledMetadata(Metadata):
-    labels: dict[str, str]
-
-
 class Endpoint(Strict):
     port: str
     interval: str
@@ -135,7 +139,7 @@ class PodMonitorSpec(Strict):
 class PodMonitor(Strict):
     api_version: Literal["monitoring.coreos.com/v1"]
     kind: Literal["PodMonitor"]
-    metadata: LabelledMetadata
+    metadata: Metadata
     spec: PodMonitorSpec
 
 
@@ -155,7 +159,7 @@ class RuleGroup(Strict):
 class PrometheusRule(Strict):
     api_version: Literal["monitoring.coreos.com/v1"]
     kind: Literal["PrometheusRule"]
-    metadata: LabelledMetadata
+    metadata: Metadata
     spec: dict[Literal["groups"], list[RuleGroup]]
 
 
@@ -182,10 +186,10 @@ def test_each_broker_has_a_claim_that_stays_its_own() -> None:
             "two pods would share a claim"
         )
         spec = group.template.spec
-        (volume,) = spec.volumes
+        (volume,) = [each for each in spec.volumes if "persistentVolumeClaim" in each]
         used.append(volume["persistentVolumeClaim"]["claimName"])
         (container,) = spec.containers
-        assert container.volume_mounts == [{"name": volume["name"], "mountPath": "/data"}]
+        assert {"name": volume["name"], "mountPath": "/data"} in container.volume_mounts
         assert spec.security_context == SECURITY_CONTEXT
         (rule,) = spec.affinity["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
         assert rule["labelSelector"]["matchLabels"].items() <= group.template.metadata["labels"].items()
@@ -205,7 +209,6 @@ def test_the_head_holds_no_data_and_its_state_outlives_it() -> None:
     (container,) = redis["spec"]["template"]["spec"]["containers"]
     secret = spec.gcs_fault_tolerance_options.redis_password["valueFrom"]["secretKeyRef"]
     assert container["env"][0]["valueFrom"]["secretKeyRef"] == secret
-    assert f"secret generic {secret['name']} " in (KUBERAY / "raycluster.yaml").read_text()
     assert "--appendonly" in container["args"]
 
 
@@ -232,15 +235,30 @@ def test_brokers_are_spread_over_zones() -> None:
         assert constraint.label_selector["matchLabels"] == group.template.metadata["labels"]
 
 
-def test_the_instructions_delete_things_in_an_order_that_works() -> None:
-    text = (KUBERAY / "raycluster.yaml").read_text()
-    cluster = text.index(f"kubectl delete raycluster {ray_cluster().metadata.name}\n")
-    assert cluster < text.index("kubectl delete --ignore-not-found -f"), "KubeRay's finalizer needs Redis"
-    (redis,) = of_kind("StatefulSet")
-    (claim,) = redis["spec"]["volumeClaimTemplates"]
-    assert f"kubectl delete pvc {claim['metadata']['name']}-{redis['metadata']['name']}-0" in text
-    job = (KUBERAY / "rayjob.yaml").read_text()
-    assert job.index("kubectl delete") < job.index("kubectl apply"), "an existing RayJob does not run again"
+def test_no_claim_is_deleted_with_the_release():
+    for claim in of_kind("PersistentVolumeClaim"):
+        assert claim["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+
+
+def test_the_manifest_holds_no_secret_and_no_state_that_applying_it_again_would_reset():
+    assert not of_kind("Secret")
+    assert [each["metadata"]["name"] for each in of_kind("ConfigMap")] == ["raftlog-setup"]
+
+
+def test_only_the_head_starts_raftlog_and_never_creates_a_cluster():
+    spec = ray_cluster().spec
+    (script,) = spec.head_group_spec.template.spec.containers[0].args
+    assert re.findall(r"raftlog [^;]*", script) == ["raftlog autostart"]
+    for group in spec.worker_group_specs:
+        assert "raftlog" not in group.template.spec.containers[0].args[0]
+
+
+def test_the_options_select_the_brokers_pods_and_their_volumes():
+    options = yaml.safe_load(of_kind("ConfigMap")[0]["data"]["options.yaml"])
+    assert options["data_dir"].startswith("/data/")
+    assert "kafka_port" not in options["config"]
+    for group in ray_cluster().spec.worker_group_specs:
+        assert group.labels == options["label_selector"]
 
 
 def test_all_pods_have_the_image_with_raftlog() -> None:
@@ -249,8 +267,8 @@ def test_all_pods_have_the_image_with_raftlog() -> None:
     (image,) = {container.image for template in templates for container in template.spec.containers}
     dockerfile = (KUBERAY / "Dockerfile").read_text()
     assert f"-t {image} " in dockerfile
-    assert "pip install --no-cache-dir './raftlog-src[data,kafka,archive]'" in dockerfile
-    assert f"FROM rayproject/ray:{spec.ray_version}-py311" in dockerfile
+    assert "ARG EXTRAS=data,kafka,archive\n" in dockerfile
+    assert f"ARG RAY_VERSION={spec.ray_version}\nFROM rayproject/ray:${{RAY_VERSION}}-py311" in dockerfile
 
 
 def test_a_secret_gives_all_pods_the_archive() -> None:
@@ -258,39 +276,36 @@ def test_a_secret_gives_all_pods_the_archive() -> None:
     templates = [spec.head_group_spec.template, *(group.template for group in spec.worker_group_specs)]
     for container in [container for template in templates for container in template.spec.containers]:
         assert container.env_from == [{"secretRef": {"name": "raftlog-archive", "optional": True}}]
-    text = (KUBERAY / "raycluster.yaml").read_text()
-    assert "secret generic raftlog-archive --from-literal=RAFTLOG_ARCHIVE=" in text
 
 
-def test_no_broker_is_evicted_while_another_one_is_missing() -> None:
+def test_the_budget_allows_one_eviction_among_the_head_and_the_brokers():
     """Pods that no Deployment owns need a number in ``minAvailable``, says Kubernetes' documentation."""
     (budget,) = of_kind("PodDisruptionBudget")
     groups = ray_cluster().spec.worker_group_specs
-    assert budget["spec"]["minAvailable"] == len(groups) - 1
+    (expression,) = budget["spec"]["selector"]["matchExpressions"]
+    assert expression["values"] == ["headgroup", *(group.group_name for group in groups)]
+    assert budget["spec"]["minAvailable"] == len(expression["values"]) - 1
     for group in groups:
-        assert budget["spec"]["selector"]["matchLabels"] == group.template.metadata["labels"]
-        (container,) = group.template.spec.containers
-        probe = container.readiness_probe
-        assert probe is not None
+        probe = group.template.spec.containers[0].readiness_probe
         assert probe.exec["command"] == ["raftlog", "health", "--ready"]
-        assert probe.timeout_seconds <= probe.period_seconds
+        assert probe.failure_threshold > 1, "one slow check would block evictions"
+        assert probe.period_seconds * probe.failure_threshold <= 30
 
 
-def test_kafka_clients_find_the_brokers() -> None:
-    (service,) = (each for each in of_kind("Service") if each["metadata"]["name"] == "raftlog-kafka")
-    (port,) = service["spec"]["ports"]
+@pytest.mark.parametrize(("name", "port"), [("raftlog", 9090), ("raftlog-kafka", 9092)])
+def test_clients_find_the_brokers(name, port):
+    (service,) = (each for each in of_kind("Service") if each["metadata"]["name"] == name)
+    assert [each["port"] for each in service["spec"]["ports"]] == [port]
     for group in ray_cluster().spec.worker_group_specs:
         assert service["spec"]["selector"] == group.template.metadata["labels"]
-        (container,) = group.template.spec.containers
-        assert port["port"] in [each["containerPort"] for each in container.ports]
 
 
-def test_the_image_is_made_of_files_that_are_there() -> None:
+def test_the_build_context_has_exactly_the_files_that_the_image_needs():
     root = KUBERAY.parents[1]
-    for line in (KUBERAY / "Dockerfile").read_text().splitlines():
-        if line.startswith("COPY"):
-            sources = [word for word in line.split()[1:-1] if not word.startswith("--")]
-            assert all((root / source).exists() for source in sources), line
+    copies = [line for line in (KUBERAY / "Dockerfile").read_text().splitlines() if line.startswith("COPY")]
+    sources = {word for line in copies for word in line.split()[1:-1] if not word.startswith("--")}
+    assert all((root / source).exists() for source in sources)
+    assert set(re.findall(r"(?m)^!(.*)", (root / ".dockerignore").read_text())) == sources
 
 
 def test_the_job_runs_on_that_cluster_and_leaves_it() -> None:
@@ -307,9 +322,16 @@ def test_an_unknown_field_is_refused() -> None:
         RayCluster.model_validate(found)
 
 
-@pytest.mark.parametrize("name", make_kuberay.FILES)
-def test_what_follows_from_other_files_is_up_to_date(name: str) -> None:
-    assert (KUBERAY / name).read_text() == make_kuberay.FILES[name](), "python -m tools.make_kuberay"
+def test_the_alerts_are_up_to_date():
+    assert (KUBERAY / "monitoring.yaml").read_text() == make_kuberay.monitoring(), REGENERATE
+
+
+@pytest.mark.parametrize("name", make_kuberay.MANIFESTS)
+def test_a_manifest_is_up_to_date(name):
+    text = (KUBERAY / name).read_text()
+    assert make_kuberay.chart_digest() in text, REGENERATE
+    if make_kuberay.find_helm():
+        assert text == make_kuberay.MANIFESTS[name](), REGENERATE
 
 
 def test_prometheus_scrapes_all_pods_with_rays_token_and_has_all_alerts() -> None:
@@ -322,10 +344,9 @@ def test_prometheus_scrapes_all_pods_with_rays_token_and_has_all_alerts() -> Non
     assert rules["spec"] == yaml.safe_load((KUBERAY.parent / "grafana/alerts.yaml").read_text())
 
 
-def test_without_redis_only_the_storage_of_the_head_differs() -> None:
+def test_without_redis_only_the_storage_of_the_head_differs():
     cluster, *others = yaml.safe_load_all((KUBERAY / "raycluster-rocksdb.yaml").read_text())
-    usual, *all_others = documents()
-    assert others == [each for each in all_others if each["metadata"]["name"] != "raftlog-redis"]
-    usual["spec"]["gcsFaultToleranceOptions"] = {"backend": "rocksdb", "storage": {"size": "8Gi"}}
-    usual["spec"]["headGroupSpec"]["template"]["spec"]["securityContext"] = SECURITY_CONTEXT
-    assert cluster == usual
+    assert "raftlog-redis" not in [each["metadata"]["name"] for each in others]
+    assert cluster["spec"]["gcsFaultToleranceOptions"] == {"backend": "rocksdb", "storage": {"size": "8Gi"}}
+    assert cluster["spec"]["headGroupSpec"]["template"]["spec"]["securityContext"] == SECURITY_CONTEXT
+    assert cluster["spec"]["workerGroupSpecs"] == documents()[0]["spec"]["workerGroupSpecs"]

@@ -16,6 +16,7 @@ import yaml
 ROOT = Path(__file__).parents[2]
 PATHS = [ROOT / "cluster.yaml", ROOT / "deploy/aws.yaml"]
 KUBERAY = ROOT / "deploy/kuberay"
+CHART = ROOT / "deploy/helm/raftlog"
 
 each_file = pytest.mark.parametrize("path", PATHS, ids=lambda path: path.name)
 
@@ -123,14 +124,15 @@ def test_it_installs_what_it_starts(path: Path) -> None:
 
 
 def test_all_deployments_have_the_same_ray_and_raftlog() -> None:
-    texts = [path.read_text() for path in (*PATHS, *KUBERAY.iterdir())]
-    rays = set().union(
-        *(re.findall(r"(?:ray\[default\]==|rayproject/ray:|rayVersion: \")([\d.]+)", each) for each in texts)
-    )
-    assert len(rays) == 1, rays
+    texts = [path.read_text() for path in (*PATHS, *KUBERAY.iterdir(), CHART / "values.yaml")]
+    pattern = r"(?:ray\[default\]==|RAY_VERSION=|rayVersion: \"|ray_version: \")([\d.]+)"
+    tested = re.findall(r"(?m)^ray==(\S+)", (ROOT / "constraints.txt").read_text())
+    assert {found for text in texts for found in re.findall(pattern, text)} == set(tested)
     version = re.search(r'^version = "(.*)"', (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
     assert version is not None
     assert set().union(*(re.findall(r"\braftlog:(\d[\d.]*)", each) for each in texts)) == {version[1]}
+    chart = load(CHART / "Chart.yaml")
+    assert chart["version"] == chart["appVersion"] == version[1]
 
 
 def test_on_aws_nobody_takes_a_broker_or_its_disk_away() -> None:

@@ -1,0 +1,165 @@
+"""The steps of the setup Job that need raftlog's API. Each runs on Ray's head, and can be repeated safely."""
+
+from __future__ import annotations
+
+import json
+import logging
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from raftlog import Log
+
+EXIT_NO_BROKERS: Final = 10
+START_TIMEOUT_S: Final = 300.0
+POLL_S: Final = 2.0
+PASSWORD_FILE: Final = Path("/etc/raftlog/user/password")
+
+
+def wait(why_not: Callable[[Log], str], timeout_s: float = float("inf")) -> None:
+    """Call ``why_not`` until it returns an empty string, and print each new reason that it gives."""
+    import raftlog
+    from raftlog.errors import ConnectionLost, NotRunning, RequestTimeout
+
+    deadline, previous = time.monotonic() + timeout_s, ""
+    while True:
+        try:
+            with raftlog.connect() as log:
+                reason = why_not(log)
+        except (NotRunning, ConnectionLost, RequestTimeout) as error:
+            reason = str(error)
+        if not reason:
+            return
+        if time.monotonic() >= deadline:
+            sys.exit(f"gave up after {timeout_s:.0f} seconds: {reason}")
+        if reason != previous:
+            print(f"waiting: {reason}")
+        previous = reason
+        time.sleep(POLL_S)
+
+
+def why_not_in_sync(log: Log) -> str:
+    """Return why it is not safe to stop a broker now, or an empty string if it is safe."""
+    cluster = log.describe_cluster()
+    for broker in cluster.brokers:
+        if broker.state == "lost" and broker.replicas:
+            return f"broker {broker.id} does not respond"
+    lost = {broker.id for broker in cluster.brokers if broker.state == "lost"}
+    topics = [*cluster.internal, *(log.describe_topic(name) for name in log.topics())]
+    partitions = [(f"{topic.name}[{each.index}]", each) for topic in topics for each in topic.partitions]
+    if cluster.metadata is not None:
+        partitions.append(("the metadata", cluster.metadata))
+    for name, partition in partitions:
+        for replica in partition.replica_states if len(partition.replicas) > 1 else ():
+            if replica.broker in set(partition.replicas) - lost and not replica.is_well:
+                return f"the replica of {name} on broker {replica.broker} is not in sync"
+    return ""
+
+
+def find_brokers() -> None:
+    """Exit with ``EXIT_NO_BROKERS`` if Ray has no broker actor. This does not need the metadata actor."""
+    import ray
+
+    ray.init(address="auto", logging_level=logging.ERROR, log_to_driver=False)
+    actors = ray.util.list_named_actors(all_namespaces=True)
+    if not any(each["namespace"] == "raftlog" and ":broker-" in each["name"] for each in actors):
+        sys.exit(EXIT_NO_BROKERS)
+
+
+def settle() -> None:
+    """Wait until all replicas are in sync."""
+    wait(why_not_in_sync)
+
+
+def running() -> None:
+    """Wait until the automatic start has recovered the cluster."""
+    wait(lambda log: "" if log.describe_cluster().brokers else "no broker has started", START_TIMEOUT_S)
+
+
+def healthy(groups: list[str]) -> None:
+    """Wait until each of these worker groups runs a broker, and all replicas are in sync."""
+
+    def why_not(log: Log) -> str:
+        served = {each.worker_group for each in log.describe_cluster().brokers if each.state != "lost"}
+        missing = [group for group in groups if group not in served]
+        return f"no broker runs in {', '.join(missing)}" if missing else why_not_in_sync(log)
+
+    wait(why_not)
+
+
+def drain(groups: list[str]) -> None:
+    """Move all replicas off the brokers of these worker groups."""
+
+    def why_not(log: Log) -> str:
+        brokers = log.describe_cluster().brokers
+        for broker in brokers:
+            if broker.state == "lost" and broker.replicas:  # This broker may belong to one of the groups.
+                return f"broker {broker.id} does not respond, and still has replicas"
+        brokers = [broker for broker in brokers if broker.state != "lost"]
+        if not all(getattr(broker, "worker_group", "") for broker in brokers):
+            sys.exit("brokers before raftlog 1.2 cannot be removed: upgrade first, and then remove brokers")
+        leaving = [broker for broker in brokers if broker.worker_group in groups]
+        remaining = len(brokers) - len(leaving)
+        for name in log.topics() if leaving else ():
+            factor = max(len(each.replicas) for each in log.describe_topic(name).partitions)
+            if factor > remaining and all(broker.state == "alive" for broker in leaving):
+                sys.exit(
+                    f"topic {name} has {factor} replicas, but only {remaining} brokers would remain: "
+                    "lower its replication factor first, or keep more brokers"
+                )
+        # A broker's drain is cancelled when its pod restarts, so every round checks it.
+        if undrained := [broker.id for broker in leaving if broker.state == "alive"]:
+            log.drain(undrained)
+        busy = [broker for broker in leaving if broker.replicas or broker.id in undrained]
+        return "; ".join(
+            f"broker {each.id} in {each.worker_group} has {each.replicas} replicas" for each in busy
+        )
+
+    running()
+    wait(why_not)
+
+
+def undrain(groups: list[str]) -> None:
+    """Cancel the drain of the brokers of these worker groups."""
+
+    def cancel(log: Log) -> str:
+        brokers = log.describe_cluster().brokers
+        if ids := [each.id for each in brokers if each.worker_group in groups and each.state == "draining"]:
+            log.drain(ids, undo=True)
+        return ""
+
+    wait(cancel, START_TIMEOUT_S)
+
+
+def secure(user: str, require_login: bool) -> None:
+    """Add the first user unless it exists, and require logins if asked to."""
+
+    def apply(log: Log) -> str:
+        security = log.describe_security()
+        if user and user not in security.users:
+            log.add_user(user, PASSWORD_FILE.read_text().removesuffix("\n"))
+            print(f"added the user {user}")
+        if require_login and security.settings.login != "required":
+            log.alter_security({"login": "required"})
+            print("logins are now required")
+        return ""
+
+    wait(apply, START_TIMEOUT_S)
+
+
+def command(arguments: list[str], options: str) -> None:
+    """Run a raftlog command with an options file that has this content."""
+    with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
+        file.write(options)
+        file.flush()
+        if subprocess.run(["raftlog", *arguments, "--options", file.name], check=False).returncode:
+            sys.exit(1)
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]](**json.loads(sys.argv[2]))

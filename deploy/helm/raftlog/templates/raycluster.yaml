@@ -1,0 +1,68 @@
+{{- $name := .Release.Name }}
+{{- if not (regexMatch "^[a-z][-a-z0-9]{0,39}$" $name) }}
+  {{- fail (printf "the release name must begin with a letter, and have at most 40 letters, digits and hyphens, got %q" $name) }}
+{{- end -}}
+apiVersion: ray.io/v1
+kind: RayCluster
+metadata:
+  name: {{ $name }}
+  labels: { {{ include "raftlog.label" . }} }
+spec:
+  rayVersion: {{ .Values.rayVersion | quote }}
+  enableInTreeAutoscaling: {{ include "raftlog.autoscaling" . | empty | not }}
+  {{- if and (include "raftlog.autoscaling" .) .Values.autoscalerOptions }}
+  autoscalerOptions:
+    {{- toYaml .Values.autoscalerOptions | nindent 4 }}
+  {{- end }}
+  authOptions:
+    mode: token
+  {{- if eq .Values.head.faultTolerance "redis" }}
+  gcsFaultToleranceOptions:
+    redisAddress: {{ $name }}-redis:6379
+    redisPassword:
+      valueFrom:
+        secretKeyRef: { name: {{ $name }}-redis, key: password }
+  {{- else if eq .Values.head.faultTolerance "rocksdb" }}
+  gcsFaultToleranceOptions:
+    backend: rocksdb
+    storage:
+      size: {{ .Values.head.storage.size }}
+      {{- with .Values.head.storage.className }}
+      storageClassName: {{ . | quote }}
+      {{- end }}
+  {{- end }}
+  headGroupSpec:
+    rayStartParams: {{ include "raftlog.strings" .Values.head.rayStartParams }}
+    template:
+      {{- include "raftlog.podTemplate" (dict "root" . "role" "head" "group" .Values.head) | nindent 6 }}
+  # KubeRay cannot give each pod of a group its own volume, so each broker is a group of one pod.
+  workerGroupSpecs:
+    {{- range $number := until (int .Values.brokers.count) }}
+    - groupName: broker-{{ $number }}
+      replicas: 1
+      minReplicas: 1
+      maxReplicas: 1
+      labels: { raftlog/role: broker }
+      rayStartParams: {{ include "raftlog.strings" $.Values.brokers.rayStartParams }}
+      template:
+        {{- $claim := printf "%s-data-%d" $name $number }}
+        {{- include "raftlog.podTemplate" (dict "root" $ "role" "broker" "group" $.Values.brokers "claim" $claim) | nindent 8 }}
+    {{- end }}
+    {{- range $groupName, $group := .Values.workerGroups }}
+    {{- if or (regexMatch "^(headgroup|broker-[0-9]+)$" $groupName) (hasKey ($group.labels | default dict) "raftlog/role") }}
+      {{- fail (printf "workerGroups.%s: the names headgroup and broker-N and the label raftlog/role are reserved for the chart" $groupName) }}
+    {{- end }}
+    {{- if gt (int $group.minReplicas) (int $group.maxReplicas) }}
+      {{- fail (printf "workerGroups.%s: minReplicas must not be greater than maxReplicas" $groupName) }}
+    {{- end }}
+    - groupName: {{ $groupName | quote }}
+      replicas: {{ int $group.minReplicas }}
+      minReplicas: {{ int $group.minReplicas }}
+      maxReplicas: {{ int $group.maxReplicas }}
+      {{- with $group.labels }}
+      labels: {{ include "raftlog.strings" . }}
+      {{- end }}
+      rayStartParams: {{ include "raftlog.strings" $group.rayStartParams }}
+      template:
+        {{- include "raftlog.podTemplate" (dict "root" $ "role" "worker" "group" $group) | nindent 8 }}
+    {{- end }}

@@ -1,0 +1,108 @@
+# The values of raftlog's Helm chart. docs/KUBERNETES.md explains how to install, change and remove a cluster.
+
+# The image for all Ray pods, built from deploy/kuberay/Dockerfile. Use a new tag for each build: pods are replaced only
+# when this value changes.
+image: raftlog:1.2.0
+imagePullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# The version of Ray in the image. Changing it restarts the whole Ray cluster, so plan for an outage.
+rayVersion: "2.61.0"
+
+# Whether the first installation creates a cluster if it finds empty volumes. Later installations and upgrades never do.
+# Set this to false if you are going to restore a cluster from its archive.
+createCluster: true
+
+brokers:
+  # Each broker has its own pod and volume, and needs its own Kubernetes node.
+  count: 3
+  storage:
+    size: 100Gi
+    className: "" # Empty selects the default class. The class should have volumeBindingMode WaitForFirstConsumer.
+  resources:
+    requests: { cpu: "4", memory: 8Gi }
+    limits: { cpu: "4", memory: 8Gi }
+  rayStartParams: {}
+  nodeSelector: {}
+  tolerations: []
+  # One check uses about a second of CPU time. The disruption budget protects the other pods only after a pod has been
+  # marked as not ready, so raising these numbers delays that protection.
+  readinessProbe:
+    periodSeconds: 10
+    timeoutSeconds: 30
+    failureThreshold: 2
+
+head:
+  # Where Ray's head keeps its state, so that the brokers keep serving while the head is replaced: redis, rocksdb or none.
+  # rocksdb is alpha in Ray, and needs KubeRay 1.7 with the feature gate GCSFaultToleranceEmbeddedStorage.
+  # Changing this value restarts the whole Ray cluster.
+  faultTolerance: redis
+  storage: # The volume of Redis or RocksDB. It cannot be changed later.
+    size: 8Gi
+    className: ""
+  resources:
+    requests: { cpu: "2", memory: 4Gi }
+    limits: { cpu: "2", memory: 4Gi }
+  rayStartParams:
+    num-cpus: "0" # This keeps tasks and actors off the head.
+  nodeSelector: {}
+  tolerations: []
+
+redis:
+  image: redis:7.4
+  imagePullPolicy: IfNotPresent
+  resources:
+    requests: { cpu: 100m, memory: 256Mi }
+
+# The entries of raftlog's options file. The chart adds data_dir, label_selector, the archive and the ports.
+options:
+  replace_after: 10m # Replacing a pod can take minutes. Until this time has passed, its replicas are not copied elsewhere.
+  config: {} # Any broker setting.
+
+archive:
+  url: "" # For example, s3://bucket/folder.
+  # A Secret whose keys become environment variables of all Ray pods, such as AWS_REGION, AWS_ACCESS_KEY_ID and
+  # AWS_SECRET_ACCESS_KEY. The default is RELEASE-archive, which does not have to exist.
+  existingSecret: ""
+
+# Python clients outside Ray connect to RELEASE:9090.
+native:
+  port: 9090
+
+# Kafka clients connect to RELEASE-kafka:9092, and must log in with SCRAM.
+kafka:
+  enabled: false
+  port: 9092
+
+# The first user, for Kafka clients and for Python clients outside Ray. The user is added if it does not exist.
+user:
+  name: admin # An empty name adds no user.
+  # A Secret with the key "password". By default, the chart generates the Secret RELEASE-user.
+  existingSecret: ""
+
+# Worker groups for your own tasks and actors, by name. They never get brokers. Ray's autoscaler runs if a group's
+# minReplicas and maxReplicas differ. For example:
+#
+#   workerGroups:
+#     gpu:
+#       minReplicas: 0
+#       maxReplicas: 8
+#       resources:
+#         limits: { cpu: "8", memory: 32Gi, nvidia.com/gpu: 1 }
+#
+# A group may also have image, labels (Ray's node labels), rayStartParams, env, nodeSelector and tolerations.
+workerGroups: {}
+autoscalerOptions: {} # KubeRay's field of the same name, with idleTimeoutSeconds, resources and so on.
+
+# These apply to all Ray pods.
+serviceAccountName: ""
+env: []
+volumes: []
+volumeMounts: []
+
+# The Jobs that create the cluster, replace pods one at a time and drain brokers.
+setup:
+  # With false, the chart renders one ordinary Job instead of Helm hooks, for use with `kubectl apply`.
+  hooks: true
+  resources:
+    requests: { cpu: 50m, memory: 64Mi }
