@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+
 import pytest
 
 from raftlog.cli import connection_cache
@@ -50,3 +56,30 @@ def test_error_names_the_deleted_raylet_socket(files, monkeypatch):
     for another in ("head:6380", "ray://head:6379", "local"):
         monkeypatch.setenv("RAY_ADDRESS", another)
         raylets.check_sockets()
+
+
+def test_starting_raylet_is_not_said_to_have_lost_its_socket(files, monkeypatch):
+    sockets = raylets.PROCESSES / "77" / "net" / "unix"
+    sockets.parent.mkdir()
+    sockets.write_text("0000: 02 00 00010000 0001 01 123 /ray/raylet.1\n")
+    files[0].unlink()
+    with monkeypatch.context() as patch:
+        patch.setattr(raylets, "_SOCKET_WAIT_S", 0)
+        with pytest.raises(NotRunning, match="Ray is still starting"):
+            raylets.check_sockets()
+    monkeypatch.setattr(raylets, "_SOCKET_WAIT_S", 1000)
+    monkeypatch.setattr(raylets.time, "sleep", lambda _: files[0].touch())
+    raylets.check_sockets()
+    assert files[0].exists(), "the check waits for the socket"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
+def test_kernel_tells_a_deleted_socket_from_one_that_was_never_created():
+    with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as listener:
+        raylet = raylets.Raylet(os.getpid(), HEAD, f"{folder}/raylet")
+        assert (raylet.lacks_socket, raylet.has_created_socket) == (True, False)
+        listener.bind(raylet.socket)
+        os.unlink(raylet.socket)
+        assert (raylet.lacks_socket, raylet.has_created_socket) == (True, True)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        assert -1 < raylets.Raylet(child.pid, HEAD, "").age_s < raylet.age_s

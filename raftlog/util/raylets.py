@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
+import time
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftlog.errors import NotRunning
 
 PROCESSES: Final = Path("/proc")
+_SOCKET_WAIT_S: Final = 10.0
+"""How long a program waits for a raylet that is starting to create its socket."""
+_POLL_S: Final = 0.1
 
 
 class Raylet(NamedTuple):
@@ -22,16 +27,35 @@ class Raylet(NamedTuple):
     """The path of the Unix socket through which local programs attach to the raylet."""
 
     @property
-    def has_lost_socket(self) -> bool:
-        """Whether the raylet's socket was deleted. The check uses the raylet's own root directory, because it
-        may run in a container.
+    def age_s(self) -> float:
+        """The seconds since the raylet started, or infinity if it has just exited."""
+        try:
+            # The start time, in clock ticks since boot, is the 20th field after the process's name.
+            ticks = int((PROCESSES / str(self.pid) / "stat").read_bytes().rpartition(b")")[2].split()[19])
+        except (OSError, IndexError):
+            return math.inf
+        return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+
+    @property
+    def has_created_socket(self) -> bool:
+        """Whether the raylet has created its socket. The kernel still lists it if its file was deleted."""
+        try:
+            listed = (PROCESSES / str(self.pid) / "net" / "unix").read_bytes()
+        except OSError:  # Without the list, go by the age. A raylet creates its socket within seconds.
+            return self.age_s > _SOCKET_WAIT_S
+        return b" " + os.fsencode(self.socket) + b"\n" in listed
+
+    @property
+    def lacks_socket(self) -> bool:
+        """Whether the raylet's socket file is missing. The check uses the raylet's own root directory,
+        because it may run in a container.
         """
         root = PROCESSES / str(self.pid) / "root"
         try:
             (root / self.socket.lstrip("/")).stat()
         except FileNotFoundError:
             # If the raylet's root directory in /proc is gone too, the process has just exited, and its socket
-            # does not count as lost.
+            # does not count as missing.
             return self.socket.startswith("/") and root.exists()
         except OSError:  # The process belongs to another user.
             return False
@@ -54,22 +78,34 @@ def raylets() -> list[Raylet]:
 
 
 def check_sockets() -> None:
-    """Check that a raylet's socket still exists. Call this before attaching to Ray, which aborts the process
-    if the socket is gone.
+    """Check that a raylet's socket exists, and wait for it if the raylet is still starting.
+
+    Call this before attaching to Ray, which aborts the process if the socket is missing.
 
     Raises:
-        NotRunning: the sockets of all raylets that the process could attach to were deleted. The error is not
-            NoRay, because Ray and its brokers are still running, and a second Ray should not be started
-            beside them.
+        NotRunning: none of the raylets that the process could attach to has a socket. The error is not NoRay,
+            because Ray is running, and a second Ray should not be started beside it.
     """
     named = os.environ.get("RAY_ADDRESS") or "auto"
     if "://" in named:  # Ray Client needs no raylet
         return
     port = named.rpartition(":")[2]  # Compare only ports, because a host can have many names.
-    found = [each for each in raylets() if named == "auto" or each.head.rpartition(":")[2] == port]
-    if found and all(each.has_lost_socket for each in found):
-        raise NotRunning(
-            "Ray runs on this machine, but no program can attach to it, because its socket "
-            f"{found[0].socket} was deleted, for example by a cleanup of /tmp",
-            hint="restart Ray on this node: `ray stop`, then `ray start` as before",
-        )
+    deadline = time.monotonic() + _SOCKET_WAIT_S
+    while True:
+        found = [each for each in raylets() if named == "auto" or each.head.rpartition(":")[2] == port]
+        # Ask the kernel first. Otherwise a socket that is created between the two checks would seem deleted.
+        is_starting = not all(each.has_created_socket for each in found)
+        if not found or not all(each.lacks_socket for each in found):
+            return
+        if not is_starting:
+            raise NotRunning(
+                "Ray runs on this machine, but no program can attach to it, because its socket "
+                f"{found[0].socket} was deleted, for example by a cleanup of /tmp",
+                hint="restart Ray on this node: `ray stop`, then `ray start` as before",
+            )
+        if time.monotonic() >= deadline:
+            raise NotRunning(
+                "Ray is still starting on this machine, and does not accept programs yet",
+                hint=f"try again; if this lasts, check that the node can reach Ray's head at {found[0].head}",
+            )
+        time.sleep(_POLL_S)
