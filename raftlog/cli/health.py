@@ -8,8 +8,16 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from raftlog.cli.flags import flag_option
-from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, waiting_for
-from raftlog.errors import NotRunning
+from raftlog.cli.session import (
+    ClusterOption,
+    JsonOption,
+    connected,
+    console,
+    print_json,
+    waiting_for,
+    write_out,
+)
+from raftlog.telemetry.visible import visible
 
 if TYPE_CHECKING:
     from raftlog.client.admin.health import Health
@@ -61,8 +69,8 @@ def health(
         flag_option(
             "--ready",
             help="For readiness probes: check only whether this machine's brokers are running and in "
-            "sync, so that another machine can be stopped. Exit with 0 if they are or if no cluster "
-            "was started, and with 4 otherwise.",
+            "sync, so that another machine can be stopped. Exit with 0 if they are, or if no cluster "
+            "was started yet. Otherwise print the reason, and exit with 4.",
         ),
     ] = False,
     as_json: JsonOption = False,
@@ -100,28 +108,13 @@ def health(
 
 
 def _report_readiness(ctx: typer.Context, cluster: str, as_json: bool) -> None:
-    from raftlog.client.admin.health import look_at
-    from raftlog.client.admin.readiness import why_not_ready
+    from raftlog.cli.ready import check_readiness
 
-    says, why = "ready", ""
-    try:
-        with connected(ctx, cluster, explain=False) as log:
-            with waiting_for(WAITING_FOR_BROKERS):
-                why = why_not_ready(*look_at(log, DESCRIBE_TIMEOUT_S))
-            until = time.monotonic() + ELECTION_S
-            while why and time.monotonic() < until:  # Retry, because a busy follower can lag briefly.
-                time.sleep(RETRY_INTERVAL_S)
-                why = why_not_ready(*look_at(log, DESCRIBE_TIMEOUT_S))
-    except NotRunning as error:
-        if not error.details.get("is_absent"):
-            raise
-        # A cluster that was never started counts as ready, because KubeRay runs the job that starts it only
-        # after all pods are ready.
-        says = f"ready: {error.message}"
-    says = f"not ready: {why}" if why else says
+    found = check_readiness(ctx, cluster)
     if as_json:
-        print_json({"ready": not why, "says": says})
+        print_json({"ready": found.is_ready, "says": found.says})
     else:
-        console().print(says, markup=False)
-    if why:
+        # Printing through rich would take longer than the check itself.
+        write_out(f"{visible(found.says, lines=True)}\n".encode(errors="backslashreplace"))
+    if not found.is_ready:
         raise typer.Exit(EXIT_NEEDS_ATTENTION)

@@ -23,6 +23,7 @@ from raftlog.telemetry.visible import redact_address, visible
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from raftlog.client.cluster.connections import Bootstrap
     from raftlog.client.cluster.start_options import StartOptions
     from raftlog.client.log import Log
 
@@ -182,20 +183,26 @@ def _connect_from_cache(name: str) -> Log | None:
     """
     from raftlog.cli import connection_cache
     from raftlog.client.cluster import process_client
-    from raftlog.client.cluster.io_thread import io_thread
-    from raftlog.client.connect import reach
     from raftlog.client.log import Log
 
     bootstrap = None if process_client.is_attached() else connection_cache.recall(name)
-    if bootstrap is None:
-        return None
-    try:
-        io_thread().call(reach(bootstrap, RECALL_TIMEOUT_S))
-    except RaftlogError:
+    if bootstrap is None or not responds(bootstrap):
         return None
     # If all brokers move while this command runs, the client needs Ray to find them again.
     process_client.attach = _attach_from_thread
     return Log(bootstrap)
+
+
+def responds(bootstrap: Bootstrap) -> bool:
+    """Return whether a broker promptly responds at these addresses, which may be outdated."""
+    from raftlog.client.cluster.io_thread import io_thread
+    from raftlog.client.connect import reach
+
+    try:
+        io_thread().call(reach(bootstrap, RECALL_TIMEOUT_S))
+    except RaftlogError:
+        return False
+    return True
 
 
 def _plan(name: str, begin: bool) -> list[Any]:

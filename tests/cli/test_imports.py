@@ -65,6 +65,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, 
         ("status --json", False),
         ("groups list --quiet", False),
         ("health --json", False),
+        ("health --ready", False),
     ],
 )
 def test_command_imports_only_what_it_needs(environment: dict[str, str], command: str, draws: bool) -> None:

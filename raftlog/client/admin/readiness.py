@@ -10,7 +10,7 @@ own checks.
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from raftlog.telemetry.visible import visible
@@ -35,6 +35,8 @@ def why_not_ready(
     cluster: ClusterDescription,
     topics: Sequence[TopicDescription],
     is_here: Callable[[str], bool] = is_of_this_machine,
+    *,
+    stored: Mapping[int, str | None] | None = None,
 ) -> str:
     """Return the reason why the brokers on this machine are not ready, or an empty string if they are.
 
@@ -42,8 +44,25 @@ def why_not_ready(
         cluster: The result of ``log.describe_cluster()``.
         topics: The result of ``log.describe_topic(name)`` for each topic.
         is_here: Takes a broker's address and returns whether it is on this machine.
+        stored: Maps each broker whose data is on this machine to its cluster id, or to None if that is
+            unreadable. Brokers that the cluster has removed are ignored.
     """
-    here = {broker.id: broker for broker in cluster.brokers if is_here(broker.address)}
+    stored = stored or {}
+    own = {each for each, cluster_id in stored.items() if cluster_id in (None, cluster.cluster_id)}
+    if stored and not own:
+        return (
+            f"this machine holds the data of broker {min(stored)} of another cluster "
+            f"({stored[min(stored)]}), which is not running"
+        )
+    for broker in cluster.brokers:
+        if broker.id in own and broker.state == "lost":
+            return f"broker {broker.id}, whose data is on this machine, is not running or does not answer"
+    here = {
+        broker.id: broker
+        for broker in cluster.brokers
+        # A lost broker's address may since have been given to this machine. The disk shows whose it is.
+        if is_here(broker.address) and not (own and broker.state == "lost")
+    }
     for broker in here.values() or cluster.brokers:
         if broker.state == "lost" and broker.replicas:
             # If this machine has restarted with a new address, the metadata lists no broker at that address

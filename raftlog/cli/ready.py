@@ -1,0 +1,129 @@
+"""``raftlog health --ready``: decides whether this machine is ready, for Kubernetes' readiness probe.
+
+The probe runs every few seconds for the life of a pod, so it avoids Ray where it can. While a broker runs on
+this machine, its identity file holds all that is needed to connect. Only otherwise is Ray asked, to find out
+why no broker runs.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import typer
+
+from raftlog.cli.advice import format_error_for_shell
+from raftlog.cli.health import DESCRIBE_TIMEOUT_S, ELECTION_S, RETRY_INTERVAL_S, WAITING_FOR_BROKERS
+from raftlog.cli.session import responds, session, waiting_for
+from raftlog.client.admin.health import look_at
+from raftlog.client.admin.readiness import is_of_this_machine, why_not_ready
+from raftlog.client.cluster.connections import Bootstrap
+from raftlog.client.log import Log
+from raftlog.environment import Environment
+from raftlog.errors import DamagedData, IncompatibleVersion, NotRunning
+from raftlog.storage.identity import IDENTITY_PATH, Identity, parse_identity
+from raftlog.util.raylets import raylets
+
+GRACE_S: Final = 300.0
+"""For how long after the start of its Ray node a machine with a broker's data is ready without a cluster.
+
+KubeRay runs a RayJob only after all pods are ready, and that job may be what starts the cluster.
+"""
+
+
+class Readiness(NamedTuple):
+    """The probe's verdict, and the line that explains it."""
+
+    is_ready: bool
+    says: str
+
+
+def check_readiness(ctx: typer.Context, cluster: str) -> Readiness:
+    """Check whether the brokers of this machine are running and in sync.
+
+    Raises:
+        RaftlogError: Ray, the metadata actor or all brokers do not respond.
+    """
+    stored = _stored_brokers(cluster)
+    connect = session(ctx).connect
+    try:
+        log = _connect_to_local_broker(cluster, [each for each in stored.values() if each]) or connect(
+            cluster
+        )
+    except NotRunning as error:
+        if error.details.get("is_waiting"):
+            # The error's default hint recommends `raftlog start`, which would bootstrap on empty disks.
+            reason = format_error_for_shell(error) if "hint" in error.details else error.message
+            return Readiness(False, f"not ready: {reason}")
+        if error.details.get("is_absent"):
+            return _without_cluster(error, sorted(stored))
+        raise
+    cluster_ids = {each: identity.cluster_id if identity else None for each, identity in stored.items()}
+    with log:
+        with waiting_for(WAITING_FOR_BROKERS):
+            why = why_not_ready(*look_at(log, DESCRIBE_TIMEOUT_S), stored=cluster_ids)
+        until = time.monotonic() + ELECTION_S
+        while why and time.monotonic() < until:  # Retry, because a busy follower can lag briefly.
+            time.sleep(RETRY_INTERVAL_S)
+            why = why_not_ready(*look_at(log, DESCRIBE_TIMEOUT_S), stored=cluster_ids)
+    return Readiness(not why, f"not ready: {why}" if why else "ready")
+
+
+def _without_cluster(error: NotRunning, stored: Sequence[int]) -> Readiness:
+    """Judge a machine whose Ray cluster has no metadata actor. ``stored`` lists the brokers on its disk."""
+    if not stored:
+        return Readiness(True, f"ready: {error.message}")
+    what = (
+        f"this machine holds the data of broker{'s' * (len(stored) > 1)} {', '.join(map(str, stored))}, but "
+        f"there is {error.message}"
+    )
+    left_s = GRACE_S - min((each.age_s for each in raylets()), default=GRACE_S)
+    if left_s > 0:
+        return Readiness(
+            True, f"ready for another {left_s:.0f} s, so that a job can start the cluster: {what}"
+        )
+    return Readiness(False, f"not ready: {what}; `raftlog start` starts it")
+
+
+def _stored_brokers(cluster: str) -> dict[int, Identity | None]:
+    """Return the brokers of the cluster whose data is in the configured data directory, by broker id.
+
+    The identity is None if its file cannot be read.
+    """
+    data_dir = Environment.read().data_dir
+    if data_dir is None:
+        return {}
+    found: dict[int, Identity | None] = {}
+    for folder in Path(os.path.expandvars(data_dir)).expanduser().glob("broker-*"):
+        number = folder.name.removeprefix("broker-")
+        if not number.isdecimal():  # The folder was set aside, as in "broker-1.old".
+            continue
+        try:
+            identity = parse_identity((folder / IDENTITY_PATH).read_bytes())
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        except (OSError, DamagedData, IncompatibleVersion):
+            found[int(number)] = None
+        else:
+            if identity.cluster_name == cluster:
+                found[int(number)] = identity
+    return found
+
+
+def _connect_to_local_broker(cluster: str, identities: Sequence[Identity]) -> Log | None:
+    """Connect to a broker that runs on this machine, or return None if there is none."""
+    environment = Environment.read()
+    if environment.servers or environment.user or environment.token:
+        return None  # The caller has chosen how to connect.
+    for identity in identities:
+        _, host, port = identity.addresses.get(identity.broker_id, (0, "", 0))
+        if is_of_this_machine(f"{host}:{port}"):
+            bootstrap = Bootstrap(
+                cluster, identity.cluster_id, identity.secret, ((host, port),), "streams", identity.needs_tls
+            )
+            if responds(bootstrap):
+                return Log(bootstrap)
+    return None
