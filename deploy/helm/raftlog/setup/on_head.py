@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 EXIT_NO_BROKERS: Final = 10
 START_TIMEOUT_S: Final = 300.0
 POLL_S: Final = 2.0
-PASSWORD_FILE: Final = Path("/etc/raftlog/user/password")
 
 
 def wait(why_not: Callable[[Log], str], timeout_s: float = float("inf")) -> None:
@@ -136,13 +135,13 @@ def undrain(groups: list[str]) -> None:
     wait(cancel, START_TIMEOUT_S)
 
 
-def secure(user: str, require_login: bool) -> None:
+def secure(user: str, password_file: str, require_login: bool) -> None:
     """Add the first user unless it exists, and require logins if asked to."""
 
     def apply(log: Log) -> str:
         security = log.describe_security()
         if user and user not in security.users:
-            log.add_user(user, PASSWORD_FILE.read_text().removesuffix("\n"))
+            log.add_user(user, Path(password_file).read_text().removesuffix("\n"))
             print(f"added the user {user}")
         if require_login and security.settings.login != "required":
             log.alter_security({"login": "required"})

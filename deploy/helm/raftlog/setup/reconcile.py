@@ -36,6 +36,8 @@ from on_head import EXIT_NO_BROKERS
 HEAD_GROUP: Final = "headgroup"
 REVISION: Final = "raftlog/revision"
 EXIT_DO_NOT_RETRY: Final = 2
+PASSWORD_FILE: Final = "/etc/raftlog/user/password"
+"""Where the head's pod mounts the first user's password. The setup Job never reads the password back."""
 
 
 class Failed(Exception):
@@ -153,7 +155,7 @@ class Setup:
         self._remove_surplus_pods(groups)
 
         has_kafka_port = yaml.safe_load(release.options)["config"].get("kafka_port") is not None
-        self._run("secure", user=release.user, require_login=has_kafka_port)
+        self._run("secure", user=release.user, password_file=PASSWORD_FILE, require_login=has_kafka_port)
         self._run("healthy", groups=groups)
         self._run("command", arguments=["restart", "--if-changed"], options=release.options)
         # Automatic starts get the options only now, when the brokers have accepted them.

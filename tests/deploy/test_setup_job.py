@@ -1,0 +1,211 @@
+"""The chart's setup Job installs, changes and removes a cluster safely, wherever it is interrupted."""
+
+import contextlib
+import copy
+import itertools
+import types
+
+import pytest
+
+from tests.deploy.fake_kuberay import STATE, Interrupted, World, apis, reconcile, release
+
+GROUPS = ["headgroup", "broker-0", "broker-1", "broker-2"]
+
+
+@pytest.fixture
+def new_world(monkeypatch):
+    def create():
+        world = World()
+        monkeypatch.setattr(reconcile, "time", types.SimpleNamespace(sleep=world.tick))
+        return world
+
+    return create
+
+
+@pytest.fixture
+def world(new_world):
+    """An installed cluster."""
+    world = new_world()
+    world.helm(release())
+    return world
+
+
+def interrupted_everywhere(new_world, before, change):
+    """Yield a world for each API call of ``change``, which was interrupted at that call and then repeated."""
+    for calls in itertools.count():
+        world = new_world()
+        before(world)
+        world.calls_left = calls
+        with contextlib.suppress(Interrupted):
+            change(world)
+            assert calls > 10
+            return
+        change(world)
+        assert not world.unsafe_deletions
+        yield world
+
+
+def install(world):
+    world.helm(release())
+
+
+def install_1_1(world, ray_version="2.61.0"):
+    world.apply_manifest(release(ray_version=ray_version), image=None)
+    world.has_data = world.is_up = True
+    world.wait()
+
+
+def test_the_first_installation_creates_one_cluster_with_a_user_and_then_opens_the_kafka_port(new_world):
+    for world in interrupted_everywhere(new_world, lambda _: None, install):
+        assert (world.created, world.users, world.deleted) == (1, {"admin"}, [])
+        assert world.options == world.objects[STATE]["data"]["options.yaml"] == release().options
+
+
+def test_the_kafka_port_can_be_opened_later(new_world):
+    for world in interrupted_everywhere(new_world, lambda world: world.helm(release(kafka=False)), install):
+        assert world.is_login_required
+        assert "kafka_port" in world.options
+
+
+def test_an_upgrade_without_changes_changes_nothing(world):
+    before = copy.deepcopy(world.objects)
+    install(world)
+    assert (world.objects, world.deleted) == (before, [])
+
+
+def test_a_new_image_replaces_the_head_and_then_one_broker_at_a_time(new_world):
+    for world in interrupted_everywhere(new_world, install, lambda world: world.helm(release(), "two")):
+        assert world.deleted == GROUPS
+        assert world.revisions() == dict.fromkeys(GROUPS, "two")
+
+
+def test_going_back_from_an_image_that_cannot_be_pulled_stops_no_broker(world):
+    with pytest.raises(AssertionError, match="waits for ever"):
+        world.helm(release(), "unpullable")
+    world._ticks = 0
+    install(world)
+    assert world.deleted == ["headgroup", "headgroup"]
+
+
+def test_the_last_broker_is_drained_before_its_group_and_its_pod_go(new_world):
+    def shrink(world):
+        world.setup(release()).prepare()
+        assert world.drained == {"broker-3"}
+        world.apply_manifest(release())
+        world.setup(release()).apply()
+
+    for world in interrupted_everywhere(new_world, lambda world: world.helm(release(brokers=4)), shrink):
+        assert world.deleted == ["broker-3"]
+
+
+def test_without_hooks_a_removed_broker_is_drained_too(world):
+    world.helm(release(brokers=4))
+    world.apply_manifest(release())
+    world.setup(release()).apply()
+    assert (world.drained, world.deleted, world.unsafe_deletions) == ({"broker-3"}, ["broker-3"], [])
+
+
+def test_an_abandoned_removal_cancels_the_drain(world):
+    world.helm(release(brokers=4))
+    world.setup(release()).prepare()
+    world.helm(release(brokers=4))
+    assert (world.drained, world.deleted) == (set(), [])
+
+
+def test_the_users_workers_are_replaced_last_and_removed_with_their_group(world):
+    world.helm(release(), workers=["gpu"])
+    world.helm(release(), "two", workers=["gpu"])
+    assert world.deleted == [*GROUPS, "gpu"]
+    world.helm(release(), "two")
+    assert (set(world.revisions()), world.drained) == (set(GROUPS), set())
+
+
+@pytest.mark.parametrize("change", [{"ray_version": "2.62.0"}, {"fault_tolerance": "none"}])
+def test_some_changes_get_a_new_raycluster_with_the_same_data(new_world, change):
+    wanted = release(**change)
+    for world in interrupted_everywhere(new_world, install, lambda world: world.helm(wanted, "two")):
+        assert (world.running_ray, world.created, world.deleted) == (wanted.ray_version, 1, [])
+        assert world.revisions() == dict.fromkeys(GROUPS, "two")
+
+
+def test_without_hooks_another_version_of_ray_is_rejected_before_any_pod_is_replaced(world):
+    world.apply_manifest(release(ray_version="2.62.0"), "two")
+    with pytest.raises(reconcile.Failed, match=r"from 2\.61\.0 to 2\.62\.0: run `kubectl delete raycluster"):
+        world.setup(release(ray_version="2.62.0")).apply()
+    assert not world.deleted
+
+
+def test_a_later_installation_recovers_the_data_and_keeps_the_secrets(world):
+    before = copy.deepcopy(world.objects)
+    world.setup(release()).remove()
+    assert (world.cluster, world.pods) == (None, {})
+    install(world)
+    assert (world.is_up, world.created, world.objects) == (True, 1, before)
+
+
+@pytest.mark.parametrize("has_hooks", [True, False])
+def test_a_later_installation_creates_nothing_on_empty_volumes(world, has_hooks):
+    world.setup(release()).remove()
+    world.has_data = False
+    if has_hooks:
+        world.setup(release()).prepare()
+    world.apply_manifest(release())
+    with pytest.raises(reconcile.Failed, match="running"):
+        world.setup(release()).apply()
+    assert world.created == 1
+
+
+def test_creating_can_be_turned_off(new_world):
+    world = new_world()
+    with pytest.raises(reconcile.Failed, match="running"):
+        world.helm(release(may_create=False))
+    assert not world.created
+
+
+def test_rejected_options_do_not_reach_the_automatic_start(world):
+    with pytest.raises(reconcile.Failed, match="raftlog restart"):
+        world.helm(release(config={"bad_setting": 1}))
+    assert world.objects[STATE]["data"]["options.yaml"] == release().options
+
+
+def test_a_cluster_from_1_1_is_rolled(new_world):
+    for world in interrupted_everywhere(new_world, install_1_1, install):
+        assert (world.deleted, world.created) == (GROUPS, 0)
+
+
+def test_a_stopped_cluster_from_1_1_gets_all_its_pods_at_once(new_world):
+    world = new_world()
+    install_1_1(world)
+    world.is_up = False
+    install(world)
+    assert world.is_up
+
+
+def test_the_upgrade_from_1_1_is_not_a_first_installation(new_world):
+    world = new_world()
+    install_1_1(world, "2.60.0")
+    world.has_data = False
+    with pytest.raises(reconcile.Failed, match="running"):
+        install(world)
+    assert not world.created
+
+
+def test_helm_is_not_kept_waiting_or_in_conflict_with_kuberay(world):
+    helm, kuberay = {"manager": "helm", "operation": "Apply"}, {"manager": "kuberay", "operation": "Update"}
+    world.cluster["metadata"]["managedFields"] = [helm, kuberay]
+    world.setup(release()).prepare()
+    assert world.cluster["metadata"]["managedFields"] == [helm]
+    assert world.cluster["status"]["observedGeneration"] is None
+
+
+def test_a_phase_starts_again_when_the_head_was_unavailable(world, monkeypatch):
+    run, failures = world.run, [apis.Unavailable("the head restarted")]
+
+    def flaky(step, **arguments):
+        if step == "secure" and failures:
+            raise failures.pop()
+        return run(step, **arguments)
+
+    monkeypatch.setattr(world, "run", flaky)
+    reconcile.run(world.setup(release(config={"a": 1})), "apply")
+    assert "a: 1" in world.options
