@@ -229,6 +229,12 @@ def start(
     take_over: bool = False,
     cut: int | None = None,
     move_archive: str | None = None,
+    *,
+    recover_only: bool = False,
+    options_file: str | Path | None = None,
+    label_selector: Mapping[str, str] | None = None,
+    broker_cpus: float = 0,
+    broker_memory: int | str = 0,
 ) -> Log:
     """Start a cluster on Ray: create a new one, recover one from its data, or connect to one that is running.
 
@@ -271,6 +277,14 @@ def start(
             ``raftlog archive cuts`` lists the cuts.
         move_archive: switch to the archive at this URL, such as a copy of the current one. Pass "none" to
             continue without an archive.
+        recover_only: only recover the cluster from its disks, and fail instead of creating or restoring one.
+        options_file: a YAML file with the cluster's options. Defaults to the environment variable
+            RAFTLOG_OPTIONS. Arguments that differ from their defaults override the file. See docs/DEPLOY.md.
+        label_selector: run brokers only on nodes that match this Ray label selector. For example,
+            ``{"ray.io/market-type": "!spot", "ray.io/accelerator-type": ""}`` avoids spot and GPU nodes.
+        broker_cpus: the number of CPUs to reserve for each broker, which Ray does not give to other work.
+        broker_memory: the memory to reserve for each broker, such as "2GiB". Ray subtracts it only from the
+            memory that other tasks and actors can reserve.
 
     Raises:
         DataNotFound: the cluster has run here before, but its data is no longer in the same place.
@@ -297,6 +311,11 @@ def start(
         take_over=take_over,
         cut=cut,
         move_archive=move_archive,
+        recover_only=recover_only,
+        options_file=options_file,
+        label_selector=label_selector,
+        broker_cpus=broker_cpus,
+        broker_memory=broker_memory,
     )
     return clusters.start(options)
 

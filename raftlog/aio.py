@@ -98,6 +98,12 @@ async def start(
     take_over: bool = False,
     cut: int | None = None,
     move_archive: str | None = None,
+    *,
+    recover_only: bool = False,
+    options_file: str | Path | None = None,
+    label_selector: Mapping[str, str] | None = None,
+    broker_cpus: float = 0,
+    broker_memory: int | str = 0,
 ) -> Log:
     """Start a cluster on Ray. This is the async version of :func:`raftlog.start`."""
     options = StartOptions(
@@ -115,6 +121,11 @@ async def start(
         take_over=take_over,
         cut=cut,
         move_archive=move_archive,
+        recover_only=recover_only,
+        options_file=options_file,
+        label_selector=label_selector,
+        broker_cpus=broker_cpus,
+        broker_memory=broker_memory,
     )
     log = await asyncio.to_thread(clusters.start, options)
     return Log(log.bootstrap)

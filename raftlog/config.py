@@ -142,6 +142,16 @@ class Settings(BaseModel):
         return cls(**{str(name): value for name, value in obj.items()})
 
     @classmethod
+    def given_in(cls, obj: Any) -> dict[str, Any]:
+        """Return the settings that a mapping or an instance sets, under raftlog's names for them.
+
+        The values are not checked, so that settings from several sources can be merged first.
+        """
+        if isinstance(obj, Mapping):
+            return cls._by_field_name({str(name): value for name, value in obj.items()})
+        return cls.model_validate(obj).model_dump(exclude_unset=True)
+
+    @classmethod
     def names_of(cls, given: Iterable[str]) -> set[str]:
         """Return the field names of the given settings, which may be spelled as in Python or as in Kafka.
 
@@ -993,6 +1003,7 @@ class Environment(Settings):
 
     cluster: Annotated[str, Field(pattern=environment.CLUSTER_PATTERN)] = "default"
     data_dir: Path | None = None
+    options: Path | None = None
     state_dir: Path | None = None
     archive: str | None = None
     transport: Transport = "streams"

@@ -28,7 +28,7 @@ _CHOICES: Final = {
     "log_level": get_args(LogLevel),
     "log_format": get_args(LogFormat),
 }
-_PATH_FIELDS: Final = ("data_dir", "state_dir", "ca_file")
+_PATH_FIELDS: Final = ("data_dir", "state_dir", "ca_file", "options")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +45,8 @@ class Environment:
     """
     data_dir: Path | None = None
     """RAFTLOG_DATA_DIR: where brokers keep their data."""
+    options: Path | None = None
+    """RAFTLOG_OPTIONS: the options file with which a cluster is started; see :func:`raftlog.start`."""
     state_dir: Path | None = None
     """RAFTLOG_STATE_DIR: where each node remembers the data directories of its clusters."""
     archive: str | None = None

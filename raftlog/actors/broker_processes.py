@@ -29,6 +29,7 @@ from raftlog.actors.broker import (
     set_aside,
 )
 from raftlog.actors.data_dirs import resolve_data_dir
+from raftlog.actors.label_selectors import excluded_node_ids
 from raftlog.actors.metadata_logs import read_logs, read_logs_here
 from raftlog.actors.node_drain import draining_nodes, is_stopping
 from raftlog.actors.options import Actor, broker_options, probe_options
@@ -108,6 +109,14 @@ class ClusterSpec(GrowingStruct, frozen=True):
         waits_for: What the start is currently waiting for, other than Ray. Only the metadata actor sets this,
             in its response. It is a field rather than an actor method, because an actor of an older release
             would not have that method.
+        recover_only: Never bootstrap or restore the cluster.
+        is_automatic: No user is waiting for this start. It keeps trying until the nodes have joined, and does
+            not start a cluster that was shut down on purpose.
+        label_selector: The Ray label selector for the brokers' nodes.
+        broker_cpus: The number of CPUs to reserve for each broker.
+        broker_memory: The bytes of memory to reserve for each broker.
+        overrides_brokers: Start brokers with ``config`` even if the running ones have other settings. A
+            rolling restart sets this.
     """
 
     name: str
@@ -125,6 +134,12 @@ class ClusterSpec(GrowingStruct, frozen=True):
     cut: int | None = None
     moves_archive: bool = False
     waits_for: str = ""
+    recover_only: bool = False
+    is_automatic: bool = False
+    label_selector: dict[str, str] = msgspec.field(default_factory=dict)
+    broker_cpus: float = 0
+    broker_memory: int = 0
+    overrides_brokers: bool = False
 
     _first_fields = 12
 
@@ -145,20 +160,38 @@ class ClusterSpec(GrowingStruct, frozen=True):
             running: The spec of the running cluster.
             default_dir: The default data directory.
         """
-        default = ClusterSpec(self.name, None, default_dir)._settings()
-        theirs = running._settings()
+        default = ClusterSpec(self.name, None, default_dir).all_settings()
+        theirs = running.all_settings()
         return {
             name: theirs[name]
-            for name, value in self._settings().items()
+            for name, value in self.all_settings().items()
             if value not in (default[name], theirs[name])
         }
 
-    def _settings(self) -> dict[str, object]:
-        names = ("brokers", "brokers_per_node", "replace_after_s", "ephemeral")
+    def all_settings(self) -> dict[str, object]:
+        """Return the value of every option and broker setting that lasts beyond the start."""
+        names = ("brokers", "brokers_per_node", "ephemeral", "label_selector", "broker_cpus", "broker_memory")
         mine = {name: getattr(self, name) for name in names} | {
-            "data_dir": str(resolve_data_dir(self.data_dir))
+            "replace_after": self.replace_after_s,
+            "data_dir": str(resolve_data_dir(self.data_dir)),
         }
         return mine | BrokerConfig.model_validate(self.config).model_dump()
+
+    def lasting_options(self) -> dict[str, object]:
+        """Return the options and broker settings that the next start has to repeat in order to keep them.
+
+        The data directory and the archive are left out, because a cluster remembers them by itself.
+        """
+        default = ClusterSpec(self.name, None, self.data_dir, self.ephemeral).all_settings()
+        return {
+            name: value
+            for name, value in self.all_settings().items()
+            if value != default[name] and name != "archive"
+        }
+
+    def given_options(self) -> set[str]:
+        """Return the names of the options and broker settings that the user has chosen."""
+        return self.lasting_options().keys() | self.config.keys()
 
 
 class RayNode(msgspec.Struct, frozen=True):
@@ -223,6 +256,10 @@ class RayBrokerProcesses:
         """Maps the id of each successfully probed node to the brokers whose data it holds."""
         self._nodes: dict[str, RayNode] = {}
         self._groups = WorkerGroups()
+        self.adopted_node_ids: set[str] = set()
+        """The nodes on which brokers were already running. The label selector does not exclude them."""
+        self.excluded_node_ids: set[str] = set()
+        """The nodes that the label selector excluded when the nodes were last listed."""
         self._unusable_reasons: dict[str, str] = {}
         """Maps a node id to the reason why no broker may join on that node."""
         self.predecessor = ""
@@ -272,17 +309,22 @@ class RayBrokerProcesses:
             frozenset(self.gone),
             any(isinstance(each, RayNode) for each in self._background_task_keys),
             frozenset(busy - self._brokers_that_failed_to_start),
-            dict.fromkeys(without_cpus, "the node offers no CPUs") | self._unusable_reasons,
+            dict.fromkeys(without_cpus, "the node offers no CPUs")
+            | dict.fromkeys(self.excluded_node_ids, "the node does not match the cluster's label selector")
+            | self._unusable_reasons,
         )
 
     async def list_nodes(self) -> dict[str, RayNode]:
-        """Return the live nodes that offer CPUs, by id, each with its autoscaled group.
+        """Return the live nodes that offer CPUs and match the label selector, each with its autoscaled group.
 
         Raises:
             Busy: Ray does not respond.
         """
         try:
             nodes = alive_nodes()
+            excluded = excluded_node_ids(self.spec.label_selector) - self.adopted_node_ids
+            self.excluded_node_ids = excluded & nodes.keys()
+            nodes = {each: node for each, node in nodes.items() if each not in excluded}
             groups = await self._groups.groups_by_node({node.node_id: node.host for node in nodes.values()})
         except Exception as error:  # Ray raises many kinds of errors while its control store (GCS) is down
             raise Busy(f"cannot list the nodes of the Ray cluster: {error}") from error
@@ -477,6 +519,10 @@ class RayBrokerProcesses:
             )
         if probe.unsafe:
             raise DataDirError(probe.unsafe)
+
+    def nodes_with_data(self) -> dict[str, set[int]]:
+        """Return the brokers whose data each live node holds, by node id, without nodes that hold none."""
+        return {node_id: brokers for node_id, brokers in self._brokers_on_node.items() if brokers}
 
     def record_broker_data(self, broker_id: int, node_id: str) -> None:
         """Record that the node has the broker's data."""

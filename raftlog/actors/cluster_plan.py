@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from raftlog.actors.broker import NodeProbe
 from raftlog.actors.broker_processes import ClusterSpec, RayNode
+from raftlog.actors.label_selectors import format_selector
 from raftlog.broker.bootstrap.founding import (
     FoundingPlan,
     choose_plan,
@@ -67,6 +68,11 @@ def plan_cluster(
         ForeignDataDir, DataDirError, ConfigError: The data on the disks or the arguments are invalid or
             inconsistent.
     """
+    if not nodes and spec.label_selector:
+        raise ConfigError(
+            "cannot start any broker: no node of the Ray cluster offers CPUs and matches the label selector "
+            f"{format_selector(spec.label_selector)}"
+        )
     if not nodes:
         raise ConfigError(
             "cannot start any broker: no node of the Ray cluster offers CPUs; add a node with at least "
@@ -125,7 +131,8 @@ def plan_cluster(
         raise DataNotFound(
             f"no node of the Ray cluster has the data of cluster {spec.name!r} in {spec.data_dir}",
             path=spec.data_dir,
-            hint="bring back its nodes; if their disks are lost, start it from its archive, or with new=True",
+            hint="bring back its nodes; if their disks are lost, restore it from its archive with `raftlog "
+            "start`, or create an empty cluster with new=True (--new)",
         )
     newest_log = newest(logs.values())
     left = (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import logging
 import os
 import re
@@ -12,8 +13,10 @@ import uuid
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 import ray
 from ray.exceptions import (
+    ActorDiedError,
     ActorUnavailableError,
     AuthenticationError,
     GetTimeoutError,
@@ -22,6 +25,7 @@ from ray.exceptions import (
     RayTaskError,
 )
 
+from raftlog.actors.label_selectors import check_selector
 from raftlog.actors.metadata import MetadataActor
 from raftlog.actors.options import NAMESPACE, Actor, metadata_name, metadata_options
 from raftlog.actors.origin import Origin
@@ -47,6 +51,7 @@ from raftlog.errors import (
 )
 from raftlog.kafka import check_installed
 from raftlog.util.raylets import check_sockets
+from raftlog.util.units import number_in
 
 if TYPE_CHECKING:
     from raftlog.actors.broker_processes import ClusterSpec
@@ -61,6 +66,9 @@ first.
 """
 _CALL_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.1
+_REPLACED_RETRIES: Final = 3
+_MEMORY_MIN: Final = 1 << 20
+"""The smallest reservation of memory. A smaller number was probably meant in another unit than bytes."""
 _LOOPBACK: Final = "127.0.0.1"
 _HEAD_TIMEOUT_S: Final = 20.0
 """How long to wait for the head node of a Ray cluster, which may be restarting."""
@@ -97,41 +105,9 @@ def start(options: StartOptions) -> Bootstrap:
             ephemeral.
         RequestTimeout: Ray did not schedule an actor in time, or the actor did not respond.
     """
-    from raftlog.actors.broker_processes import ClusterSpec  # imports the broker, which clients do not need
-
-    settings = BrokerConfig.model_validate(options.config).model_dump(exclude_unset=True)
-    if options.kafka_port is not None:
-        settings = BrokerConfig(**settings | {"kafka_port": options.kafka_port}).model_dump(
-            exclude_unset=True
-        )
-    if settings.get("kafka_port") is not None:
-        check_installed()
-    environment = Environment.read()
-    archive = _choose_archive(options, settings.pop("archive", None), environment)
-    if archive is not None:
-        open_bucket(archive)  # raises ConfigError if the URL is not a valid archive
-        settings["archive"] = archive
-    if not ray.is_initialized():
-        _init_ray()
-    name = options.name
-    data_dir, default_dir, is_usual = choose_directory(options, environment)
-    spec = ClusterSpec(
-        name=name,
-        brokers=options.brokers,
-        data_dir=data_dir,
-        ephemeral=options.ephemeral,
-        config={"log_format": environment.log_format, "log_level": environment.log_level} | settings,
-        host=_LOOPBACK if _started_own_ray() else None,
-        brokers_per_node=options.brokers_per_node,
-        replace_after_s=options.replace_after,
-        is_usual=is_usual,
-        new_id=str(uuid.uuid4()) if options.new else "",
-        asked_by=uuid.uuid4().hex,
-        take_over=options.take_over,
-        cut=options.cut,
-        moves_archive=options.move_archive is not None,
-    )
-    bootstrap, running, origin = _run(spec, default_dir)
+    spec, default_dir = cluster_spec(options)
+    name, archive = spec.name, spec.config.get("archive")
+    bootstrap, running, origin = _run_despite_other_starts(spec, default_dir)
     if running.asked_by != spec.asked_by:
         origin = Origin("adopted", running.data_dir, warnings=origin.warnings * (origin.how == "restored"))
         is_moved = not spec.moves_archive or (
@@ -145,7 +121,7 @@ def start(options: StartOptions) -> Bootstrap:
         if running.ephemeral and not spec.ephemeral:
             _check_may_use_ephemeral_cluster(spec)
     else:
-        _warn_of_job_environment(name)
+        warn_of_job_environment(name)
     _log_origin(name, origin)
     kept_settings = ", ".join(
         f"{field}={'as many as needed' if (field, value) == ('brokers', None) else value}"
@@ -153,55 +129,158 @@ def start(options: StartOptions) -> Bootstrap:
     )
     if kept_settings:
         logger.warning(
-            "cluster %r is already running with %s: stop it and start it again to change these settings",
+            "cluster %r is already running with %s: use `raftlog restart` to change its settings",
             name,
             kept_settings,
         )
     return bootstrap
 
 
-def _run(
-    spec: ClusterSpec, default_dir: str, *, may_replace: bool = True
-) -> tuple[Bootstrap, ClusterSpec, Origin]:
+def cluster_spec(options: StartOptions) -> tuple[ClusterSpec, str]:
+    """Check the options, attach to Ray or start it, and return the arguments for a metadata actor.
+
+    Returns:
+        The arguments, and the data directory that a start without ``data_dir`` would use.
+    """
+    from raftlog.actors.broker_processes import ClusterSpec  # imports the broker, which clients do not need
+
+    kafka_port = {} if options.kafka_port is None else {"kafka_port": options.kafka_port}
+    settings = BrokerConfig(**BrokerConfig.given_in(options.config) | kafka_port).model_dump(
+        exclude_unset=True
+    )
+    if settings.get("kafka_port") is not None:
+        check_installed()
+    environment = Environment.read()
+    archive = _choose_archive(options, settings.pop("archive", None), environment)
+    if archive is not None:
+        open_bucket(archive)  # raises ConfigError if the URL is not a valid archive
+        settings["archive"] = archive
+    selector = check_selector(options.label_selector or {})
+    cpus, memory = _check_reservation(options)
+    if not ray.is_initialized():
+        _init_ray()
+    data_dir, default_dir, is_usual = choose_directory(options, environment)
+    spec = ClusterSpec(
+        name=options.name,
+        brokers=options.brokers,
+        data_dir=data_dir,
+        ephemeral=options.ephemeral,
+        config={"log_format": environment.log_format, "log_level": environment.log_level} | settings,
+        host=_LOOPBACK if _started_own_ray() else None,
+        brokers_per_node=options.brokers_per_node,
+        replace_after_s=options.replace_after,
+        is_usual=is_usual,
+        new_id=str(uuid.uuid4()) if options.new else "",
+        asked_by=uuid.uuid4().hex,
+        take_over=options.take_over,
+        cut=options.cut,
+        moves_archive=options.move_archive is not None,
+        recover_only=options.recover_only,
+        label_selector=selector,
+        broker_cpus=cpus,
+        broker_memory=memory,
+    )
+    return spec, default_dir
+
+
+def _check_reservation(options: StartOptions) -> tuple[float, int]:
+    """Return the CPUs and the bytes of memory to reserve for each broker."""
+    cpus: object = options.broker_cpus
+    memory = number_in("bytes", options.broker_memory, "broker_memory")
+    if isinstance(cpus, bool) or not isinstance(cpus, int | float) or not (cpus == 0 or 0.001 <= cpus < 1e6):
+        raise ConfigError(f"broker_cpus must be 0 or a positive number of CPUs, got {cpus!r}")
+    if not isinstance(memory, int | float) or not (memory == 0 or _MEMORY_MIN <= memory < 2**63):
+        raise ConfigError(
+            f"broker_memory must be 0 or a size of at least 1MiB, such as '2GiB', "
+            f"got {options.broker_memory!r}"
+        )
+    return cpus, int(memory)
+
+
+def create_metadata_actor(spec: ClusterSpec) -> Actor:
+    """Create the cluster's metadata actor, or return the existing one."""
+    # An older release on the head node must reject these options rather than ignore them.
+    is_essential = spec.cut is not None or spec.moves_archive or spec.recover_only or spec.label_selector
+    return MetadataActor.options(**metadata_options(spec.name)).remote(
+        all_or_nothing(spec) if is_essential or spec.broker_cpus or spec.broker_memory else spec
+    )
+
+
+def spec_of(actor: Actor) -> ClusterSpec:
+    """Return the arguments with which a metadata actor runs its cluster."""
+    spec: ClusterSpec = call_actor(actor, "spec", timeout=START_TIMEOUT_S)
+    return spec
+
+
+def _run_despite_other_starts(spec: ClusterSpec, default_dir: str) -> tuple[Bootstrap, ClusterSpec, Origin]:
+    """Start the cluster, and try again if another program replaces the metadata actor meanwhile."""
+    for _ in range(_REPLACED_RETRIES):
+        with contextlib.suppress(ActorDiedError):
+            return _run(spec, default_dir)
+        time.sleep(1.0)
+    return _run(spec, default_dir)
+
+
+def _run(spec: ClusterSpec, default_dir: str) -> tuple[Bootstrap, ClusterSpec, Origin]:
     """Find or create the metadata actor, and wait until its cluster is running.
+
+    An existing actor whose cluster is not running can only recover it. Such an actor is replaced if this
+    call may do more than that.
 
     Returns:
         The connection information, the actor's own start arguments, and its report of how it started the
         cluster.
     """
+    actor = create_metadata_actor(spec)
+    try:
+        return _wait_for_cluster(actor, spec)
+    except RaftlogError as error:
+        if not error.details.pop("only_recovers", False):
+            raise
+        is_automatic = error.details.pop("is_automatic", False)
+        # If Ray never restarted the actor, its only start failed and no cluster ran. It is safe to replace.
+        waiting = spec_of(actor) if error.details.pop("was_restarted") else None
+        if waiting is not None and is_automatic:
+            spec = _continuing_automatic_start(spec, waiting, default_dir, error)
+        elif waiting is not None and not _should_replace_actor(spec, waiting, default_dir, error):
+            raise  # the actor stays, and starts the cluster as soon as enough nodes are back
+    ray.kill(actor)
+    wait_until_name_is_free(spec.name)
+    try:
+        return _wait_for_cluster(create_metadata_actor(spec), spec)
+    except RaftlogError as error:
+        if waiting is not None and is_automatic and not isinstance(error, RequestTimeout):
+            # A failed attempt by a user must not keep the cluster from returning by itself later.
+            wait_until_name_is_free(spec.name)
+            spec_of(create_metadata_actor(waiting))
+        raise
+
+
+def _wait_for_cluster(actor: Actor, spec: ClusterSpec) -> tuple[Bootstrap, ClusterSpec, Origin]:
+    """Wait until the actor's cluster is running. If the start that a user has requested fails, kill it."""
     name, archive = spec.name, spec.config.get("archive")
-    # An older release on the head node must reject ``cut`` and ``moves_archive`` rather than ignore them.
-    spec_to_send = all_or_nothing(spec) if spec.cut is not None or spec.moves_archive else spec
-    actor = MetadataActor.options(**metadata_options(name)).remote(spec_to_send)
     try:
         with waiting_for(
             lambda: _describe_current_wait(actor) or f"Ray to start the brokers of cluster {name!r}"
         ):
             if spec.take_over and archive is not None and _describe_current_wait(actor):
                 # make an earlier start stop waiting for the archive
-                _call(actor, "bootstrap", archive, timeout=START_TIMEOUT_S)
+                call_actor(actor, "bootstrap", archive, timeout=START_TIMEOUT_S)
             return (
-                _call(actor, "bootstrap", timeout=START_TIMEOUT_S),
-                _call(actor, "spec", timeout=START_TIMEOUT_S),
-                _call(actor, "origin", timeout=START_TIMEOUT_S),
+                call_actor(actor, "bootstrap", timeout=START_TIMEOUT_S),
+                spec_of(actor),
+                call_actor(actor, "origin", timeout=START_TIMEOUT_S),
             )
     except RaftlogError as error:
-        only_recovers = may_replace and error.details.pop("only_recovers", False)
-        # If Ray never restarted the actor, its only start failed and no cluster ran. It is safe to replace.
-        is_waiting = only_recovers and error.details.pop("was_restarted")
-        if is_waiting and not _should_replace_actor(
-            spec, _call(actor, "spec", timeout=START_TIMEOUT_S), default_dir, error
-        ):
-            raise  # the actor stays, and starts the cluster as soon as enough nodes are back
-        ray.kill(actor)
+        if not error.details.get("only_recovers"):
+            ray.kill(actor)
         if isinstance(error, DataDirLocked):  # for example, two scripts are running at once
             hint = (
                 "ephemeral=True (--ephemeral) uses a separate directory, which is deleted when the "
                 "cluster stops"
             )
             raise DataDirLocked(error.message, **error.details | {"hint": hint}) from None
-        if not only_recovers:
-            raise
+        raise
     except GetTimeoutError:
         activity = _describe_current_wait(actor)
         what = f"is waiting for {activity}, and" if activity else "was not placed on the head node, or"
@@ -210,8 +289,35 @@ def _run(
             f"{name!r} yet. The actor is still trying: start the cluster again to keep waiting, or shut "
             "it down"
         ) from None
-    _wait_until_name_is_free(name)
-    return _run(spec, default_dir, may_replace=False)
+
+
+def _continuing_automatic_start(
+    spec: ClusterSpec, waiting: ClusterSpec, default_dir: str, error: RaftlogError
+) -> ClusterSpec:
+    """Return the arguments for a user's start that finds an automatic start waiting.
+
+    The nodes with the data may still be on their way, so the start creates an empty cluster only if the user
+    has asked for one, or has named another directory. A start without options of its own takes those of the
+    automatic start.
+    """
+    differing = spec.differing_settings(waiting, default_dir)
+    if spec.ephemeral or "data_dir" in differing:
+        return spec
+    may_restore = isinstance(error, DataNotFound) and (
+        spec.config.get("archive") or "archive" in waiting.config
+    )
+    asks_for_more = spec.new_id or spec.take_over or spec.cut is not None or spec.moves_archive or may_restore
+    return msgspec.structs.replace(
+        spec if differing or spec.lasting_options() or spec.moves_archive else waiting,
+        data_dir=waiting.data_dir,
+        is_usual=waiting.is_usual,
+        is_automatic=False,
+        recover_only=spec.recover_only or not asks_for_more,
+        new_id=spec.new_id,
+        take_over=spec.take_over,
+        cut=spec.cut,
+        asked_by=spec.asked_by,
+    )
 
 
 def _should_replace_actor(
@@ -232,6 +338,7 @@ def _should_replace_actor(
         or spec.cut is not None
         or spec.moves_archive
         or waiting.ephemeral
+        or error.details.get("is_shut_down")
         or spec.differing_settings(waiting, default_dir)
         or (isinstance(error, DataNotFound) and spec.config.get("archive"))
     )
@@ -251,7 +358,7 @@ def _check_may_use_ephemeral_cluster(spec: ClusterSpec) -> None:
     logger.warning("%s; give a durable cluster another name", what)
 
 
-def _warn_of_job_environment(name: str) -> None:
+def warn_of_job_environment(name: str) -> None:
     """Warn that the brokers inherit this Ray job's environment variables, and keep them after the job
     ends.
     """
@@ -271,7 +378,7 @@ def _describe_current_wait(actor: Actor) -> str:
     The result is "" if the metadata actor reports nothing. It does not report waits for Ray itself.
     """
     try:
-        return str(_call(actor, "spec", timeout=_CALL_TIMEOUT_S).waits_for)
+        return str(call_actor(actor, "spec", timeout=_CALL_TIMEOUT_S).waits_for)
     except (RayError, NotRunning):
         return ""
 
@@ -326,16 +433,26 @@ def _find(name: str, timeout: float) -> Bootstrap:
         actor = metadata_actor(name)
         remaining_s = deadline - time.monotonic()
         try:
-            bootstrap: Bootstrap = _call(
+            bootstrap: Bootstrap = call_actor(
                 actor, "bootstrap", timeout=max(min(remaining_s, _CALL_TIMEOUT_S), _POLL_S)
             )
             return bootstrap
+        except RaftlogError as error:
+            if not (error.details.get("is_automatic") or error.details.get("is_shut_down")):
+                raise
+            is_shut_down = error.details.get("is_shut_down", False)
+            raise NotRunning(
+                error.message if is_shut_down else f"cluster {name!r} is waiting to start: {error.message}",
+                hint=error.hint or "it starts by itself as soon as that is resolved",
+                is_waiting=True,
+                is_shut_down=is_shut_down,
+            ) from None
         except (RayActorError, GetTimeoutError) as error:
             if remaining_s <= 0:
                 is_slow = isinstance(error, GetTimeoutError)
                 raise NotRunning(
                     f"the metadata actor of cluster {name!r} did not respond within {timeout:g} s"
-                    + ("" if is_slow else f" ({_last_line(error)})"),
+                    + ("" if is_slow else f" ({last_line(error)})"),
                     hint="the actor exists, but is slow or is still starting the cluster: try again, or "
                     "check its log on Ray's head node"
                     if is_slow
@@ -359,9 +476,9 @@ def stop(name: str = "default", force: bool = False, ignore: tuple[str, ...] = (
     attach_ray()
     actor = metadata_actor(name)
     with waiting_for(f"the brokers of cluster {name!r} to stop"):
-        _call(actor, "stop", force, ignore, timeout=_STOP_TIMEOUT_S)
+        call_actor(actor, "stop", force, ignore, timeout=_STOP_TIMEOUT_S)
         ray.kill(actor)
-        _wait_until_name_is_free(name)
+        wait_until_name_is_free(name)
 
 
 def start_options_of(name: str) -> StartOptions:
@@ -372,7 +489,7 @@ def start_options_of(name: str) -> StartOptions:
         NotRunning: No cluster with this name is running.
     """
     attach_ray()
-    spec: ClusterSpec = _call(metadata_actor(name), "spec", timeout=START_TIMEOUT_S)
+    spec = spec_of(metadata_actor(name))
     return StartOptions(
         name=name,
         brokers=spec.brokers,
@@ -380,6 +497,9 @@ def start_options_of(name: str) -> StartOptions:
         brokers_per_node=spec.brokers_per_node,
         replace_after=spec.replace_after_s,
         config=spec.config,
+        label_selector=spec.label_selector,
+        broker_cpus=spec.broker_cpus,
+        broker_memory=spec.broker_memory,
     )
 
 
@@ -389,7 +509,7 @@ def data_dir_of(name: str) -> str | None:
     Raises:
         NotRunning: No cluster with this name is running.
     """
-    spec: ClusterSpec = _call(metadata_actor(name), "spec", timeout=START_TIMEOUT_S)
+    spec = spec_of(metadata_actor(name))
     return None if spec.ephemeral else spec.data_dir
 
 
@@ -405,7 +525,7 @@ def plan(name: str, begin: bool) -> list[PlannedMove]:
     """
     attach_ray()
     with waiting_for(f"the controller of cluster {name!r}"):
-        moves: list[PlannedMove] = _call(metadata_actor(name), "plan", begin, timeout=START_TIMEOUT_S)
+        moves: list[PlannedMove] = call_actor(metadata_actor(name), "plan", begin, timeout=START_TIMEOUT_S)
     return moves
 
 
@@ -445,7 +565,7 @@ def _check_attached_to_ray() -> None:
         raise NotRunning("this process is no longer connected to its Ray cluster")
 
 
-def _call(actor: Actor, method: str, *args: object, timeout: float) -> Any:
+def call_actor(actor: Actor, method: str, *args: object, timeout: float) -> Any:
     """Call a method of the metadata actor, and re-raise raftlog's errors without Ray's wrapper.
 
     The call is retried while Ray restarts the actor. This is safe because all of the actor's methods are
@@ -469,7 +589,7 @@ def _call(actor: Actor, method: str, *args: object, timeout: float) -> Any:
             raise
 
 
-def _wait_until_name_is_free(name: str) -> None:
+def wait_until_name_is_free(name: str) -> None:
     """Wait until the name of the metadata actor can be used again."""
     deadline = time.monotonic() + _CALL_TIMEOUT_S
     while time.monotonic() < deadline:
@@ -611,16 +731,16 @@ def _attach(**settings: Any) -> None:
         if isinstance(error, AuthenticationError):
             raise NoRay(
                 f"the Ray cluster at {where} requires a valid authentication token: "
-                f"{_last_line(error.message)}",
+                f"{last_line(error.message)}",
                 hint="set RAY_AUTH_MODE=token, and copy the head's ~/.ray/auth_token or set RAY_AUTH_TOKEN",
             ) from error
         raise NoRay(
             f"the Ray cluster at {where} did not respond, or rejected this process's token: "
-            f"{_last_line(error)}"
+            f"{last_line(error)}"
         ) from error
 
 
-def _last_line(error: BaseException | str) -> str:
+def last_line(error: BaseException | str) -> str:
     """Return the last line of an error message, because Ray Client puts its server's traceback before it."""
     return next((line.strip() for line in reversed(str(error).splitlines()) if line.strip()), repr(error))
 

@@ -8,7 +8,8 @@ Ray restarts the actor with its original arguments, possibly months later and be
 Decisions that may discard data are therefore allowed only in the very first attempt to start the cluster,
 which a user has just requested. Every later attempt only adopts running brokers or recovers them from a
 majority of their disks. It never bootstraps a cluster, restores one from the archive, takes an archive over,
-or renames data.
+or renames data. It also leaves a cluster down that was shut down on purpose. An automatic start, which runs
+whenever Ray's head starts, follows these rules from its first attempt.
 """
 
 from __future__ import annotations
@@ -23,7 +24,15 @@ import msgspec
 import ray
 from ray.exceptions import RayError
 
-from raftlog.actors.broker import BrokerInfo, BrokerLaunch, NodeProbe, remove_data, running_brokers
+from raftlog.actors.broker import (
+    BrokerInfo,
+    BrokerLaunch,
+    NodeProbe,
+    probe_node,
+    remove_data,
+    running_brokers,
+)
+from raftlog.actors.broker_nodes import BrokerNodes
 from raftlog.actors.broker_processes import (
     CALL_TIMEOUT_S,
     FIRST_CALL_TIMEOUT_S,
@@ -43,10 +52,12 @@ from raftlog.actors.data_dirs import (
     last_archive_url,
     other_clusters_data_dirs,
 )
+from raftlog.actors.label_selectors import format_selector
 from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
 from raftlog.actors.options import metadata_name, probe_options
 from raftlog.actors.origin import Origin
+from raftlog.actors.start_records import dropped_options_warning, read_newest
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import list_cuts, newest_readable_cut
 from raftlog.archive.open_bucket import open_bucket
@@ -64,8 +75,10 @@ from raftlog.errors import (
     ArchiveUnavailable,
     Busy,
     ClusterInUse,
+    ConfigError,
     DataDirError,
     DataNotFound,
+    NotRunning,
     RaftlogError,
 )
 from raftlog.net.network import real_runtime
@@ -111,8 +124,11 @@ class ClusterHost:
         self._client: ClusterClient | None = None
         self._retry: asyncio.TimerHandle | None = None
         self._was_restarted = _was_restarted()
-        self._is_user_requested_start = not self._was_restarted
+        self._is_user_requested_start = not (self._was_restarted or spec.is_automatic)
         """True only during the attempt to start the cluster that a user has just requested."""
+        self._broker_nodes = BrokerNodes(self._processes)
+        self._nodes_task: asyncio.Task[None] | None = None
+        self._last_start_error = ""
         self._try_to_start()
         self._controller_task: asyncio.Task[None] | None = None
         self._export_task: asyncio.Task[None] | None = None
@@ -134,8 +150,12 @@ class ClusterHost:
         little later.
         """
         _exit_on_bug(task)
-        if not task.cancelled() and task.exception() is not None:
-            logger.warning("cluster %s is not running yet: %s", self._processes.spec.name, task.exception())
+        if task.cancelled() or (error := task.exception()) is None:
+            return
+        if str(error) != self._last_start_error:
+            self._last_start_error = str(error)
+            logger.warning("cluster %s is not running yet: %s", self._processes.spec.name, error)
+        if not getattr(error, "is_shut_down", False):
             self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._try_to_start)
 
     def _wake_controller(self) -> None:
@@ -161,9 +181,10 @@ class ClusterHost:
         try:
             await asyncio.shield(self._started)
         except RaftlogError as error:
-            error.details["was_restarted"] = self._was_restarted
+            error.details["was_restarted"] = self._was_restarted or self._processes.spec.is_automatic
             # ``launch._run`` uses this to decide whether to replace this actor
             error.details["only_recovers"] = not is_requested
+            error.details["is_automatic"] = self._processes.spec.is_automatic
             raise
         return self._bootstrap()
 
@@ -240,7 +261,9 @@ class ClusterHost:
             for task in (self._controller_task, self._export_task, self._admission_task, self._started)
             if task is not None
         )
+        await cancel(filter(None, [self._nodes_task]))
         await self._processes.stop()
+        await self._broker_nodes.after_shutdown()
         spec = self._processes.spec
         if spec.ephemeral:
             removals = [
@@ -319,6 +342,7 @@ class ClusterHost:
         running = await self._adopt_running_brokers()
         nodes = await processes.list_nodes()
         known: list[Known] = []
+        user_warnings: list[str] = []
         archive = self._archive = ClusterArchive(processes)
         if running:  # adopt the running brokers; the controller later probes the nodes for the rest
             processes.plan = next(launch.plan for launch, _ in running.values())
@@ -335,6 +359,10 @@ class ClusterHost:
             except MajorityLost as lost:
                 await self._set_aside_minority_data(lost, nodes, known)
                 plan = await self._plan(nodes, await self._probe_data_dirs(nodes))
+            if plan.needs_bootstrap:
+                await self._check_no_data_on_excluded_nodes()
+            else:
+                user_warnings += await self._compare_with_last_start(plan)
             processes.plan, self._node_of_broker, self._is_bootstrapping, _ = plan
             for broker_id, node in self._node_of_broker.items():
                 processes.record_broker_data(broker_id, node.node_id)
@@ -360,13 +388,14 @@ class ClusterHost:
             await client.close()
             await processes.stop()
             raise
-        for warning in archive.warnings:
+        user_warnings += archive.warnings + await self._broker_nodes.after_start()
+        for warning in user_warnings:
             logger.warning("cluster %s: %s", processes.spec.name, warning)
         others = other_clusters_data_dirs(processes.plan.cluster_id, known)
         is_emptied = any(each.is_asked for each in known)
         serving = len({info.node_id for _, info in processes.running.values()})
         share = (serving, len(nodes)) if processes.spec.brokers is None and len(nodes) > USUAL_NODES else None
-        self._origin = Origin(how, processes.spec.data_dir, others, is_emptied, archive.warnings, share)
+        self._origin = Origin(how, processes.spec.data_dir, others, is_emptied, user_warnings, share)
         log_event(
             logger,
             logging.INFO,
@@ -383,6 +412,8 @@ class ClusterHost:
         self._controller_task = asyncio.get_running_loop().create_task(self._controller.run())
         self._controller_task.add_done_callback(_exit_on_bug)
         self._export_task = asyncio.get_running_loop().create_task(self._export_metrics(self._controller))
+        self._nodes_task = asyncio.get_running_loop().create_task(self._broker_nodes.run())
+        self._nodes_task.add_done_callback(_exit_on_bug)
         if running:
             self._admission_task = asyncio.get_running_loop().create_task(self._readmit_clients())
 
@@ -396,8 +427,45 @@ class ClusterHost:
             probes,
             logs,
             has_archive=has_archive,
-            may_bootstrap=self._is_user_requested_start,
+            may_bootstrap=self._is_user_requested_start and not self._processes.spec.recover_only,
         )
+
+    async def _compare_with_last_start(self, plan: ClusterPlan) -> list[str]:
+        """Return a warning if this start drops options that the previous one had.
+
+        Raises:
+            NotRunning: The cluster was shut down on purpose, and no user has requested this start.
+        """
+        spec = self._processes.spec
+        node_ids = {node.node_id for node in plan.nodes.values()}
+        last = await read_newest(node_ids, spec.data_dir, plan.founding.cluster_id)
+        if last is None:
+            return []
+        if last.is_shut_down and not self._is_user_requested_start:
+            raise NotRunning(
+                f"cluster {spec.name!r} was stopped with `raftlog shutdown`, so it does not start by itself",
+                hint="start it with `raftlog start`",
+                is_shut_down=True,
+            )
+        warning = dropped_options_warning(last.options, spec.given_options())
+        return [warning] if warning else []
+
+    async def _check_no_data_on_excluded_nodes(self) -> None:
+        """Raise ConfigError if the cluster seems new only because the label selector hides its nodes."""
+        processes, spec = self._processes, self._processes.spec
+        where = spec.data_dir, spec.name
+        probes = [
+            asyncio.wait_for(probe_node.options(**probe_options(node_id)).remote(*where), CALL_TIMEOUT_S)
+            for node_id in processes.excluded_node_ids
+        ]
+        # Errors are expected, because raftlog need not be installed on these nodes.
+        for probe in await asyncio.gather(*probes, return_exceptions=True):
+            if isinstance(probe, NodeProbe) and probe.identities:
+                raise ConfigError(
+                    f"node {probe.node_id} has broker data in {spec.data_dir}, but does not match the label "
+                    f"selector {format_selector(spec.label_selector)}",
+                    hint="change the selector, or move the data away",
+                )
 
     async def _readmit_clients(self) -> None:
         """Tell the brokers that were already running when this actor started to accept clients again.
@@ -453,7 +521,8 @@ class ClusterHost:
     async def _adopt_running_brokers(self) -> dict[int, tuple[BrokerLaunch, BrokerInfo]]:
         """Find the brokers that are already running, because this actor was restarted or replaced.
 
-        Their data directory and settings override those in this actor's own arguments.
+        Their data directory and settings override those in this actor's own arguments, unless a rolling
+        restart has created this actor in order to change the settings.
         """
         processes = self._processes
         running: dict[int, tuple[BrokerLaunch, BrokerInfo]] = {}
@@ -470,8 +539,10 @@ class ClusterHost:
                 )
                 continue  # the broker's node may have just died without Ray having noticed
             running[broker_id] = launch, info
+            processes.adopted_node_ids.add(info.node_id)
+            config = processes.spec.config if processes.spec.overrides_brokers else launch.config
             processes.spec = msgspec.structs.replace(
-                processes.spec, data_dir=launch.data_dir, ephemeral=launch.ephemeral, config=launch.config
+                processes.spec, data_dir=launch.data_dir, ephemeral=launch.ephemeral, config=config
             )
         return running
 

@@ -92,6 +92,11 @@ def head_task_options() -> dict[str, Any]:
     return {"num_cpus": 0, "resources": {"node:__internal_head__": _HEAD_NODE_SHARE}}
 
 
+def restart_lock_options(cluster: str) -> dict[str, Any]:
+    """Return the options of the actor whose name keeps two restarts of a cluster from running at once."""
+    return {"name": f"{cluster}:restart", "namespace": NAMESPACE, **head_task_options()}
+
+
 def promises_options() -> dict[str, Any]:
     """Return the Ray options of the actor behind ``delivery.ref``, which belongs to one process and exits
     with it.

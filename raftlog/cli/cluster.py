@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftlog.cli import session
+from raftlog.cli import session, start_flags
 from raftlog.cli.durations import duration_option
 from raftlog.cli.flags import flag_option
 from raftlog.cli.health import DESCRIBE_TIMEOUT_S
@@ -23,20 +23,13 @@ from raftlog.util.units import format_rounded_size
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import ClusterDescription, TopicDescription
     from raftlog.client.admin.health import Problem
+    from raftlog.client.log import Log
 
 
 def start(
     ctx: typer.Context,
     cluster: ClusterOption = "default",
-    brokers: Annotated[
-        int | None,
-        typer.Option(
-            "--brokers",
-            "-b",
-            min=1,
-            help="Number of brokers to start. Default: one per node, up to about 30.",
-        ),
-    ] = None,
+    brokers: start_flags.Brokers = None,
     data_dir: Annotated[
         Path | None,
         typer.Option(
@@ -68,29 +61,9 @@ def start(
             "--new", help="Start an empty cluster. Fails if the cluster is running or already has data."
         ),
     ] = False,
-    kafka_port: Annotated[
-        int | None,
-        typer.Option(
-            min=0,
-            max=65535,
-            help="Accept Kafka clients on this port of each node. With 0, a free port is chosen.",
-        ),
-    ] = None,
-    kafka_host: Annotated[
-        str | None,
-        typer.Option(
-            metavar="ADDRESS",
-            help="Bind the Kafka port to this address; 0.0.0.0 means all interfaces. Default: 127.0.0.1.",
-        ),
-    ] = None,
-    kafka_advertised: Annotated[
-        str | None,
-        typer.Option(
-            metavar="HOST[:PORT]",
-            help="Address to advertise to Kafka clients, if it differs from the bound one. {broker_id} "
-            "is replaced by the broker's id.",
-        ),
-    ] = None,
+    kafka_port: start_flags.KafkaPort = None,
+    kafka_host: start_flags.KafkaHost = None,
+    kafka_advertised: start_flags.KafkaAdvertised = None,
     archive: Annotated[
         str | None,
         typer.Option(
@@ -126,14 +99,15 @@ def start(
         str | None,
         typer.Option(metavar="auto", help="Encrypt all connections, with the cluster's own certificates."),
     ] = None,
-    config: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--config",
-            metavar="KEY=VALUE",
-            help="A broker setting, such as num_partitions=6. Repeatable.",
-        ),
-    ] = None,
+    config: start_flags.Config = None,
+    options_file: start_flags.OptionsFile = None,
+    recover_only: Annotated[
+        bool,
+        flag_option("--recover-only", help="Fail instead of creating or restoring a cluster on empty disks."),
+    ] = False,
+    label_selector: start_flags.LabelSelector = None,
+    broker_cpus: start_flags.BrokerCpus = None,
+    broker_memory: start_flags.BrokerMemory = None,
 ) -> None:
     """Start a cluster on the running Ray cluster.
 
@@ -142,12 +116,13 @@ def start(
     """
     if tls not in (None, "auto"):
         raise ConfigError(f"--tls must be 'auto', got {tls}")
-    settings = {
-        "kafka_port": kafka_port,
-        "kafka_host": kafka_host,
-        "kafka_advertised": kafka_advertised,
-        "archive": archive,
-    }
+    settings = start_flags.broker_settings(
+        config,
+        kafka_port=kafka_port,
+        kafka_host=kafka_host,
+        kafka_advertised=kafka_advertised,
+        archive=archive,
+    )
     from raftlog.client.cluster.start_options import StartOptions
 
     options = StartOptions(
@@ -161,8 +136,13 @@ def start(
         take_over=take_over,
         cut=cut,
         move_archive=move_archive,
-        config=parse_settings(config or [])
-        | {name: value for name, value in settings.items() if value is not None},
+        config=settings,
+        recover_only=recover_only,
+        options_file=options_file,
+        label_selector=parse_settings(label_selector) if label_selector else None,
+        broker_cpus=broker_cpus or 0,
+        broker_memory=broker_memory or 0,
+        explicit=start_flags.typed_options(ctx),
     )
     log = session.session(ctx).start(options)
     try:
@@ -178,13 +158,18 @@ def start(
 
         for problem in certificates(described):
             say(f"warning: {problem}")
-        if is_kafka_port_exposed(described) and log.describe_security().settings.login != "required":
-            say(
-                "warning: any client that can reach the Kafka port may read, write and delete everything: "
-                "restrict access with `raftlog users add` and `raftlog security --login required`"
-            )
+        warn_if_kafka_port_is_open(log, described)
     finally:
         log.close()
+
+
+def warn_if_kafka_port_is_open(log: Log, described: ClusterDescription) -> None:
+    """Print a warning if other machines can use the Kafka port without logging in."""
+    if is_kafka_port_exposed(described) and log.describe_security().settings.login != "required":
+        say(
+            "warning: any client that can reach the Kafka port may read, write and delete everything: "
+            "restrict access with `raftlog users add` and `raftlog security --login required`"
+        )
 
 
 def is_kafka_port_exposed(described: ClusterDescription) -> bool:
@@ -208,7 +193,7 @@ def shutdown(
     force: Annotated[bool, flag_option("--force", help="Shut down even if clients are connected.")] = False,
 ) -> None:
     """Stop a cluster's brokers. Unless the cluster is ephemeral, its data is kept for the next `raftlog
-    start`.
+    start`. The cluster does not start by itself until then, even if Ray restarts.
     """
     data_dir = session.session(ctx).shutdown(cluster, force)
     console().print(f"cluster {cluster} is stopped")

@@ -23,6 +23,7 @@ from typer.core import TyperGroup
 from raftlog.cli import (
     acls,
     archive,
+    autostart,
     cluster,
     console,
     consume,
@@ -34,6 +35,7 @@ from raftlog.cli import (
     queues,
     quotas,
     recover,
+    restart,
     schedules,
     security,
     status,
@@ -85,6 +87,8 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 app.command("start")(cluster.start)
+app.command("autostart")(autostart.autostart)
+app.command("restart")(restart.restart)
 app.command("status")(status.status)
 app.command("health")(health.health)
 app.add_typer(topics.app, name="topics")

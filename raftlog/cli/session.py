@@ -106,6 +106,14 @@ def _attach() -> None:
 
     This never starts a Ray cluster, because that cluster and its brokers would end with this process.
     """
+    check_inside_ray_cluster()
+    _attach_quietly()
+    # Replace Ray's SIGTERM handler, which prints the stacks of all threads.
+    signal.signal(signal.SIGTERM, terminate)
+
+
+def check_inside_ray_cluster() -> None:
+    """Raise ConfigError if the user has named a remote cluster with ``--servers``."""
     from raftlog.environment import Environment
 
     servers = Environment.read().servers
@@ -116,9 +124,6 @@ def _attach() -> None:
         raise ConfigError(
             f"this command works only inside the Ray cluster, and cannot be used with --servers {shown}"
         )
-    _attach_quietly()
-    # Replace Ray's SIGTERM handler, which prints the stacks of all threads.
-    signal.signal(signal.SIGTERM, terminate)
 
 
 def _attach_quietly() -> None:

@@ -23,6 +23,7 @@ from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.client.cluster.connections import Connections
 from raftlog.client.cluster.handle import FirstError, process_client_id
 from raftlog.client.cluster.io_thread import io_thread
+from raftlog.client.cluster.options_file import with_options_file
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.cluster.transports import network_for, transport_of
 from raftlog.client.consumer.offsets import check_count, check_timeout
@@ -60,7 +61,7 @@ process may have switched to another Ray cluster since then.
 
 def start(options: StartOptions) -> Log:
     """Start a cluster on Ray and return a Log for it. See :func:`raftlog.start`."""
-    _check_options(options)
+    options = checked_options(options)
     _check_environment("start", options.name)
     from raftlog.actors import launch
 
@@ -69,6 +70,13 @@ def start(options: StartOptions) -> Log:
     if options.tls is not None:
         log.alter_security({"tls": "required"})
     return log
+
+
+def checked_options(options: StartOptions) -> StartOptions:
+    """Complete the options from the options file, and check them."""
+    options = with_options_file(options)
+    _check_options(options)
+    return options
 
 
 def _check_options(options: StartOptions) -> None:
@@ -81,6 +89,9 @@ def _check_options(options: StartOptions) -> None:
     if options.brokers:
         check_count(options.brokers, "brokers")
     check_count(options.brokers_per_node, "brokers_per_node")
+    beyond_recovery = ("new", "ephemeral", "take_over", "cut", "move_archive")
+    if options.recover_only and (other := next(filter(options.is_set, beyond_recovery), None)):
+        raise ConfigError(f"recover_only cannot be combined with {other}")
     if "/" in name:
         logger.warning(
             "%r is used as the cluster's name; if you meant a path or URL, pass it as data_dir or archive",

@@ -48,9 +48,16 @@ class GrowingStruct(msgspec.Struct, frozen=True):
 
 def all_or_nothing(struct: S) -> S:
     """Wrap ``struct`` for pickling, so that a release that lacks one of its fields fails to unpickle it
-    instead of silently dropping that field.
+    instead of silently dropping that field. Fields at the end that have their default value are left out, so
+    that a release without them can still unpickle the struct.
     """
-    return cast(S, _Call(type(struct), *msgspec.structs.astuple(struct)))
+    values = list(msgspec.structs.astuple(struct))
+    for field in reversed(msgspec.structs.fields(struct)):
+        has_factory = field.default_factory is not msgspec.NODEFAULT
+        if values[-1] != (field.default_factory() if has_factory else field.default):
+            break
+        values.pop()
+    return cast(S, _Call(type(struct), *values))
 
 
 class _Call:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.actors import broker_processes, metadata_host
+from raftlog.actors import broker_processes, metadata_host, reservations, start_records
 
 
 class NoAutoscaler:
@@ -12,7 +12,13 @@ class NoAutoscaler:
         return dict.fromkeys(hosts)
 
 
+async def run_on_this_machine(node_ids, function, *arguments):
+    return {node_id: function(*arguments) for node_id in node_ids}
+
+
 @pytest.fixture(autouse=True)
 def first_process_without_autoscaler(monkeypatch):
     monkeypatch.setattr(broker_processes, "WorkerGroups", NoAutoscaler)
+    monkeypatch.setattr(start_records, "_run_on_nodes", run_on_this_machine)
+    monkeypatch.setattr(reservations.Reservations, "_find_groups", lambda _: {})
     monkeypatch.setattr(metadata_host, "_was_restarted", lambda: False)

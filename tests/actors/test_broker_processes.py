@@ -254,6 +254,7 @@ def test_a_start_on_a_thousand_nodes_chooses_thirty_although_one_goes_and_says_s
     monkeypatch.setattr(broker_processes, "find_broker", lambda *_: None)
     monkeypatch.setattr(RayBrokerProcesses, "create_actor", create_actor)
     monkeypatch.setattr(metadata_host, "log_to_file", lambda *_: None)
+    monkeypatch.setattr(metadata_host.BrokerNodes, "_update_nodes", lambda _: asyncio.sleep(0))
     monkeypatch.setattr(Controller, "run", lambda _: asyncio.Event().wait())
 
     async def start():

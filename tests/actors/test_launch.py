@@ -75,7 +75,7 @@ def test_a_locked_data_dir_error_suggests_an_ephemeral_cluster(monkeypatch: pyte
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(ray, "kill", killed.append)
     monkeypatch.setattr(launch, "MetadataActor", MagicMock())
-    monkeypatch.setattr(launch, "_call", refuse)
+    monkeypatch.setattr(launch, "call_actor", refuse)
     with pytest.raises(DataDirLocked, match=r"process 7.*ephemeral=True \(--ephemeral\) uses"):
         raftlog.start()
     assert killed, "the next start is another attempt"
@@ -271,7 +271,9 @@ def test_a_missing_token_raises_no_ray(
 def test_a_slow_metadata_actor_is_not_taken_for_a_missing_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(ray, "get_actor", MagicMock())
-    monkeypatch.setattr(launch, "_call", MagicMock(side_effect=ray.exceptions.GetTimeoutError("not ready")))
+    monkeypatch.setattr(
+        launch, "call_actor", MagicMock(side_effect=ray.exceptions.GetTimeoutError("not ready"))
+    )
     with pytest.raises(NotRunning) as caught:
         launch.find("c", timeout=0)
     assert "is slow" in format_error_for_shell(caught.value)

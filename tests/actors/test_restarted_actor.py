@@ -101,8 +101,8 @@ def test_a_repeated_start_replaces_only_an_actor_whose_cluster_never_ran(was_res
 
     actor_class = SimpleNamespace(options=lambda **_: SimpleNamespace(remote=lambda _: "actor"))
     monkeypatch.setattr(launch, "MetadataActor", actor_class)
-    monkeypatch.setattr(launch, "_call", call)
-    monkeypatch.setattr(launch, "_wait_until_name_is_free", lambda _: None)
+    monkeypatch.setattr(launch, "call_actor", call)
+    monkeypatch.setattr(launch, "wait_until_name_is_free", lambda _: None)
     monkeypatch.setattr(launch.ray, "kill", killed.append)
     with pytest.raises(DataNotFound) if was_restarted else contextlib.nullcontext():
         launch._run(spec, "/usual")

@@ -82,6 +82,6 @@ def test_a_start_that_names_durable_storage_does_not_join_an_ephemeral_cluster(m
 def test_variables_of_the_job_that_brokers_would_keep_are_named_without_their_values(monkeypatch, caplog):
     context = SimpleNamespace(runtime_env={"env_vars": {"TOKEN": "secret", "RAY_worker_niceness": "0"}})
     monkeypatch.setattr(launch.ray, "get_runtime_context", lambda: context)
-    launch._warn_of_job_environment("c")
+    launch.warn_of_job_environment("c")
     assert "(TOKEN)" in caplog.text
     assert "secret" not in caplog.text

@@ -162,4 +162,4 @@ def test_background_call_does_not_reattach_after_ray_shutdown(monkeypatch: pytes
 
     monkeypatch.setattr("raftlog.actors.launch.ray.is_initialized", lambda: False)
     with pytest.raises(NotRunning, match="no longer connected to its Ray"):
-        launch._call(Remote(), "bootstrap", timeout=1.0)
+        launch.call_actor(Remote(), "bootstrap", timeout=1.0)

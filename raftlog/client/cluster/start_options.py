@@ -29,3 +29,14 @@ class StartOptions(msgspec.Struct, frozen=True):
     take_over: bool = False
     cut: int | None = None
     move_archive: str | None = None
+    recover_only: bool = False
+    options_file: str | Path | None = None
+    label_selector: Mapping[str, str] | None = None
+    broker_cpus: float = 0
+    broker_memory: int | str = 0
+    explicit: frozenset[str] = frozenset()
+    """The names of options that override the options file even if they have their default value."""
+
+    def is_set(self, name: str) -> bool:
+        """Return whether the caller has chosen a value for this option."""
+        return name in self.explicit or getattr(self, name) != getattr(StartOptions(), name)

@@ -1,0 +1,276 @@
+"""Implements ``raftlog restart``, which restarts the brokers one at a time and applies changed options.
+
+Ray restarts an actor with its original arguments. New options therefore last only if the metadata actor is
+replaced by one that has them. That happens first. Each broker is then stopped, and the controller starts it
+again like any broker that has ended. If the command is interrupted, the cluster keeps running with old and
+new brokers side by side, and running the command again finishes the change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import msgspec
+import ray
+from ray.exceptions import RayError
+
+from raftlog.actors import launch
+from raftlog.actors.broker import BrokerInfo
+from raftlog.actors.broker_processes import CALL_TIMEOUT_S, ClusterSpec
+from raftlog.actors.data_dirs import resolve_data_dir
+from raftlog.actors.label_selectors import excluded_node_ids
+from raftlog.actors.options import Actor, restart_lock_options
+from raftlog.actors.start_records import dropped_options_warning
+from raftlog.actors.waiting import waiting_for
+from raftlog.client.admin.descriptions import ClusterDescription
+from raftlog.client.admin.health import look_at
+from raftlog.client.admin.readiness import why_not_ready
+from raftlog.client.cluster.start_options import StartOptions
+from raftlog.client.log import Log
+from raftlog.config import BrokerConfig
+from raftlog.errors import Busy, ConfigError, NotRunning, RaftlogError, RequestTimeout
+
+_POLL_S: Final = 0.5
+_DESCRIBE_TIMEOUT_S: Final = 10.0
+_FAILED_START_S: Final = 10.0
+"""How long a broker may keep failing to start before its new options are blamed. A first attempt can fail
+because the previous process has not released its port or its folder yet.
+"""
+
+
+class _RestartLock:
+    """An actor whose name keeps two restarts from running at once. It ends with the process that holds it."""
+
+
+@contextlib.contextmanager
+def _only_restart(cluster: str) -> Iterator[None]:
+    try:
+        lock: Actor = ray.remote(_RestartLock).options(**restart_lock_options(cluster)).remote()
+    except ValueError:
+        raise Busy(
+            f"another restart of cluster {cluster!r} is in progress", hint="wait until it has finished"
+        ) from None
+    try:
+        yield
+    finally:
+        ray.kill(lock)
+
+
+def restarted_spec(running: ClusterSpec, requested: ClusterSpec, archive_in_use: str) -> ClusterSpec:
+    """Return the arguments for the metadata actor that takes over a running cluster with new options.
+
+    Args:
+        running: The arguments of the current metadata actor.
+        requested: The new options.
+        archive_in_use: The URL of the cluster's folder in its archive, or "" if it has no archive.
+
+    Raises:
+        ConfigError: An option has changed that only a start of the whole cluster can change.
+    """
+    has_moved = resolve_data_dir(requested.data_dir) != resolve_data_dir(running.data_dir)
+    if has_moved and not requested.is_usual:
+        raise ConfigError(
+            f"a restart cannot change data_dir from {running.data_dir} to {requested.data_dir}",
+            hint="shut the cluster down, move its data, and start it again",
+        )
+    config = dict(requested.config)
+    had, wanted = running.config.get("archive"), config.pop("archive", None)
+    if wanted not in (None, had) and archive_in_use != f"{str(wanted).rstrip('/')}/{running.name}":
+        raise ConfigError(
+            "a restart cannot add or change the archive",
+            hint="run `raftlog shutdown`, and then `raftlog start` with --archive or --move-archive",
+        )
+    if wanted or had:
+        config["archive"] = wanted or had
+    return msgspec.structs.replace(
+        requested,
+        data_dir=running.data_dir,
+        is_usual=False,
+        ephemeral=running.ephemeral,
+        host=running.host,
+        config=config,
+        recover_only=True,
+        overrides_brokers=True,
+    )
+
+
+class RollingRestart:
+    """Restarts the brokers of a running cluster.
+
+    Args:
+        log: A connection to the cluster.
+        timeout_s: How long to wait, before and after each broker, for all replicas to be in sync.
+        report: Receives a line of progress for the user.
+    """
+
+    def __init__(self, log: Log, timeout_s: float, report: Callable[[str], None]) -> None:
+        self._log = log
+        self._name = log.name
+        self._timeout_s = timeout_s
+        self._report = report
+
+    def run(self, options: StartOptions, *, if_changed: bool) -> list[int]:
+        """Apply the options, and return the ids of the brokers that were restarted.
+
+        Args:
+            options: All options that the cluster should have from now on.
+            if_changed: Leave the brokers running that already have these options.
+
+        Raises:
+            Busy: Another restart is in progress.
+            ConfigError: The options cannot be applied, or a broker does not start with them.
+            RequestTimeout: A replica was not in sync in time, so no further broker was stopped.
+        """
+        with _only_restart(self._name):
+            previous = launch.spec_of(launch.metadata_actor(self._name))
+            described, _ = look_at(self._log, _DESCRIBE_TIMEOUT_S)
+            archive = max(broker.archive for broker in described.brokers)
+            spec = restarted_spec(previous, launch.cluster_spec(options)[0], archive)
+            self._check_nodes_match(spec, described)
+            has_changed = spec.all_settings() != previous.all_settings()
+            brokers = [
+                broker.id
+                for broker in described.brokers
+                if (broker.state != "lost" or broker.replicas)
+                and not (if_changed and self._has_settings(broker.id, spec))
+            ]
+            if not (brokers or has_changed):
+                return []
+            if brokers:
+                self._wait_until_in_sync()
+            if warning := dropped_options_warning(previous.lasting_options(), spec.given_options()):
+                self._report(f"warning: {warning}")
+            self._replace_metadata_actor(spec)
+            # The leader of the metadata goes last, so that the leadership changes only once.
+            leader = None if described.metadata is None else described.metadata.leader
+            brokers.sort(key=lambda broker_id: (broker_id == leader, broker_id))
+            for done, broker_id in enumerate(brokers):
+                if error := self._restart_broker(broker_id):
+                    self._undo(previous, broker_id, error, brokers[:done])
+                self._wait_until_in_sync()
+                self._report(f"broker {broker_id} has restarted and is ready")
+            return brokers
+
+    def _check_nodes_match(self, spec: ClusterSpec, described: ClusterDescription) -> None:
+        excluded = excluded_node_ids(spec.label_selector)
+        for broker in described.brokers:
+            if broker.node_id in excluded and broker.replicas:
+                raise ConfigError(
+                    f"broker {broker.id} holds replicas on a node that does not match the label selector",
+                    hint=f"move them away first with `raftlog drain {broker.id}`",
+                )
+
+    def _has_settings(self, broker_id: int, spec: ClusterSpec) -> bool:
+        """Return whether a broker runs with the settings in ``spec``. A broker that is down gets them when it
+        starts, but may be starting with the previous ones at this moment.
+        """
+        try:
+            actor = launch.broker_actor(self._name, broker_id)
+            config = launch.call_actor(actor, "launch", timeout=CALL_TIMEOUT_S).config
+        except (NotRunning, RayError):
+            return False
+        return (
+            BrokerConfig.model_validate(config).model_dump()
+            == BrokerConfig.model_validate(spec.config).model_dump()
+        )
+
+    def _replace_metadata_actor(self, spec: ClusterSpec) -> None:
+        ray.kill(launch.metadata_actor(self._name))
+        launch.wait_until_name_is_free(self._name)
+        actor = launch.create_metadata_actor(spec)
+        with waiting_for("the new metadata actor to find the brokers"):
+            origin = launch.call_actor(actor, "origin", timeout=launch.START_TIMEOUT_S)
+        if launch.spec_of(actor).asked_by != spec.asked_by:
+            raise Busy(
+                f"another program has started cluster {self._name!r} during the restart",
+                hint="run the restart again",
+            )
+        launch.warn_of_job_environment(self._name)
+        for warning in origin.warnings:
+            self._report(f"warning: {warning}")
+
+    def _restart_broker(self, broker_id: int) -> str:
+        """Stop a broker, and wait until the controller has started it again.
+
+        Returns:
+            The reason why the broker does not start, or "" if it is running.
+        """
+        before = self._process_of(broker_id)
+        self._report(f"restarting broker {broker_id}")
+        with contextlib.suppress(NotRunning):  # The broker has just ended by itself.
+            _stop(launch.broker_actor(self._name, broker_id))
+        return self._wait_for_new_process(broker_id, before)
+
+    def _process_of(self, broker_id: int) -> BrokerInfo | str:
+        """Return where a broker is running, or why it is not."""
+        brokers = launch.call_actor(
+            launch.metadata_actor(self._name), "brokers", timeout=launch.START_TIMEOUT_S
+        )
+        process: BrokerInfo | str = brokers.get(broker_id, "starting")
+        return process
+
+    def _wait_for_new_process(self, broker_id: int, before: BrokerInfo | str) -> str:
+        deadline, failing_since = time.monotonic() + self._timeout_s, None
+        with waiting_for(f"broker {broker_id} to start"):
+            while not isinstance(process := self._process_of(broker_id), BrokerInfo) or process == before:
+                now = time.monotonic()
+                if isinstance(process, str) and not process.startswith("starting"):
+                    failing_since = failing_since or now
+                    if now - failing_since >= _FAILED_START_S:
+                        return process
+                if now >= deadline:
+                    raise RequestTimeout(
+                        f"broker {broker_id} has not started within {self._timeout_s:g} s, so no further "
+                        "broker was restarted",
+                        hint="check `raftlog status`, and then run the restart again",
+                    )
+                time.sleep(_POLL_S)
+        return ""
+
+    def _undo(self, previous: ClusterSpec, broker_id: int, error: str, restarted: list[int]) -> None:
+        """Bring back a broker that does not start with the new options, and raise ConfigError."""
+        self._report(f"broker {broker_id} does not start, so the previous options are restored")
+        self._replace_metadata_actor(
+            msgspec.structs.replace(
+                previous.without_one_time_options(),
+                recover_only=True,
+                overrides_brokers=True,
+                asked_by=uuid.uuid4().hex,
+            )
+        )
+        still_fails = self._wait_for_new_process(broker_id, "")
+        outcome = "It does not start with the previous ones either" if still_fails else "It is running again"
+        others = f"; brokers {', '.join(map(str, restarted))} have the new options" if restarted else ""
+        raise ConfigError(
+            f"broker {broker_id} did not start with the new options: {launch.last_line(error)}. {outcome}",
+            hint=f"correct the cause and run the restart again{others}",
+        )
+
+    def _wait_until_in_sync(self) -> None:
+        """Wait until any one broker can be stopped without making a replicated partition unavailable."""
+        deadline, reason = time.monotonic() + self._timeout_s, ""
+        with waiting_for(lambda: f"all replicas to be in sync ({reason})"):
+            while reason := self._why_not_in_sync():
+                if time.monotonic() >= deadline:
+                    raise RequestTimeout(
+                        f"no further broker was restarted, because {reason} after {self._timeout_s:g} s",
+                        hint="check `raftlog health`, and then run the restart again",
+                    )
+                time.sleep(_POLL_S)
+
+    def _why_not_in_sync(self) -> str:
+        try:
+            return why_not_ready(*look_at(self._log, _DESCRIBE_TIMEOUT_S), is_here=lambda _: True)
+        except RaftlogError as error:  # The only broker of a cluster may just have moved to another port.
+            return error.message
+
+
+def _stop(broker: Actor) -> None:
+    """Close a broker cleanly and end its process. A broker that does not close recovers as after a crash."""
+    with contextlib.suppress(RayError):
+        launch.call_actor(broker, "stop", timeout=CALL_TIMEOUT_S)
+    ray.kill(broker)

@@ -1,0 +1,94 @@
+"""``raftlog restart``: restarts the brokers one at a time, and applies changed options."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from raftlog.cli import session, start_flags
+from raftlog.cli.cluster import warn_if_kafka_port_is_open
+from raftlog.cli.durations import duration_option
+from raftlog.cli.flags import flag_option
+from raftlog.cli.interrupts import warn_if_interrupted
+from raftlog.cli.session import ClusterOption, connected, console, say
+from raftlog.cli.topics import parse_settings
+
+if TYPE_CHECKING:
+    from raftlog.client.cluster.start_options import StartOptions
+
+
+def restart(
+    ctx: typer.Context,
+    cluster: ClusterOption = "default",
+    options_file: start_flags.OptionsFile = None,
+    if_changed: Annotated[
+        bool, flag_option("--if-changed", help="Restart only the brokers whose settings have changed.")
+    ] = False,
+    timeout: Annotated[
+        float,
+        duration_option("--timeout", least_s=1, help="How long to wait for each broker to be in sync."),
+    ] = 600.0,
+    brokers: start_flags.Brokers = None,
+    replace_after: Annotated[
+        float | None,
+        duration_option("--replace-after", help="Replace a broker that has been unreachable for this long."),
+    ] = None,
+    kafka_port: start_flags.KafkaPort = None,
+    kafka_host: start_flags.KafkaHost = None,
+    kafka_advertised: start_flags.KafkaAdvertised = None,
+    config: start_flags.Config = None,
+    label_selector: start_flags.LabelSelector = None,
+    broker_cpus: start_flags.BrokerCpus = None,
+    broker_memory: start_flags.BrokerMemory = None,
+) -> None:
+    """Restart the brokers one at a time, and apply changed options.
+
+    A broker is stopped only while all replicas are in sync, so replicated topics stay available. With an
+    options file, the file replaces the cluster's options. Without one, the cluster keeps the options that
+    you do not give. If a broker does not start with the new options, the previous ones are restored.
+    """
+    from raftlog.client.cluster.start_options import StartOptions
+    from raftlog.client.connect import checked_options
+
+    flags: dict[str, Any] = {
+        "brokers": brokers,
+        "replace_after": replace_after,
+        "label_selector": parse_settings(label_selector) if label_selector else None,
+        "broker_cpus": broker_cpus,
+        "broker_memory": broker_memory,
+    }
+    given = {name: value for name, value in flags.items() if value is not None}
+    settings = start_flags.broker_settings(
+        config, kafka_port=kafka_port, kafka_host=kafka_host, kafka_advertised=kafka_advertised
+    )
+    options = checked_options(
+        StartOptions(cluster, options_file=options_file, config=settings, explicit=frozenset(given), **given)
+    )
+    find_options = session.session(ctx).options
+    assert find_options is not None, "a restart needs a Ray cluster"
+    running = find_options(cluster)
+    from raftlog.actors.rolling_restart import RollingRestart
+
+    if options.options_file is None:
+        options = changed_options(running, options)
+    elif given or settings:
+        say(f"warning: add these options to {options.options_file}, or the next start will not have them")
+    with connected(ctx, cluster, explain=False) as log:
+        with warn_if_interrupted(lambda: "the restart is incomplete; run it again to finish it"):
+            restarted = RollingRestart(log, timeout, say).run(options, if_changed=if_changed)
+        count = len(restarted)
+        done = f"{count} broker{'' if count == 1 else 's'} restarted" if count else "no broker had to restart"
+        console().print(f"cluster {cluster} has its options: {done}", markup=False)
+        warn_if_kafka_port_is_open(log, log.describe_cluster())
+
+
+def changed_options(running: StartOptions, changes: StartOptions) -> StartOptions:
+    """Return the options of the running cluster, with those that the user has given replaced."""
+    import msgspec
+
+    from raftlog.config import BrokerConfig
+
+    settings = BrokerConfig.given_in(changes.config)
+    given = {name: getattr(changes, name) for name in changes.explicit}
+    return msgspec.structs.replace(running, config=dict(running.config or {}) | settings, **given)
