@@ -47,10 +47,10 @@ def consume(
 
 
 async def poll_all(consumer: aio.Consumer, count: int) -> list[Record]:
-    """Poll until there are ``count`` records."""
+    """Poll until ``count`` records have arrived, and return them."""
     found: list[Record] = []
     while len(found) < count:
         polled = await consumer.poll(timeout=60)
-        assert polled, f"only {len(found)} of {count} came"
+        assert polled, f"only {len(found)} of {count} records arrived"
         found += polled
     return found

@@ -120,7 +120,6 @@ class FakeCluster:
         return partitions[-1]
 
     def delete(self, name: str) -> None:
-        """Delete a topic."""
         del self.topics[name]
         self.version += 1
 
@@ -378,7 +377,7 @@ class FakeBroker:
 
 
 class _Fetch:
-    """One long poll."""
+    """A fetch request that waits until records arrive or its time is up (a long poll)."""
 
     def __init__(self, broker: FakeBroker, request: rpc.FetchRequest, reply: Reply) -> None:
         self.broker = broker

@@ -56,7 +56,7 @@ def wait_until(condition: Callable[[], bool], seconds: float = PATIENCE_S) -> No
     event = threading.Event()
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, "the condition did not come true"
+        assert time.monotonic() < deadline, "the condition did not become true in time"
         event.wait(0.005)
 
 

@@ -43,7 +43,7 @@ async def rows(consumer: aio.Consumer, count: int, **arguments: Any) -> list[dic
     found: list[dict[str, Any]] = []
     while len(found) < count:
         table = await consumer.poll_arrow(timeout=60, **arguments)
-        assert table.num_rows, f"only {len(found)} of {count} came"
+        assert table.num_rows, f"only {len(found)} of {count} records arrived"
         table.validate(full=True)
         found += table.to_pylist()
     return found

@@ -61,7 +61,9 @@ def test_each_caller_has_a_log_of_its_own(launch: FakeLaunch, monkeypatch: pytes
         assert producer.send("orders", b"goes on").result(PATIENCE_S).offset == 0
 
         client = raftlog.connect()._connected()
-        assert raftlog.connect()._connected() is client, "what is dropped leaves its connections to the next"
+        assert raftlog.connect()._connected() is client, (
+            "a dropped Log should leave its connections for the next one to reuse"
+        )
         first, second = raftlog.connect(), raftlog.connect()
         assert first._connected() is client is not second._connected()
         raftlog.shutdown(cluster.bootstrap.name)

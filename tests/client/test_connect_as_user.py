@@ -89,7 +89,7 @@ def test_invalid_login_arguments_are_rejected(cluster: LocalCluster, monkeypatch
         with pytest.raises(ConfigError, match=message):
             raftlog.connect(**{"servers": cluster.servers, **arguments})
     monkeypatch.setenv("RAFTLOG_PASSWORD", "x")
-    assert connect.find_as_user(None, 1, None) is None, "without a user it is no login"
+    assert connect.find_as_user(None, 1, None) is None, "a password without a user should not cause a login"
     with pytest.raises(ConfigError, match="require servers= or user="):
         raftlog.connect(password="x")
 
@@ -133,7 +133,7 @@ def test_user_logs_in_with_a_token(cluster: LocalCluster, tmp_path: Path) -> Non
         assert log.describe_security().me.principal == "User:ann"
 
     @dataclass
-    class Provider:  # not hashable
+    class Provider:  # A dataclass that is not frozen is not hashable, which must not matter.
         expires_s: float
 
         def __call__(self) -> str:

@@ -55,7 +55,7 @@ def test_log_works_on_two_concurrent_event_loops(cluster: LocalCluster) -> None:
     def run() -> None:
         try:
             asyncio.run(topics())
-        except BaseException as error:  # noqa: BLE001  looked at below
+        except BaseException as error:  # noqa: BLE001  the test checks the errors below
             errors.append(error)
 
     threads = [threading.Thread(target=run) for _ in range(2)]

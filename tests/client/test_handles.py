@@ -96,7 +96,7 @@ def test_many_threads_share_a_producer(world: RealWorld) -> None:
         placed = {n: [d.result(PATIENCE_S).offset for d in row] for n, row in deliveries.items()}
     values = partition.values()
     for number, offsets in placed.items():
-        assert offsets == sorted(offsets), "each thread's records are in its order"
+        assert offsets == sorted(offsets), "each thread's records should be in the order it sent them"
         assert [values[offset] for offset in offsets] == [b"%d/%04d" % (number, n) for n in range(300)]
     assert len(values) == 1800
 
@@ -245,7 +245,7 @@ def test_callback_can_reuse_its_records_buffer_space_and_never_blocks(world: Rea
     producer.send(TOPIC, value).add_done_callback(callback)
     assert done.wait(PATIENCE_S)
     assert outcomes == [None, BufferFull, BufferFull, RuntimeError]
-    assert max(took) < 30, "max_block_ms is a minute, and all others need this thread"
+    assert max(took) < 30, "a callback must not block the I/O thread for max_block_ms (a minute)"
 
 
 def test_a_poll_is_woken_by_a_record_and_by_close_from_another_thread(world: RealWorld) -> None:
@@ -323,7 +323,9 @@ def test_unreachable_cluster_is_reported_within_max_block(world: RealWorld) -> N
             began = time.monotonic()
             with pytest.raises((ConnectionLost, RequestTimeout), match=f":{silent.getsockname()[1]}"):
                 producer.send(TOPIC, b"v")
-            assert time.monotonic() - began < 30, "the usual max_block_ms is a minute"
+            assert time.monotonic() - began < 30, (
+                "send should give up long before the default max_block_ms of a minute"
+            )
 
 
 def test_unknown_topic_fails_quickly_and_works_once_created(world: RealWorld) -> None:
@@ -331,7 +333,7 @@ def test_unknown_topic_fails_quickly_and_works_once_created(world: RealWorld) ->
         began = time.monotonic()
         with pytest.raises(UnknownTopic, match="create_topic"):
             producer.send("nosuch", b"v")
-        assert time.monotonic() - began < 30, "max_block_ms is a minute"
+        assert time.monotonic() - began < 30, "send should fail long before max_block_ms (a minute)"
         world.log.create_topic("nosuch")
         assert producer.send("nosuch", b"v").result(PATIENCE_S).offset == 0
 
@@ -401,10 +403,12 @@ def test_a_log_pickles_and_handles_say_what_to_pass_instead(world: RealWorld) ->
                 pickle.dumps(handle)
             with pytest.raises(TiedToProcess, match=r"log\.|result") as raised:
                 cloudpickle.dumps({"as an argument of a task": handle})
-            assert not isinstance(raised.value, TypeError), "Ray would hide what it says"
+            assert not isinstance(raised.value, TypeError), "Ray would hide the message of a TypeError"
     again = pickle.loads(pickle.dumps(aio.Log(world.bootstrap)))
     assert again.cluster_id == world.bootstrap.cluster_id
-    assert b"the secret" not in repr(world.bootstrap).encode(), "secrets stay out of logs"
+    assert b"the secret" not in repr(world.bootstrap).encode(), (
+        "the secret must not appear in the repr, which may be logged"
+    )
 
 
 @pytest.mark.slow

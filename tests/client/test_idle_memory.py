@@ -99,7 +99,9 @@ def test_leader_lookup_stops_when_no_caller_is_waiting(world: SimWorld) -> None:
         await asyncio.sleep(5)
         asked = len(world.cluster.requests)
         await asyncio.sleep(5)
-        assert len(world.cluster.requests) <= asked + 3, "only the refresh of old metadata goes on"
+        assert len(world.cluster.requests) <= asked + 3, (
+            "only the periodic metadata refresh should still send requests"
+        )
         await client.close()
 
     world.run(run())

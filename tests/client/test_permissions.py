@@ -141,7 +141,7 @@ async def poll(consumer: aio.Consumer, seconds: float) -> tuple[list[bytes], lis
     errors: list[RaftlogError] = []
     end = asyncio.get_running_loop().time() + seconds
     while asyncio.get_running_loop().time() < end:
-        assert len(errors) < 2 * seconds, "it asks again without end"
+        assert len(errors) < 2 * seconds, "the consumer is retrying without backoff"
         try:
             values += [record.value for record in await consumer.poll(0.2)]
         except RaftlogError as error:
@@ -180,7 +180,7 @@ def test_consumer_continues_with_the_topic_it_may_still_read(world: AnnsWorld, g
     world.permit(*read, of_group)
     values, errors = world.do(poll(consumer, 10.0))
     assert values == [b"4"]
-    assert len(errors) <= 1  # from the last fetch before the permission was granted
+    assert len(errors) <= 1  # One error may remain from the last fetch before the permission was granted.
     world.do(consumer.close())
 
 
@@ -219,7 +219,8 @@ def test_member_resumes_once_group_permission_is_restored(world: AnnsWorld) -> N
     world.permit(read, of_group)
     values, errors = world.do(poll(consumer, 10.0))
     assert values == [b"2"]
-    assert {type(each) for each in errors} <= {PermissionDenied, StaleMember}  # the session has expired
+    # StaleMember is possible because the member's session has expired in the meantime.
+    assert {type(each) for each in errors} <= {PermissionDenied, StaleMember}
     world.do(consumer.close())
 
 

@@ -38,7 +38,9 @@ def test_mistyped_topic_gets_a_suggestion(cluster):
         for call in (lambda: producer.send("ordres", b""), lambda: asyncio.run(consume())):
             with pytest.raises(UnknownTopic, match=r"no topic 'ordres': did you mean 'orders'\?"):
                 call()
-        assert not log._connected().cluster.cache.topics, "or it would refresh all of them for ever"
+        assert not log._connected().cluster.cache.topics, (
+            "suggestions should not cache topics, which would then be refreshed forever"
+        )
 
 
 def test_mistyped_group_gets_a_suggestion(cluster, caplog):

@@ -107,7 +107,9 @@ def source() -> str:
 
 def test_typed_settings_match_the_config_models() -> None:
     _, _, rest = MODULE.read_text().partition(BEGIN)
-    assert BEGIN + rest == source(), "write it anew: python -m tests.client.test_typed_settings"
+    assert BEGIN + rest == source(), (
+        "settings.py is out of date: run python -m tests.client.test_typed_settings"
+    )
 
 
 @pytest.mark.parametrize("log", [raftlog.Log, aio.Log])
@@ -131,7 +133,9 @@ def test_signatures_list_the_settings_for_notebooks(log: Any, method: str, model
     found = inspect.signature(getattr(log, method)).parameters
     defaults = {name: field.default for name, field in model.model_fields.items()}
     assert {name: found[name].default for name in defaults if name in found} == defaults
-    assert found["settings"].kind is inspect.Parameter.VAR_KEYWORD, "also Kafka's names, with dots"
+    assert found["settings"].kind is inspect.Parameter.VAR_KEYWORD, (
+        "the signature should still accept Kafka's setting names, which have dots"
+    )
 
 
 @pytest.mark.slow

@@ -111,7 +111,7 @@ class TransactionWorld:
 
     def _found(self, name: str) -> tuple[int, TransactionReplica]:
         found = self._replica(name)
-        assert found is not None, f"nobody coordinates {name}"
+        assert found is not None, f"no broker coordinates the transactional id {name}"
         return found
 
     def _replica(self, name: str) -> tuple[int, TransactionReplica] | None:

@@ -1,6 +1,4 @@
-"""The status timeout grows with the number of partitions, because describing thousands takes a broker a
-while.
-"""
+"""The status timeout grows with the number of partitions, because describing thousands of them is slow."""
 
 from __future__ import annotations
 

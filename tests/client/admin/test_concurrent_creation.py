@@ -1,4 +1,4 @@
-"""One client creates a topic while other responses reach it."""
+"""Tests for a client that receives responses to other requests while it is creating a topic."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Descriptions of queues count the dead letters that ``log.dead_letters`` lists."""
+"""A queue's description counts the same dead letters that ``log.dead_letters`` lists."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ def test_describing_all_groups_matches_describing_each_one() -> None:
                 other.send("orders", b"value")
         log.commit_offsets(
             "reads-all", {("payments", 0): 1, ("orders", 0): 0}
-        )  # only a marker is left to read
+        )  # This group has only a transaction marker left to read.
         log.commit_offsets("reads-deleted", {("deleted", 0): 0, ("orders", 0): 1})
         with log.consumer("orders", group="has-members") as consumer:
             consumer.poll(timeout=60)
@@ -79,7 +79,7 @@ def test_lag_counts_all_records_if_no_offset_is_committed() -> None:
             assert raftlog.health(log, lag_max=20).state == "well"
         log.delete_records("orders", {("orders", 1): 5})
         assert [each.lag for each in log.describe_group("partly").offsets] == [6, 5, 0], (
-            "from the first there is"
+            "without a committed offset, lag should count from the first retained record"
         )
         gone = log.describe_group("never")
         assert (gone.offsets, gone.doubt) == ([], "not committed")

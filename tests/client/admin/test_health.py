@@ -1,4 +1,4 @@
-"""Tests for the cluster health check, both on hand-made descriptions and on a real cluster."""
+"""Tests for the cluster health check, on descriptions that the tests build and on a real cluster."""
 
 from __future__ import annotations
 
@@ -158,7 +158,9 @@ def test_partitions_that_lost_power_need_unclean_election_to_be_allowed() -> Non
     allowed = judge(cluster(), [powerless("orders", 0, 1, unclean_leader_election=True)])
     assert "wait half a minute" in str(allowed)
     others = judge(cluster(b1={"state": "lost"}, b2={"state": "lost"}), [powerless("orders", 0)])
-    assert kinds(others) == ["unwritable", "lost"], "two replicas can still elect a leader"
+    assert kinds(others) == ["unwritable", "lost"], (
+        "the two replicas that did not lose power can still elect a leader"
+    )
 
 
 def test_the_metadata_without_a_leader() -> None:
@@ -171,9 +173,11 @@ def test_the_metadata_without_a_leader() -> None:
 def test_a_full_disk_says_what_is_free() -> None:
     full = {"storage_fault": "StorageFull: no room on the device of journal", "free_bytes": 12_000_000}
     health = judge(cluster(b0=full), [topic()])
-    assert health.state == "failing", "it leads a partition"
+    assert health.state == "failing", "a full disk on a partition's leader should count as failing"
     assert "the disk of broker 0 is full, 12MB free, and orders[0] cannot be written" in str(health)
-    assert judge(cluster(b1=full), [topic()]).state == "attention", "others lead in its place"
+    assert judge(cluster(b1=full), [topic()]).state == "attention", (
+        "a full disk on a follower should only need attention"
+    )
     assert kinds(judge(cluster(b1={"free_bytes": 1000}), [topic()])) == ["room"]
     failed = judge(cluster(b0={"storage_fault": "StorageFailed: sync: EIO"}), [topic()])
     assert "EIO" in str(failed)
@@ -193,7 +197,9 @@ def test_drain_without_a_destination_is_reported() -> None:
     assert kinds(health) == ["drain"]
     assert "raftlog drain 2 --undo" in str(health)
     narrow = msgspec.structs.replace(partition(), replicas=[0, 2])
-    assert judge(cluster(b2={"state": "draining"}), [topic(narrow)]).state == "well", "broker 1 takes it"
+    assert judge(cluster(b2={"state": "draining"}), [topic(narrow)]).state == "well", (
+        "the replica can move to broker 1"
+    )
 
 
 def test_group_with_high_lag_is_reported() -> None:
@@ -273,7 +279,9 @@ def test_sole_replica_that_cannot_run_is_reported() -> None:
     assert fault in str(health)
     assert "keep its data" in str(health)
     failed = {"storage_fault": "StorageFailed: a sync failed"}
-    assert "damaged" not in kinds(judge(cluster(b0=failed), [topic(damaged)])), "it is restarted"
+    assert "damaged" not in kinds(judge(cluster(b0=failed), [topic(damaged)])), (
+        "a broker with failed storage is restarted, so its replica should not count as damaged"
+    )
 
 
 def test_a_cluster_with_an_expired_certificate_says_so(tmp_path: Path) -> None:
@@ -291,7 +299,7 @@ def test_unarchived_data_is_reported() -> None:
     assert of_all(unsaved_s=20).state == "well"
     assert (
         judge(cluster(b0={"unsaved_s": 900}, b1={"unsaved_s": 9}), []).state == "well"
-    )  # broker 0 has not heard of the newest archive snapshot yet
+    )  # Broker 0 has not yet learned of the newest archive snapshot.
     late = of_all(unsaved_s=70)
     assert (late.state, kinds(late)) == ("attention", ["archive"])
     assert str(late).startswith("the archive lacks the records acknowledged in the last 1.2m, and another ")

@@ -53,7 +53,9 @@ def test_a_copy_of_a_compacted_topic_has_no_old_values(world):
 def test_the_source_of_a_pipeline_with_state_does_not_grow(world):
     world.add("aab")
     world.count()
-    world.ask(lambda log: log.delete_group("g"))  # the state still counts, as after an expiry in release 1.1
+    # The state must still block the change when the group is gone, as after its offsets expired in release
+    # 1.1.
+    world.ask(lambda log: log.delete_group("g"))
     with pytest.raises(ConfigError, match=r"pipeline with state.*'g\.state'"):
         grow(world, "in")
     assert grow(world, "out") == 3

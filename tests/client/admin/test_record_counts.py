@@ -29,7 +29,8 @@ def test_markers_are_not_counted_in_segments_in_memory_and_after_a_restart(tmp_p
         with log.producer() as producer:
             producer.send(TOPIC, b"plain", partition=1)
 
-        def are_complete() -> None:  # the marker of a transaction may come after ``commit`` has returned
+        # This is retried, because a transaction's marker may be written after ``commit`` has returned.
+        def are_complete() -> None:
             assert counts(log) == [12, 1]
             first, _ = log.describe_topic(TOPIC).partitions
             assert first.committed - first.start_offset >= 24

@@ -1,4 +1,6 @@
-"""Each reason for a follower's lag is provoked in a simulated cluster, and must appear in its description."""
+"""Tests that make a follower lag for each possible reason, and check that its description gives the
+reason.
+"""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ def test_tombstones_that_are_about_to_expire(world):
 
     world.loop.run_for(60)
     world.run(delete())
-    assert world.kinds() == [], "the last commit is old, but the tombstone is not"
+    assert world.kinds() == [], "the last commit is old, but the tombstone is new and should not be reported"
     world.loop.run_for(60)
     assert world.kinds() == ["tombstones"]
     assert world.metric(catalogue.TOMBSTONE_EXPIRY) == {("lake", "users"): pytest.approx(0.6, abs=0.05)}

@@ -83,7 +83,7 @@ def test_leaderless_term_does_not_hide_a_known_leader() -> None:
     """A candidate may report its term, and die before persisting it (simulator seed 3104516)."""
     partition = view(0, 3)
     partition.deny(0, 9)
-    assert not partition.learn(0, 3), "it has said that it leads in term 3 no more"
+    assert not partition.learn(0, 3), "broker 0 has already denied being the leader of term 3"
     assert partition.learn(0, 4)
     assert (partition.leader, partition.term) == (0, 4)
     partition = view(NO_LEADER, 9)
@@ -105,7 +105,9 @@ def test_stale_metadata_neither_deletes_nor_revives_a_topic() -> None:
     cache.merge(answer(4, unknown=("a",)))
     assert not first.deleted
     cache.merge(answer(6, row("a", b"1", 3)))
-    assert cache.topics["a"].partitions[0] is first, "a partition's view lives as long as its topic"
+    assert cache.topics["a"].partitions[0] is first, (
+        "a partition should keep the same view object as long as its topic exists"
+    )
     assert len(cache.topics["a"].partitions) == 3
     cache.merge(answer(7, unknown=("a",)))
     assert first.deleted
@@ -225,8 +227,9 @@ def test_other_brokers_are_tried_if_one_cannot_help(world: SimWorld) -> None:
     world.cluster.refuse_identity = refuse
 
     async def work(client: ClusterClient) -> int:
-        await client.metadata([], timeout=5)  # now all addresses are known
-        await asyncio.sleep(1.0)  # and all connection attempts have finished
+        # After this call, the client knows the addresses of all brokers.
+        await client.metadata([], timeout=5)
+        await asyncio.sleep(1.0)  # Wait until all connection attempts have finished.
         for spare in client.connections.open_connections()[1:]:
             spare.close()
         await asyncio.sleep(0.1)
@@ -274,7 +277,9 @@ def test_leader_lookups_of_many_partitions_are_batched(world: SimWorld) -> None:
         before = world.cluster.count(MetadataRequest)
         found = await asyncio.gather(*(client.seek_leader(each) for each in topic.partitions))
         assert {connection.peer.broker_id for connection in found} == {1, 2}
-        assert world.cluster.count(MetadataRequest) - before <= 6, "not one question per partition"
+        assert world.cluster.count(MetadataRequest) - before <= 6, (
+            "the client should not send one metadata request per partition"
+        )
 
     run(world, work)
 
@@ -433,7 +438,9 @@ def test_without_a_metadata_leader_creating_fails_in_time(world: SimWorld) -> No
             began = world.loop.time()
             with pytest.raises(RequestTimeout) as caught:
                 await log.create_topic(TOPIC, timeout=2)
-            assert not caught.value.indeterminate, "nobody was asked"
+            assert not caught.value.indeterminate, (
+                "no request was sent, so the topic cannot have been created"
+            )
             assert world.loop.time() - began < 2.2
             world.cluster.metadata_leader = 2
             await log.create_topic(TOPIC, timeout=2)
@@ -534,7 +541,7 @@ def test_unreachable_leader_is_redialed_with_backoff(
         dials.clear()
         found = client.seek_leader(view)
         await asyncio.sleep(10)
-        assert 10 < len(dials) < 100, "as the back-off says, and not as fast as it is refused"
+        assert 10 < len(dials) < 100, "the client should reconnect with backoff, not immediately"
         world.cluster.move(partition, 2)
         assert (await found).peer.broker_id == 2
         await client.close()

@@ -19,7 +19,7 @@ from raftlog.errors import UnknownTopic
 def test_no_callback_of_asyncio_runs_on_a_users_thread() -> None:
     """Python swallows exceptions raised in weakref callbacks, so a Ctrl-C at such a moment is lost.
 
-    Three of seventy were lost while a program sent one transaction after another.
+    Three of seventy interrupts were lost this way while a program sent one transaction after another.
     """
     io = io_thread()
     ran: list[str] = []

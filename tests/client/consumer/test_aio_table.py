@@ -59,7 +59,7 @@ def test_table_shows_the_newest_value_of_each_key() -> None:
         await (await producer.send(TOPIC, None, key=b"3"))
         await table.catch_up()
         assert (b"3" in table, table.get(b"3"), len(table)) == (False, None, 9)
-        assert (before[b"3"], len(before)) == (b"93", 10), "it does not change"
+        assert (before[b"3"], len(before)) == (b"93", 10), "a snapshot should not change with the table"
         assert set((await table.lag()).values()) == {0}
 
     with TransactionWorld() as world:
@@ -96,7 +96,7 @@ def test_table_includes_added_partitions() -> None:
             await log.add_partitions(TOPIC, 1, allow_key_reorder=True)
             await (await newer.send(TOPIC, b"new", key=b"5", partition=5))
             await asyncio.sleep(10)
-            assert len(table) == 4, "nobody has asked"
+            assert len(table) == 4, "the table should find the new partition without a call to catch_up"
 
     with TransactionWorld() as world:
         with_table(world, work)
@@ -227,8 +227,8 @@ def test_invalid_lookups_and_catch_up_targets_raise(world: SimWorld) -> None:
 
 
 def test_a_key_that_is_compacted_while_the_table_loads_is_in_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression test: compaction replaced the key's record with one beyond the known end, and the table had
-    neither.
+    """Regression test: compaction replaced the key's record with one beyond the end offset that the table had
+    looked up, so the table loaded neither record.
     """
     host = Host(topic={"cleanup_policy": "compact", "min_cleanable_dirty_ratio": 0.0})
     monkeypatch.setattr(table_follower, "_CONFIG", ConsumerConfig(prefetch_bytes=64 << 10))
@@ -249,7 +249,9 @@ def test_a_key_that_is_compacted_while_the_table_loads_is_in_it(monkeypatch: pyt
                 newer = await write(*range(100, 200), "hot")
                 await write(*range(200, 240))
                 await asyncio.sleep(60.0)
-                assert host.leader.log.segments[0].base_offset > newer, "it is compacted by now"
+                assert host.leader.log.segments[0].base_offset > newer, (
+                    "the key's newer record should be in a compacted segment by now"
+                )
                 return ends
 
             await write(*range(100), "hot")

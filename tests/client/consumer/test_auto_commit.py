@@ -49,15 +49,15 @@ def test_what_was_processed_is_committed_in_time(world: GroupWorld) -> None:
         found = []
         for _ in range(4):
             await consumer.poll(10)
-            await asyncio.sleep(3)  # processing
+            await asyncio.sleep(3)  # This stands for processing the records.
             found.append(await consumer.committed((TOPIC, 0)))
         return found
 
     first, second, third, fourth = consume(world, work)
     assert (first, second) == (None, None)
-    assert third == 20, "the records in hand are not processed yet"
-    assert fourth == 20, "every few seconds is enough"
-    assert committed(world) == 40, "closing commits the rest"
+    assert third == 20, "the records of the latest poll should not be committed yet"
+    assert fourth == 20, "no commit should happen before the interval has passed again"
+    assert committed(world) == 40, "closing should commit the remaining records"
 
 
 def test_an_iteration_commits_what_it_has_returned(world: GroupWorld) -> None:

@@ -113,7 +113,7 @@ def test_reader_stops_at_the_end_offset_even_if_it_was_compacted_meanwhile(world
             if record.offset == 5:
                 fill(partition, 40, 60)
                 partition.compact(range(12, 55))
-                await consumer.seek(PLACE, 6)  # drops what was fetched ahead
+                await consumer.seek(PLACE, 6)  # Seeking discards the prefetched records.
         return found
 
     assert consume(world, work) == [*range(12)]

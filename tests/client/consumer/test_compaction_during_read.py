@@ -1,4 +1,4 @@
-"""A read of a compacted topic to its end has every key, or raises an error."""
+"""Reading a compacted topic to its end either returns every key or raises an error."""
 
 from __future__ import annotations
 
@@ -45,7 +45,9 @@ def read(world, **settings):
 
 
 def test_a_consumer_reads_on_to_the_newer_record(world):
-    assert KEYS[0] not in read(world, group="g"), "the group's next run gets this key"
+    assert KEYS[0] not in read(world, group="g"), (
+        "a group should stop at the original end, and read this key in its next run"
+    )
     assert read(world) == dict.fromkeys(KEYS, b"old") | {KEYS[0]: b"new"}
 
 

@@ -86,7 +86,7 @@ def goes_on(
     def is_complete(ends: dict[int, int]) -> None:
         seen = set(got)
         passed = [(p, o) for p, end in ends.items() for o in offsets[p] if o < end and (p, o) not in seen]
-        assert not passed, f"passed over: {passed}"
+        assert not passed, f"records were skipped: {passed}"
 
     with log.consumer(TOPIC, group=group, **settings) as consumer:
         try:
@@ -115,13 +115,13 @@ def in_time(work: Callable[[], bool]) -> bool:
     def run() -> None:
         try:
             outcome.append(work())
-        except BaseException as error:  # noqa: BLE001  raised by the caller
+        except BaseException as error:  # noqa: BLE001  the calling thread re-raises it
             outcome.append(error)
 
     thread = threading.Thread(target=run, daemon=True)
     thread.start()
     thread.join(PATIENCE_S)
-    assert outcome, "it hangs"
+    assert outcome, "the function did not return in time"
     if isinstance(outcome[0], BaseException):
         raise outcome[0]
     return outcome[0]

@@ -38,7 +38,7 @@ def wait_until(condition: Callable[[], bool], seconds: float = PATIENCE_S) -> No
     event = threading.Event()
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, "the condition did not come true"
+        assert time.monotonic() < deadline, "the condition did not become true in time"
         event.wait(0.005)
 
 
@@ -50,7 +50,9 @@ def test_two_threads_share_the_partitions_and_one_takes_over(log: Log) -> None:
     def consume(me: int) -> None:
         def note(kind: str) -> Callable[[list[TopicPartition]], None]:
             def called(partitions: list[TopicPartition]) -> None:
-                assert threading.current_thread() is threads[me], "in the thread that polls"
+                assert threading.current_thread() is threads[me], (
+                    "the callback should run on the thread that polls"
+                )
                 calls[me].append((kind, partitions))
 
             return called

@@ -78,7 +78,9 @@ def test_max_records_bounds_a_poll_and_nothing_is_skipped(world: SimWorld) -> No
             polled = await consumer.poll(timeout=10, max_records=7)
             assert len(polled) <= 7
             found += polled
-            assert await consumer.position((TOPIC, 0)) == len(found), "what is fetched ahead does not count"
+            assert await consumer.position((TOPIC, 0)) == len(found), (
+                "the position should not include prefetched records"
+            )
         assert values(found) == numbered(0, 95)
 
     consume(world, work)
@@ -115,7 +117,7 @@ def test_a_seek_while_a_fetch_is_waiting_does_not_wait_for_it(world: SimWorld) -
         began = world.loop.time()
         await consumer.seek((TOPIC, 0), 4)
         assert (await consumer.poll(timeout=60))[0].offset == 4
-        assert world.loop.time() - began < 0.1, "the long poll waits ten seconds"
+        assert world.loop.time() - began < 0.1, "the seek should not wait for the ten-second long poll"
 
     consume(world, work, fetch_wait_ms=10_000)
 
@@ -296,7 +298,7 @@ def test_paused_partition_returns_nothing_and_keeps_its_position(world: SimWorld
         assert values([r for r in [*seen, *got] if r.partition == 0]) == numbered(0, 30)
         await consumer.pause()
         await consumer.seek_to_end()
-        assert await consumer.position((TOPIC, 0)) == 30, "of a paused one, too"
+        assert await consumer.position((TOPIC, 0)) == 30, "seeking should also move a paused partition"
 
     consume(world, work)
 
@@ -336,7 +338,7 @@ def test_unreadable_topics_and_partitions_raise_immediately(
         async with world.log() as log:
             with pytest.raises(error):
                 async with log.consumer(*topics, **settings):
-                    raise AssertionError("it was opened")
+                    raise AssertionError("opening the consumer should have failed")
 
     began = world.loop.time()
     world.run(work())
@@ -356,7 +358,9 @@ def test_records_until_the_end_stop_there(world: SimWorld) -> None:
                     fill(partition, 25, 95)
             got.append(record)
         assert len(got) == 50
-        assert all(record.value < b"0025" for record in got), "what came later is not read"
+        assert all(record.value < b"0025" for record in got), (
+            "records written after the read began should not be returned"
+        )
         later = await poll_all(consumer, 210)
         assert all(record.value >= b"0025" for record in later)
 
@@ -423,7 +427,9 @@ def test_consumer_can_seek_past_a_record_that_fails_to_deserialise(world: SimWor
     partition.append(memoryview(encode_batch([b"1", b"2", b"x", None, b"5"], None, 0)), 0)
 
     async def work(consumer: aio.Consumer) -> None:
-        assert values(await consumer.poll(timeout=10)) == [1, 2], "what comes before is handed out first"
+        assert values(await consumer.poll(timeout=10)) == [1, 2], (
+            "the records before the invalid one should be returned first"
+        )
         for _ in range(2):
             with pytest.raises(DeserializationError) as caught:
                 await consumer.poll(timeout=10)
@@ -432,7 +438,9 @@ def test_consumer_can_seek_past_a_record_that_fails_to_deserialise(world: SimWor
         with pytest.raises(DeserializationError):
             await anext(consumer.records())
         await consumer.seek((TOPIC, 0), 3)
-        assert values(await consumer.poll(timeout=10)) == [None, 5], "a null passes by the deserializer"
+        assert values(await consumer.poll(timeout=10)) == [None, 5], (
+            "a null value should bypass the deserializer"
+        )
 
     consume(world, work, value_deserializer=int)
 
@@ -520,7 +528,9 @@ def test_consumer_abandons_an_unresponsive_leader(world: SimWorld) -> None:
         fill(partition, 10, 20)
         began = world.loop.time()
         assert values(await poll_all(consumer, 10)) == numbered(10, 20)
-        assert world.loop.time() - began < 2, "long before the request timeout of ten seconds"
+        assert world.loop.time() - began < 2, (
+            "the consumer should switch leaders long before the request timeout"
+        )
 
     consume(world, work)
 

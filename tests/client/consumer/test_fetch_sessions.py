@@ -89,7 +89,9 @@ def test_seek_pause_and_resume_work_within_a_fetch_session(either: SimWorld) -> 
         await asyncio.sleep(1)
         for partition in partitions:
             fill(partition, 10, 20)
-        assert values(await poll_all(consumer, 10)) == numbered(10, 20), "of the third"
+        assert values(await poll_all(consumer, 10)) == numbered(10, 20), (
+            "only the partition that is not paused should return records"
+        )
         await consumer.seek((TOPIC, 1), 5)
         await consumer.resume((TOPIC, 1))
         assert values(await poll_all(consumer, 15)) == numbered(5, 20)

@@ -20,11 +20,11 @@ ALL = [TopicPartition(TOPIC, index) for index in range(4)]
 
 
 async def poll_all(consumer: aio.Consumer, count: int) -> list[Record]:
-    """Poll until there are ``count`` records."""
+    """Poll until ``count`` records have arrived, and return them."""
     found: list[Record] = []
     while len(found) < count:
         polled = await consumer.poll(timeout=30)
-        assert polled, f"only {len(found)} of {count} came"
+        assert polled, f"only {len(found)} of {count} records arrived"
         found += polled
     return found
 
@@ -56,8 +56,8 @@ def test_members_share_the_partitions_and_read_everything_once() -> None:
         assert one.called("on_lost") == []
         two.stop()
         world.readers.remove(two)
-        assert world.until(world.is_shared) < 0.5, "who leaves says so"
-        assert two.calls[-1][0] == "on_revoked", "closing gives up"
+        assert world.until(world.is_shared) < 0.5, "a member that closes should leave the group at once"
+        assert two.calls[-1][0] == "on_revoked", "closing should revoke the member's partitions"
         assert not one.errors
         assert not two.errors
 
@@ -67,7 +67,9 @@ def test_a_killed_members_partitions_are_taken_over_after_a_second() -> None:
         one, two = world.reader("one"), world.reader("two")
         world.until(world.is_shared)
         two.kill()
-        assert world.until(world.is_shared) < 2.0, "its connection broke: that is a second"
+        assert world.until(world.is_shared) < 2.0, (
+            "a broken connection should be noticed after about a second"
+        )
         world.produce(0, 40)
         world.until(lambda: len(one.records) == 40)
 
@@ -159,7 +161,7 @@ def test_commit_covers_returned_records_and_not_prefetched_ones() -> None:
             await consumer.commit()
             assert await consumer.committed((TOPIC, 0)) == 7
             await consumer.poll(timeout=10, max_records=5)
-            assert await consumer.committed((TOPIC, 0)) == 7, "nothing commits by itself"
+            assert await consumer.committed((TOPIC, 0)) == 7, "offsets should not be committed automatically"
 
         async def second(consumer: aio.Consumer) -> None:
             assert numbers(await consumer.poll(timeout=10, max_records=3)) == [7, 8, 9]
@@ -245,7 +247,7 @@ def test_reading_until_the_end_covers_the_members_assignment() -> None:
             return found
 
         assert sorted(member(world, work)) == [*range(100)]
-        assert member(world, work) == [], "there is nothing more, and that ends it too"
+        assert member(world, work) == [], "the read should also end if no records are left"
         world.produce(100, 110)
         assert sorted(member(world, work)) == [*range(100, 110)]
 
@@ -313,12 +315,14 @@ def test_partitions_do_not_move_while_slow_user_code_processes_them() -> None:
         world.produce(0, 40)
         two = world.reader("two")
         world.loop.run_for(60.0)
-        assert len(world.members()) == 2, "heartbeats go on"
-        assert not two.records, "it works on that still"
+        assert len(world.members()) == 2, "heartbeats should continue while the user's code is blocked"
+        assert not two.records, "partitions should not move while their records are being processed"
         one.gate.set()
         assert world.until(world.is_shared) < 1.0
         world.until(lambda: len(one.records) + len(two.records) >= 40)
-        assert shared(one, two) == [*range(40)], "it has committed before it gave up"
+        assert shared(one, two) == [*range(40)], (
+            "the first member should commit before it releases partitions"
+        )
         assert not one.errors
 
 
@@ -429,7 +433,7 @@ def test_at_most_once_a_crash_loses_and_never_repeats() -> None:
         world.until(lambda: bool(two.records) and two.values[-1] == 99)
         lost = set(range(100)) - {*one.values, *two.values}
         assert not {*one.values} & {*two.values}
-        assert lost <= set(range(got, got + 10)), "at most what one poll was about to return"
+        assert lost <= set(range(got, got + 10)), "at most the records of one poll may be lost"
 
 
 def test_at_most_once_iteration_commits_only_the_records_it_returns() -> None:
@@ -449,7 +453,9 @@ def test_at_most_once_iteration_commits_only_the_records_it_returns() -> None:
             return await some(consumer) + numbers(await consumer.poll(timeout=1, max_records=5))
 
         assert member(world, some, semantics="at-most-once") == [*range(20)]
-        assert world.offsets() == {0: 20}, "closing gives back what was not handed out"
+        assert world.offsets() == {0: 20}, (
+            "closing should move the offset back to the first record not returned"
+        )
         assert member(world, more, semantics="at-most-once") == [*range(20, 45)]
         assert world.offsets() == {0: 45}
 
@@ -571,4 +577,4 @@ def test_assignment_is_ignored_if_the_member_is_fenced_while_applying_it(
         world.loop.run_for(5.0)
         assert fallen
         fell = [each for each in caplog.messages if "this consumer was removed from the group" in each]
-        assert len(fell) == 1, "it has joined anew at once"
+        assert len(fell) == 1, "the member should be removed only once, and then rejoin"

@@ -98,4 +98,4 @@ def test_at_most_once(seed: int) -> None:
             chaos.step()
         chaos.settle()
         read = [value for reader in chaos.all for value in reader.values]
-        assert len(read) == len(set(read)), "nothing twice"
+        assert len(read) == len(set(read)), "no record may be delivered twice"

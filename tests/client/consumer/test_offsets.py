@@ -22,7 +22,9 @@ def test_each_leader_is_asked_once(world: SimWorld) -> None:
         lag = await consumer.lag()
         assert len(lag) == 30
         asked = world.cluster.count(ListOffsetsRequest) - before
-        assert asked == 2 * len(world.cluster.brokers), "for where the logs start, and where they end"
+        assert asked == 2 * len(world.cluster.brokers), (
+            "each leader should get one request for start offsets and one for end offsets"
+        )
 
     consume(world, work)
 
@@ -46,9 +48,11 @@ def test_a_partition_without_a_leader_holds_up_no_other(world: SimWorld) -> None
         finder = OffsetFinder(client, timeout=8.0)
         looking = asyncio.create_task(finder.find_all([*views, gone], OFFSET_LATEST))
         await asyncio.sleep(1)
-        assert world.cluster.count(ListOffsetsRequest) >= 3, "the others are asked at once"
+        assert world.cluster.count(ListOffsetsRequest) >= 3, (
+            "the partitions that have a leader should be queried at once"
+        )
         found = await looking
-        assert 8 <= world.loop.time() - began < 8.5, "one time limit for everything"
+        assert 8 <= world.loop.time() - began < 8.5, "all lookups should share one timeout"
         assert [found[view] for view in views if view.index != 2] == [10] * 5
         assert isinstance(found[views[2]], RequestTimeout)
         assert isinstance(found[gone], UnknownTopic)

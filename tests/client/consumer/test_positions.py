@@ -87,7 +87,7 @@ def test_commit_in_a_signal_handler_excludes_the_records_of_the_interrupted_poll
 
                 def interrupted(*args: Any, **options: Any) -> Any:
                     assert not list(consumer._core.in_group.commit(None, 1.0)), (
-                        "there is nothing to commit yet"
+                        "the poll has not returned its records, so nothing should be committed"
                     )
                     return decode(*args, **options)
 

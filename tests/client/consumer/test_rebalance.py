@@ -45,7 +45,9 @@ def test_fifty_members_share_five_hundred_partitions(monkeypatch: pytest.MonkeyP
         took = world.until(lambda: world.is_shared(PARTITIONS))
         assert took < 3.0
         # docs/GROUPS.md promises 4 to 10 heartbeats per member.
-        assert max(wire.beats.values()) <= 12, "heartbeats from joining to all consuming"
+        assert max(wire.beats.values()) <= 12, (
+            "a member needed too many heartbeats to join and get its partitions"
+        )
         assert sum(wire.beats.values()) <= 6.5 * MEMBERS
         world.loop.run_for(1.0)
         assert moved(readers) < 2 * PARTITIONS
@@ -55,11 +57,15 @@ def test_fifty_members_share_five_hundred_partitions(monkeypatch: pytest.MonkeyP
         wire.beats.clear()
         late = world.reader("late")
         assert world.until(lambda: world.is_shared(PARTITIONS)) < 0.5
-        assert sum(wire.beats.values()) < 2 * MEMBERS, "one for each, and one more for who gives up"
+        assert sum(wire.beats.values()) < 2 * MEMBERS, (
+            "each member needs one heartbeat, and one more if it releases a partition"
+        )
         assert sum(count for name, count in wire.beats.items() if name not in known) <= 5
         assert moved(readers) - revoked == len(late.assigned) == PARTITIONS // (MEMBERS + 1)
         for reader in readers:
-            assert reader.assigned <= before[reader.name], "nothing moves between those who stay"
+            assert reader.assigned <= before[reader.name], (
+                "no partition should move between the existing members"
+            )
         revoked = moved(readers)
         readers[0].kill()
         assert world.until(lambda: world.is_shared(PARTITIONS)) < 2.0
@@ -95,7 +101,7 @@ def test_member_keeps_reading_its_partitions_while_others_move() -> None:
             for place in kept
             for earlier, later in zip(seen[place], seen[place][1:], strict=False)
         ]
-        assert max(gaps) < 0.2, "a few turns of the producer"
+        assert max(gaps) < 0.2, "reading paused in a partition that did not move"
 
 
 def spy(world: GroupWorld, reader: Reader, seen: dict[tuple[str, int], list[float]]) -> None:
@@ -142,7 +148,9 @@ def test_positions_of_a_partition_that_others_have_had_since_are_not_committed()
         world.produce(10, 20)
         world.run(take_over(), node="two")
         committed = world.offsets()
-        assert list(committed.values()) == [10], "of the partition that it got"
+        assert list(committed.values()) == [10], (
+            "the second member should have committed all records of its partition"
+        )
         world.until(lambda: world.members() == [member.member_id])
         world.loop.run_for(1.0)  # the member owns the partition again
         with pytest.raises(TransactionAborted):

@@ -44,14 +44,14 @@ def test_unpickled_copies_share_the_rows_loaded_by_the_process(
             assert first["k"] == second["k"] == b"2"
             assert first._loaded is table._loaded
             first.close()
-        assert second["k"] == b"2", "it is open"
+        assert second["k"] == b"2", "closing one copy should leave the other open"
         with pytest.raises(Closed):
             table["k"]
         rows = second._loaded
         second.close()
         third = pickle.loads(pickle.dumps(table))
         assert third["k"] == b"2"
-        assert third._loaded is rows, "what one task has loaded, the next one has"
+        assert third._loaded is rows, "a later copy should reuse the rows that the process has loaded"
         monkeypatch.setattr(tables, "KEEP_UNUSED_ROWS_S", 0.0)
         del third
         until("the rows are dropped", lambda: rows.follower.error is not None)
@@ -68,7 +68,7 @@ def test_rows_may_change_while_other_threads_look_at_them(log: raftlog.Log, topi
                 found = dict(table.items())
                 assert all(key == value for key, value in found.items())
                 assert len(list(table)) >= len(found) or not found
-        except BaseException as error:  # noqa: BLE001  the test raises it
+        except BaseException as error:  # noqa: BLE001  the test re-raises it
             failures.append(error)
 
     with log.table(topic) as table, log.producer() as producer:

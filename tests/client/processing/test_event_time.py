@@ -1,4 +1,4 @@
-"""Late records, idle inputs, drains, timers and the identity of state, in virtual time."""
+"""Tests in virtual time for late records, idle inputs, drains, timers and the identity stored with state."""
 
 import asyncio
 import json
@@ -29,7 +29,7 @@ def world():
 
 @pytest.fixture
 def stages():
-    """A source with two partitions, and a topic between two stages."""
+    """Provide a world with a two-partition source, and a topic ``middle`` to connect two stages."""
     with StateWorld(partitions=2) as world:
         world.ask(lambda log: log.create_topic("middle"))
         yield world
@@ -292,7 +292,9 @@ def test_a_drain_may_follow_a_previous_stage_that_ran_until_the_end(stages):
 
 @pytest.mark.slow
 def test_a_drain_waits_for_the_partitions_of_a_dead_member():
-    """One old worker hands a partition to the drain, and dies with the other before its session ends."""
+    """A running worker hands one partition over to the draining processor, and then dies. The drain must wait
+    for the dead worker's session to expire, to get the other partition.
+    """
 
     async def drain(log):
         processing = log.process("in", "out", "g", COUNT, until="drain", event_time=ON_TIME)

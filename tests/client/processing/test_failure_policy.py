@@ -1,4 +1,4 @@
-"""The failure policy by itself, against services with many different timings."""
+"""Tests for ``FailurePolicy`` in isolation, against simulated services with many different timings."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from raftlog.client.processing.item import Item
 
 
 def run(count, threads, call_s, fails, seed=0):
-    """Process a backlog, and return the records that were judged to be bad, and the time that it took.
+    """Process a backlog, and return the records that the policy judged to be bad and the elapsed time.
 
     Args:
-        fails: called with a record's number and the time at which its call begins.
+        fails: Decides whether a call fails, given the record's number and the call's start time.
     """
     random, order = Random(seed), itertools.count()
     policy = FailurePolicy(Rules(threads=threads, is_ordered=threads == 1), random)
@@ -39,7 +39,7 @@ def run(count, threads, call_s, fails, seed=0):
                 waiting.extendleft(reversed(ruling.cleared))
         else:
             now = policy.wake_at
-            assert now < 1e6, "the policy has work left, but neither a call nor a time to ask again"
+            assert now < 1e6, "the policy is stuck: it has work left, but no call to make and no wake-up time"
     return bad, now
 
 
@@ -96,5 +96,6 @@ def test_bad_records_cost_no_more_time_than_three_retries(threads, call_s):
     bad, seconds = run(10_000, threads, call_s, lambda number, _: number % 100 == 50)
     assert bad == set(range(50, 10_000, 100))
     each_s = 3 * call_s + 0.08
-    # The last bad records have no witnesses if all other calls have ended by then.
+    # The last term allows for bad records at the end of the backlog. They take longer to judge, because no
+    # other call is left whose success would show that the service works.
     assert seconds <= 1.01 * (10_000 * call_s + 100 * each_s) / threads + (threads > 1) * (9 + each_s)

@@ -1,4 +1,4 @@
-"""One table of failures, tested against every mode of ``log.process`` in virtual time."""
+"""Tests that run each kind of failure against every mode of ``log.process``, in virtual time."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ FAILURES = {
 
 
 def cases(kinds=("raises",)):
-    """Return all pairs of a mode and a failure. The quick tests cover only the main ones."""
+    """Parametrize a test with every pair of mode and failure. All but the main pairs are marked as slow."""
     return pytest.mark.parametrize(
         ("mode", "kind"),
         [
@@ -92,7 +92,10 @@ class Pipeline(StateWorld):
         return one if self.mode == "async" or "threads" in settings else self.result
 
     def feed(self, count):
-        """Write the next records. They all have one key, so no other key can supply a witness."""
+        """Write the next ``count`` records.
+
+        They all have the same key, so no call for another key can show that the service works.
+        """
         self.write(((b"k", b"%d" % n, 1000 + n) for n in range(self.count, self.count + count)), partition=0)
         self.count += count
 
@@ -154,7 +157,7 @@ def test_an_outage_costs_no_dead_letters(mode, kind, caplog):
         activity = pipeline.activity()
         assert (activity.state, round(activity.for_s, -1)) == ("waiting", 120)
         assert activity.error
-        assert sum(pipeline.calls.values()) < 1500, "the worker backs off"
+        assert sum(pipeline.calls.values()) < 1500, "the worker should back off during the outage"
         pipeline.is_down = lambda: False
         pipeline.catch_up(10)
         pipeline.check()

@@ -1,4 +1,4 @@
-"""Calls of ``log.process`` that hang or block, and code that depends on its thread."""
+"""Tests for ``log.process`` functions that hang, block, or depend on the thread that they run on."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_the_late_result_of_an_abandoned_thread_is_ignored(log, name, caplog):
             may_return.wait()
             has_returned.set()
             return b"too late"
-        if record.value == b"2":  # the retry
+        if record.value == b"2":  # This call is the retry.
             may_return.set()
             has_returned.wait()
         return record.value if state is None else b"%d" % (state.value - 1)

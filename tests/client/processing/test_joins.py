@@ -1,4 +1,7 @@
-"""``raftlog.joins``: the rules through the test driver, and restarts, failures and stages in virtual time."""
+"""Tests for ``raftlog.joins``.
+
+The join rules are tested with the test driver. Restarts, failures and stages are tested in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -258,7 +261,9 @@ def test_only_the_record_for_which_the_function_fails_is_a_dead_letter(world: St
 
 @each_kind
 def test_the_worker_waits_while_the_function_is_broken(world: StateWorld, make: Any) -> None:
-    """The calls that only buffer a record succeed, but must not make the other records look bad."""
+    """Calls that only buffer a record succeed. They must not count as evidence that the function works, or
+    the failing records would be dead-lettered.
+    """
     for topic in ("in", "right"):
         world.write(((b"%d" % key, b"1", at) for at in (0, 100, 200) for key in range(10)), topic)
     works_from = world.loop.time() + 15

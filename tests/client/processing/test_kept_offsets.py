@@ -1,4 +1,4 @@
-"""The offsets of a processor last as long as its topic, and those of other groups expire as in Kafka."""
+"""A processor's offsets are kept as long as its topic exists. Other groups' offsets expire as in Kafka."""
 
 from __future__ import annotations
 
@@ -97,7 +97,9 @@ def test_offsets_stay_in_a_topic_to_which_no_member_subscribes(world):
 def test_the_group_goes_with_its_topic(world):
     world.process_all()
     assert GroupsState.restore(world.machine.snapshot()).kept == world.machine.copy().kept != {}
-    assert group_offsets.expire(world.machine, 2**62, 0, MetadataState()) == (), "this metadata is behind"
+    assert group_offsets.expire(world.machine, 2**62, 0, MetadataState()) == (), (
+        "stale metadata that lacks the topic should not expire the offsets"
+    )
     world.run(world.admin.delete_topic(TOPIC))
     assert world.groups_after_idling() == []
     assert not world.machine.kept

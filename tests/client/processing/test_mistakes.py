@@ -1,4 +1,4 @@
-"""Mistakes in the function of ``log.process``, or in its arguments, do not pass for a success."""
+"""Mistakes in the function or the arguments of ``log.process`` cause an error or a warning."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_warning_is_logged_if_every_record_has_failed(caplog, good, is_told):
         world.fill(3)
         world.process(lambda record: None if record.value == good else broken(record), retries=0)
     assert ("all 3 records so far have become dead letters" in caplog.text) == is_told
-    assert caplog.text.count("in broken") == 1, "the first one has its traceback"
+    assert caplog.text.count("in broken") == 1, "only the first failure should be logged with a traceback"
 
 
 def test_returning_a_tuple_of_key_and_value_causes_a_warning(caplog):
@@ -69,5 +69,5 @@ def test_wrong_arguments_raise_or_warn(caplog):
             world.run(start("nowhere", "nowhere", upper))
     assert "will process its own outputs" in caplog.text
     assert "a log.process worker stopped with an error: there is no topic" in caplog.text, (
-        "for who does not wait for it"
+        "the error should also be logged, for callers that never call wait()"
     )

@@ -1,4 +1,4 @@
-"""Classes, batches, concurrent calls and failure handling of ``log.process``, in virtual time."""
+"""Tests in virtual time for callable classes, batches, concurrent calls and failures in ``log.process``."""
 
 from __future__ import annotations
 
@@ -56,7 +56,9 @@ def test_a_class_is_constructed_once_and_called_with_batches(world: ProcessWorld
     assert loads == [("small", 3)]
     assert sum(sizes) == 30
     assert max(sizes) <= 8
-    assert order == "key" or max(sizes) == 8, "all records have one key, so they cannot share a batch"
+    assert order == "key" or max(sizes) == 8, (
+        "batches should fill up, except with order='key', where all records have the same key"
+    )
     assert sorted(world.read(OTHER)) == expected(30)
     assert (stats.lag, stats.workers) == (0, 0)
     assert stats.records_per_s > 0
@@ -191,10 +193,10 @@ def test_a_slow_call_blocks_neither_commits_nor_rebalances(world: ProcessWorld, 
     world.loop.run_for(5.0)
     before = len(world.read(OTHER))
     assert before == (2 if threads == 1 else 6)
-    assert world.lag() == 12 - before, "no commit passes the unfinished call"
+    assert world.lag() == 12 - before, "the committed offset should not advance past the unfinished call"
     world.start("fast")
     world.loop.run_for(10.0)
-    assert len(world.read(OTHER)) > before, "a partition has moved long before rebalance_timeout_ms"
+    assert len(world.read(OTHER)) > before, "a partition should move long before rebalance_timeout_ms"
     world.loop.kill("slow")
     world.until_done(12)
     assert sorted(world.read(OTHER)) == expected(12)

@@ -1,4 +1,4 @@
-"""Five queries of the Nexmark benchmark under faults, with DuckDB as the judge.
+"""Runs five queries of the Nexmark benchmark under faults, and compares the results with DuckDB's.
 
 The events follow Nexmark's auction site: of every 50 events, one is a new person, three are new auctions, and
 the rest are bids, most of which go to recent auctions. They arrive slightly out of order.
@@ -253,6 +253,6 @@ def test_results_equal_those_of_duckdb_under_faults_and_in_a_replay(name: str) -
         before_the_drain = world.read(f"live-{stages[-1]}")
         expected = expected_rows(events, query.sql)
         assert len(expected) > 5
-        assert before_the_drain, "the workers made progress during the faults"
+        assert before_the_drain, "the workers should make progress during the faults"
         assert world.run(finish("live")) == expected
         assert world.run(finish("replay")) == expected

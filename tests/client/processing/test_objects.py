@@ -1,4 +1,4 @@
-"""Serializers, inherited metadata, reordered batches and the life of a model in ``log.process``."""
+"""Tests for serializers, inherited metadata, reordered batches and a model's lifetime in ``log.process``."""
 
 from __future__ import annotations
 

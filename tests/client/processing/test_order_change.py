@@ -1,4 +1,4 @@
-"""A group whose ``order`` changes continues where it was, or fails with advice that works."""
+"""When ``order`` changes, a group resumes from its offsets, or fails with advice that fixes the problem."""
 
 from __future__ import annotations
 

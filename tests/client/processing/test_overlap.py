@@ -1,4 +1,4 @@
-"""The overlap of calls with commits in ``log.process``, and how its outputs are sent, in virtual time."""
+"""Tests in virtual time for how ``log.process`` overlaps calls with commits, and how it sends its outputs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.client.transaction_kit import OTHER, TOPIC
 
 
 class Watched:
-    """A function that records its calls between the steps of ``on_step``."""
+    """Provides functions to process with, and records their calls and the ``on_step`` events in one list."""
 
     def __init__(self, call_s: float = 0.0) -> None:
         self.call_s = call_s
@@ -35,7 +35,7 @@ class Watched:
         return upper(record)
 
     def uncommitted_max(self, batch_records: int) -> int:
-        """Return the largest number of records that had been called but not committed."""
+        """Return the peak number of records that had been passed to the function but not yet committed."""
         count = most = 0
         for event in self.events:
             count = max(count + {"call": 1, "committed": -batch_records}.get(event, 0), 0)
@@ -141,7 +141,7 @@ def test_a_worker_with_a_backlog_stays_on_a_partition_but_starves_none() -> None
             world.write([(None, b"", 0)] * 300, partition=partition)
         world.process(note, batch_records=5)
     changes = sum(first != second for first, second in pairwise(partitions))
-    assert 2 <= changes <= 40  # of 120 batches
+    assert 2 <= changes <= 40  # There are 120 batches in total.
 
 
 @pytest.mark.parametrize("cause", ["key and value together are too large", "no key"])

@@ -83,7 +83,9 @@ def test_retrying_dead_letters(caplog: pytest.LogCaptureFixture) -> None:
                 return pipeline.process("orders", "invoices", "billing", fn, until="end", retries=0).wait(120)
 
             assert run(lambda record: 1 // 0).dead_letters == 1
-            assert "raftlog.retry" not in caplog.text, "looking for retries is not audited as a denial"
+            assert "raftlog.retry" not in caplog.text, (
+                "checking for retries should not be audited as a denied request"
+            )
             assert "billing" in operator.retry_dead_letters("orders", "all")[0].refusal
             log.allow("operator", "read", "group", "billing")
             assert "raftlog.retry.billing.orders" in operator.retry_dead_letters("orders", "all")[0].refusal

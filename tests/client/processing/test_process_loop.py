@@ -1,4 +1,7 @@
-"""``log.process`` against production brokers in virtual time: its output is right whichever process fails."""
+"""Tests that the output of ``log.process`` is correct whichever process fails.
+
+The tests run against production brokers in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ GROUP = "workers"
 
 
 def upper(record: Record) -> bytes:
-    """What most of these tests make of a record."""
+    """Return the record's value in angle brackets. Most of these tests process with this function."""
     return b"<%s>" % record.value
 
 
@@ -42,10 +45,10 @@ def expected(count: int) -> list[bytes]:
 
 
 class ProcessWorld(TransactionWorld):
-    """A topic with numbers in all of its partitions, to be processed into another."""
+    """A simulated cluster with helpers to fill TOPIC with numbers and process it into OTHER."""
 
     def fill(self, count: int) -> None:
-        """Write 0 to count - 1."""
+        """Write the numbers 0 to ``count - 1``, round-robin across the partitions."""
 
         async def fill() -> None:
             async with self.log() as log, log.producer() as producer:
@@ -55,12 +58,12 @@ class ProcessWorld(TransactionWorld):
         self.run(fill())
 
     async def write(self, partition: int) -> None:
-        """Write one record."""
+        """Write one record to the partition."""
         async with self.log() as log, log.producer() as producer:
             await producer.send(TOPIC, b"0", partition=partition)
 
     def process(self, function: Any = upper, **settings: Any) -> ProcessStats:
-        """Process everything that is there."""
+        """Process the source topic to its end, and return the statistics."""
 
         async def work() -> ProcessStats:
             async with self.log() as log:
@@ -69,7 +72,9 @@ class ProcessWorld(TransactionWorld):
         return self.run(work())
 
     def start(self, node: str, function: Any = upper, **settings: Any) -> None:
-        """A process that does so for ever; its errors fail the test."""
+        """Start a worker that runs indefinitely in the simulated process ``node``. Its errors fail the
+        test.
+        """
 
         async def work() -> None:
             async with self.log(node) as log:
@@ -78,7 +83,7 @@ class ProcessWorld(TransactionWorld):
         self.loop.run_as(node, work())
 
     def records(self, topic: str) -> list[Record]:
-        """Committed records of a topic."""
+        """Return the committed records of a topic."""
 
         async def work() -> list[Record]:
             async with self.log("reader") as log, log.consumer(topic) as consumer:
@@ -87,7 +92,7 @@ class ProcessWorld(TransactionWorld):
         return self.run(work(), node="reader")
 
     def lag(self) -> int:
-        """How much the group has not committed."""
+        """Return the group's lag, summed over all partitions."""
 
         async def work() -> int:
             async with self.log("reader") as log:
@@ -97,12 +102,12 @@ class ProcessWorld(TransactionWorld):
         return self.run(work(), node="reader")
 
     def until_done(self, count: int) -> None:
-        """Wait until so many distinct values have come out."""
+        """Wait until the output topic has ``count`` distinct values."""
         for _ in range(200):
             if len(set(self.read(OTHER))) >= count:
                 return
             self.loop.run_for(1.0)
-        raise AssertionError(f"only {len(set(self.read(OTHER)))} of {count} came out")
+        raise AssertionError(f"only {len(set(self.read(OTHER)))} of {count} values reached the output topic")
 
 
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once", "at-most-once"])
@@ -112,7 +117,9 @@ def test_every_record_is_written_once_without_failures(semantics: str) -> None:
         stats = world.process(semantics=semantics, batch_records=7)
         assert sorted(world.read(OTHER)) == expected(100)
         assert (stats.records_in, stats.records_out, stats.rewinds) == (100, 100, 0)
-        assert world.process(semantics=semantics).records_in == 0, "the group's positions were committed"
+        assert world.process(semantics=semantics).records_in == 0, (
+            "a second run should find all offsets committed"
+        )
 
 
 def test_a_transaction_commits_only_the_positions_that_have_moved(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,7 +133,7 @@ def test_a_transaction_commits_only_the_positions_that_have_moved(monkeypatch: p
     monkeypatch.setattr(TransactionManager, "stage", count)
     with ProcessWorld() as world:
         world.start("worker", batch_ms=0)
-        world.loop.run_for(5.0)  # until it knows where it begins in each partition
+        world.loop.run_for(5.0)  # Wait until the worker has its starting offset in each partition.
         for _ in range(3):
             world.run(world.write(0))
             world.loop.run_for(5.0)
@@ -134,7 +141,9 @@ def test_a_transaction_commits_only_the_positions_that_have_moved(monkeypatch: p
 
 
 def test_a_worker_that_starts_while_the_cluster_is_unreachable_waits_for_it() -> None:
-    """Ray brings a worker back whenever it likes; one that ended then was missing for good."""
+    """Regression test: Ray may restart a worker at any time, and a worker that started during an outage
+    exited and was never replaced.
+    """
     with ProcessWorld() as world:
         world.fill(20)
         for broker_id in range(3):
@@ -221,7 +230,9 @@ def test_a_function_that_raises_is_called_again() -> None:
         world.fill(30)
         stats = world.process(moody)
         assert (stats.retries, stats.dead_letters, calls[b"13"]) == (3, 0, 4)
-        assert max(count for value, count in calls.items() if value != b"13") == 1, "others are not"
+        assert max(count for value, count in calls.items() if value != b"13") == 1, (
+            "only the failing record should be retried"
+        )
         assert sorted(world.read(OTHER)) == expected(30)
 
 
@@ -269,7 +280,9 @@ def test_an_output_that_cannot_be_written_is_a_dead_letter_too() -> None:
         stats = world.process(bad, dead_letters="graveyard")
         assert (stats.dead_letters, stats.records_out) == (2, 18)
         assert sorted(world.read("graveyard")) == [b"7", b"8"]
-        assert b"half" not in world.read(OTHER), "all of what comes of a record or nothing"
+        assert b"half" not in world.read(OTHER), (
+            "a record's outputs should be written either all or not at all"
+        )
         assert len(world.read(OTHER)) == 18
 
 
@@ -289,7 +302,7 @@ BAD_OUTPUTS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
 def test_an_output_of_wrong_types_is_a_dead_letter_too(semantics: str) -> None:
-    """Otherwise every worker that comes to the record ends there, for ever."""
+    """Otherwise, every worker would crash on this record, and the group could never get past it."""
     bad = [*BAD_OUTPUTS.values()]
 
     def function(record: Record) -> Any:
@@ -325,7 +338,7 @@ def test_an_unencodable_or_huge_error_message_still_makes_a_dead_letter(
 
 
 def dying_at(world: ProcessWorld, node: str, step: str, batch: int) -> Any:
-    """Kills the process at a step of its n-th batch."""
+    """Return an ``on_step`` hook that kills the process when it reaches ``step`` in the given batch."""
     seen: Counter[str] = Counter()
 
     def on_step(name: str) -> None:
@@ -343,7 +356,7 @@ STEPS = ("polled", "transformed", "sent", "committed")
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once", "at-most-once"])
 def test_losses_and_duplicates_are_exactly_what_the_mode_allows(semantics: str, step: str) -> None:
-    """The process dies at a known point of its second batch; another one takes over."""
+    """The worker dies at a known step of its second batch, and another worker takes over."""
     with ProcessWorld() as world:
         world.fill(40)
         settings: dict[str, Any] = {"semantics": semantics, "batch_records": 10, "batch_ms": 0}
@@ -361,7 +374,8 @@ def test_losses_and_duplicates_are_exactly_what_the_mode_allows(semantics: str, 
         elif semantics == "at-least-once":
             assert (len(lost), repeated) == (0, 10 if step == "sent" else 0)
         else:
-            # what was sent may still have been on its way, for nobody waits for acknowledgements
+            # This mode does not wait for acknowledgements, so the outputs may still have been in flight when
+            # the worker died.
             assert len(lost) in ((10,) if step in ("polled", "transformed") else (0, 10))
             assert repeated == 0
 
@@ -394,7 +408,9 @@ def test_exactly_once_while_workers_and_brokers_die(seed: int) -> None:
 
 
 def test_a_worker_whose_partitions_move_repeats_nothing() -> None:
-    """A second worker joins while the first gathers a batch: what goes to the other is left out."""
+    """Workers join while the first one is collecting a batch. It must drop the records of the partitions that
+    it loses.
+    """
     with ProcessWorld() as world:
         world.fill(300)
         settings: dict[str, Any] = {"batch_records": 9, "batch_ms": 30}
@@ -501,7 +517,7 @@ def test_the_loop_reaches_its_end_although_the_first_end_offset_lookup_fails(
 
 @pytest.mark.parametrize("large", ["error", "record"])
 def test_a_large_record_or_error_fits_in_a_dead_letter(large: str) -> None:
-    """Otherwise every worker that comes to the record ends there, for ever."""
+    """Otherwise, every worker would crash on this record, and the group could never get past it."""
 
     def fails(record: Record) -> Any:
         raise ValueError("x" * (9 << 20) if large == "error" else "never")
@@ -526,7 +542,7 @@ def never(record: Record) -> Any:
 
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
 def test_a_dead_letter_keeps_any_timestamp_of_its_record(semantics: str) -> None:
-    """Other clients write microseconds, times before 1970 and none."""
+    """Other clients may write timestamps in microseconds, timestamps before 1970, or no timestamp."""
     times = [NO_TIMESTAMP, 1_700_000_000_000_000, 1_700_000_000_000, -86_400_000, NO_TIMESTAMP, 2**63 - 1]
     with ProcessWorld() as world:
 
@@ -558,7 +574,7 @@ def test_a_dead_letter_fits_although_the_limit_of_its_source_was_raised() -> Non
 
 
 def test_a_dead_letter_too_large_for_any_topic_holds_only_the_location() -> None:
-    """A record is above the limit of any topic where another client has compressed it."""
+    """A record can exceed every topic's size limit if another client wrote it in a compressed batch."""
     value = bytes(BATCH_BYTES_LIMIT + 1)
     batch = encode_batch([value], None, 5, compression=Compression.ZSTD)
     with ProcessWorld() as world:
@@ -601,7 +617,7 @@ def test_every_topic_has_a_dead_letter_topic() -> None:
 
 
 class Panic(BaseException):
-    """What a library in Rust raises when it panics."""
+    """A stand-in for the BaseException that a Rust library raises when it panics."""
 
 
 class Speechless(Exception):

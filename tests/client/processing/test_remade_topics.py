@@ -1,4 +1,4 @@
-"""``log.process`` while its topics are deleted and created again."""
+"""Tests for ``log.process`` while its topics are deleted and recreated."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_a_deleted_topic_of_dead_letters_is_created_again(order: str) -> None:
 
 
 def test_records_wait_for_a_deleted_sink(order: str) -> None:
-    """There is nothing wrong with them, so they do not become dead letters."""
+    """The records themselves are valid, so they must not be dead-lettered."""
     with TransactionWorld() as world:
 
         async def work() -> None:

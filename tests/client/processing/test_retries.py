@@ -1,4 +1,4 @@
-"""Retried dead letters of ``log.process`` run again in their own group only, in virtual time."""
+"""Tests in virtual time that a retried dead letter is reprocessed only by the group that failed on it."""
 
 from __future__ import annotations
 
@@ -200,7 +200,7 @@ def test_a_timer_is_not_retried(world):
     (outcome,) = retry(world)
     assert "set the timer again" in outcome.refusal
     assert numbers(world, "in") == [1, 2, 3]
-    # Follow the advice.
+    # Follow the error's advice, and set the timer again.
     world.write([(b"k", b"4", 9000)])
     world.process(set_timer, "drain", state=State(lambda key, state: key), **settings)
     assert "k" in world.values()

@@ -1,4 +1,4 @@
-"""Records that are deleted before a processor reads them show in its result, in health and in a metric."""
+"""Records deleted before a processor reads them are reported in its statistics, in health and in a metric."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ def copy_with_state(record, state):
 @pytest.fixture
 def world():
     with World() as world:
-        world.loop.on_step = None  # the simulator's invariants object to deleted records
+        # Disable the simulator's invariant checks, which do not allow deleted records.
+        world.loop.on_step = None
         yield world
 
 
@@ -66,7 +67,7 @@ def test_skipped_records_are_reported(world, settings, monkeypatch):
     stats = process(world, settings)
     assert (stats.records_in, stats.skipped) == (3, 7)
 
-    process(world, settings)  # a later run neither clears the report nor adds to it
+    process(world, settings)  # A later run must neither clear the report nor add to it.
     (problem,) = world.health().problems
     assert (problem.kind, "up to 7 records" in problem.what) == ("skipped", True)
     assert world.metric(catalogue.SKIPPED_RECORDS) == {(GROUP,): 7}

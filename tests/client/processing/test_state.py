@@ -1,4 +1,4 @@
-"""Keyed state, timers, event time, windows and joins in ``log.process``, in virtual time."""
+"""Tests in virtual time for keyed state, timers, event time, windows and joins in ``log.process``."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ class StateWorld(TransactionWorld):
 
     def __init__(self, partitions: int = 1, **options: Any) -> None:
         super().__init__(brokers=1, **options)
-        self.loop.on_step = None  # the simulator's invariants object to deleted groups and records
+        # Disable the simulator's invariant checks, which do not allow deleted groups and records.
+        self.loop.on_step = None
         for topic in ("in", "out"):
             self.ask(lambda log, topic=topic: log.create_topic(topic, partitions))
 
@@ -43,7 +44,7 @@ class StateWorld(TransactionWorld):
         self.ask(lambda log: write(log, topic, rows, partition))
 
     def add(self, keys: str, at: int = 0) -> None:
-        """Write one record for each letter."""
+        """Write one record for each character of ``keys``, with that character as its key."""
         self.write((key.encode(), b"", at) for key in keys)
 
     def process(self, fn: Any, until: Any = "end", names: Any = ("in", "out", "g"), **settings: Any) -> Any:
@@ -275,7 +276,7 @@ def test_idle_advances_the_watermark_by_the_elapsed_time(world: StateWorld, capl
     world.add("a", at=1000)
     world.start(windows.tumbling("10s", lambda n, _: n + 1, 0), event_time=EventTime(0, idle="2s"))
     world.loop.run_for(7.0)
-    assert world.windows() == [], "the watermark has not jumped to the present"
+    assert world.windows() == [], "the watermark should not jump to the current time"
     world.loop.run_for(7.0)
     assert world.windows() == [(b"a", 0, 10_000, 1)]
 
@@ -443,7 +444,7 @@ def test_state_of_a_newer_release(world: StateWorld) -> None:
 
 
 def test_a_source_that_has_lost_records(world: StateWorld) -> None:
-    """The state is ahead of its source, as after the loss of a source that had only one replica."""
+    """The state's offset is beyond the end of the source, as after the source's only replica was lost."""
     world.add("a")
     world.count()
     progress = json.loads(world.records("g.state")[-1].value)
@@ -522,7 +523,9 @@ def test_one_worker_to_four_and_back_and_a_restart_of_all_brokers() -> None:
 
 @pytest.mark.slow
 def test_a_standstill_that_outlasts_the_offsets() -> None:
-    """The transactional id expires, and the offsets are gone, as they would be below feature level 9."""
+    """The pipeline is stopped for so long that its transactional id expires. The test also deletes its
+    offsets, which would have expired below feature level 9.
+    """
     config = raftlog.config.BrokerConfig(offsets_retention_ms=7000, transactional_id_expiry_ms=7000)
     with StateWorld(config=config) as world:
         world.add("aa")

@@ -1,4 +1,4 @@
-"""``log.state``, which looks up the committed state of a pipeline."""
+"""Tests for ``log.state``, which looks up the committed state of a pipeline."""
 
 from __future__ import annotations
 
@@ -149,7 +149,8 @@ def test_only_whole_committed_transactions_are_visible(world: StateWorld) -> Non
                     await asyncio.sleep(1)
                     assert table == {b"a": 1}
                     raise InterruptedError
-            async with producer.transaction():  # stands for the part of a transaction that one fetch returns
+            # This imitates a fetch that returns only the first part of a transaction.
+            async with producer.transaction():
                 await producer.send("g.state", b" 3", b"kb")
             await table.catch_up()
             assert table == {b"a": 1}

@@ -1,4 +1,4 @@
-"""The default encoding of state returns what was stored, or fails when the value is written."""
+"""The default state encoding either returns a value unchanged, or rejects it when it is written."""
 
 import enum
 from collections import Counter, OrderedDict, defaultdict, deque

@@ -1,4 +1,4 @@
-"""What ``describe_group``, the health check and the metrics say about processors and stalled groups."""
+"""Tests for how ``describe_group``, the health check and the metrics report processors and stalled groups."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def world():
 
 @pytest.fixture
 def pretend(monkeypatch, world):
-    """Provide a function that sets what all workers say that they are doing."""
+    """Provide a function that overrides the activity that all workers report."""
     current = [Activity]
     monkeypatch.setattr(ProcessLoop, "activity", lambda _: current[0]())
 
@@ -228,7 +228,8 @@ def test_a_job_that_has_finished_is_not_reported(world, order):
 
 @pytest.mark.slow
 def test_a_nightly_group_is_reported_only_after_it_has_missed_a_night(world, monkeypatch):
-    monkeypatch.setitem(health._STALL_MAX_S, "stopped", 1000)  # a short night, which is faster to simulate
+    # Shorten the allowed pause between runs, so that the simulation is faster.
+    monkeypatch.setitem(health._STALL_MAX_S, "stopped", 1000)
     world.run(world.admin.commit_offsets(GROUP, {(TOPIC, 0): 0}))
     world.produce(0, 4)
     world.loop.run_for(900)
@@ -237,7 +238,7 @@ def test_a_nightly_group_is_reported_only_after_it_has_missed_a_night(world, mon
     assert "and is not running: start it again, or run `raftlog groups delete readers" in str(world.health())
     world.reader("night", commit=False)
     world.loop.run_for(5)
-    assert world.kinds() == [], "the job has only just started"
+    assert world.kinds() == [], "a job that has just started should not be reported"
     world.loop.run_for(600)
     assert "unread for 10m, although it is running" in str(world.health())
 

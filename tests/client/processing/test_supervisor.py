@@ -1,4 +1,4 @@
-"""The supervisor and its autoscaler, with simulated workers in virtual time."""
+"""Tests for the supervisor and its autoscaler, with simulated workers in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ``describe_group``, the health check and the metrics say about watermarks and late records."""
+"""Tests for how ``describe_group``, the health check and the metrics report watermarks and late records."""
 
 import pytest
 

@@ -25,7 +25,7 @@ TEXT = serde.Serde(lambda items: json.dumps(items).encode(), json.loads)
 
 
 class Engine:
-    """One partition, whose steps are run directly."""
+    """Drives the state engine for one partition directly, without a cluster."""
 
     def __init__(self, fn, lateness_ms=0, version=NEW_FORMAT):
         work = describe_work("in", "out", "g", fn, None, {"event_time": EventTime(f"{lateness_ms}ms")})

@@ -65,9 +65,9 @@ def test_failure_anywhere_in_the_window_causes_no_loss_duplicate_or_reordering(
     (partition,) = world.cluster.create(TOPIC)
     world.cluster.faults.extend([None] * position + [FAULTS[name]])
     offsets = produce(world, numbered(12), linger_ms=0, request_timeout_ms=1000)
-    assert not world.cluster.faults, "the fault was met"
+    assert not world.cluster.faults, "the fault should have been injected"
     assert partition.values() == numbered(12)
-    assert offsets == list(range(12)), "each delivery knows its own offset, also of what was written before"
+    assert offsets == list(range(12)), "each delivery should report its offset, even if its batch was resent"
 
 
 @pytest.mark.quick_cases(*range(10))
@@ -140,7 +140,7 @@ def test_a_dead_leader_is_replaced_as_soon_as_another_is_elected(world: SimWorld
             await (await producer.send(TOPIC, b"0001"))
             return world.loop.time() - killed
 
-    assert world.run(work()) < 0.25, "elected after 150 ms; the rest is looking for it"
+    assert world.run(work()) < 0.25, "the election takes 150 ms, and finding the new leader should add little"
     assert partition.values() == numbered(2)
 
 
@@ -156,7 +156,7 @@ def test_partitioned_leader_is_abandoned_when_another_is_elected(world: SimWorld
             await (await producer.send(TOPIC, b"0001"))
             return world.loop.time() - began
 
-    assert world.run(work()) < 3, "long before the request timeout of ten seconds"
+    assert world.run(work()) < 3, "the producer should switch leaders long before the request timeout"
     assert partition.values() == numbered(2)
 
 
@@ -175,10 +175,14 @@ def test_late_response_from_an_abandoned_leader_is_ignored(world: SimWorld) -> N
             await asyncio.sleep(0.1)
             world.cluster.move(partition, 1)
             await asyncio.sleep(2)
-            assert [broker.id for broker, *_ in held] == [0, 1], "sent again to the new leader"
+            assert [broker.id for broker, *_ in held] == [0, 1], (
+                "the batch should be resent to the new leader"
+            )
             held[0][3].fail(LeadershipLost("at last"))
             await asyncio.sleep(0.1)
-            assert world.cluster.batches() == 2, "that was about the first attempt"
+            assert world.cluster.batches() == 2, (
+                "a late error for the first attempt should not cause another resend"
+            )
             broker, at, payload, reply = held[1]
             broker.append_and_answer(at, payload, reply)
             assert (await delivery).offset == 0
@@ -230,7 +234,9 @@ def test_delivery_timeout_says_whether_it_may_have_been_written(world: SimWorld)
 
     errors, took = world.run(work())
     assert [type(error) for error in errors] == [DeliveryTimeout] * 7
-    assert [error.indeterminate for error in errors] == [True] * 5 + [False] * 2, "two never left"
+    assert [error.indeterminate for error in errors] == [True] * 5 + [False] * 2, (
+        "only the five batches that were sent may have been written"
+    )
     assert took <= 2.001
     assert partition.values().count(b"after") == 1
     assert partition.values()[:-1] == numbered(7)[: len(partition.values()) - 1]
@@ -349,7 +355,7 @@ def test_permanently_rejected_batch_fails_alone_and_the_rest_stay_in_order(world
     assert [each for each in outcomes if isinstance(each, int)] == list(range(7))
     values = numbered(8)
     del values[1]
-    assert partition.values() == values, "in order, under a new identity"
+    assert partition.values() == values, "the other records should be written in order"
 
 
 def test_producer_unknown_to_the_partition_continues_under_a_new_identity(world: SimWorld) -> None:
@@ -453,7 +459,7 @@ def test_consumer_abandons_a_silent_leader_as_soon_as_the_producer_does(world: S
 
     produced, consumed = world.run(work())
     assert produced < 3
-    assert consumed < 0.1, "it heard of the new leader at the same time"
+    assert consumed < 0.1, "the consumer should learn of the new leader together with the producer"
 
 
 @pytest.mark.parametrize("more", [0, 2])
@@ -485,5 +491,5 @@ def test_unacknowledged_batches_move_to_a_new_leader_discovered_by_a_consumer(
             await polling
             return took
 
-    assert world.run(work()) < 3, "long before the request timeout of ten seconds"
+    assert world.run(work()) < 3, "the batches should move to the new leader long before the request timeout"
     assert partition.values() == numbered(2 + more)

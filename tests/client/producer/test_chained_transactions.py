@@ -66,7 +66,7 @@ def test_unused_next_transaction_is_aborted(wait_s: float) -> None:
         world.run(work())
         world.loop.run_for(1.0)
         assert world.phase() in (Phase.COMPLETE_ABORT, Phase.COMPLETE_COMMIT), (
-            "closed, it leaves nothing open"
+            "a closed producer should leave no transaction open"
         )
         assert world.read() == [b"0", b"1", b"2", b"3"] * PARTITIONS
 
@@ -103,7 +103,9 @@ def test_producer_fenced_before_its_commit_response_is_not_told_it_aborted(
                 assert caught.value.indeterminate
                 with pytest.raises(ProducerFenced) as caught:
                     await producer.transaction().begin()
-                assert not caught.value.indeterminate, "this one has certainly not begun"
+                assert not caught.value.indeterminate, (
+                    "the new transaction never began, so its outcome is not in doubt"
+                )
 
         world.run(work())
         assert world.read() == [b"0"]

@@ -62,7 +62,9 @@ def test_acknowledged_records_are_at_the_reported_offsets(world: SimWorld) -> No
         assert (meta.topic, meta.timestamp_ms) == (TOPIC, number) == (record.topic, record.timestamp_ms)
     assert len({meta.partition for meta in placed}) > 1
     by_key = {n % 7: {m.partition for k, m in enumerate(placed) if k % 7 == n % 7} for n in range(7)}
-    assert all(len(used) == 1 for used in by_key.values()), "equal keys go to equal partitions"
+    assert all(len(used) == 1 for used in by_key.values()), (
+        "records with the same key should go to the same partition"
+    )
 
 
 def test_lingering_records_are_batched_and_an_awaited_record_is_sent_immediately(
@@ -79,7 +81,9 @@ def test_lingering_records_are_batched_and_an_awaited_record_is_sent_immediately
             started = world.loop.time()
             await deliveries[-1]
             waited = world.loop.time() - started
-            assert world.cluster.count(ProduceRequest) == before + 1, "fifty records, one request"
+            assert world.cluster.count(ProduceRequest) == before + 1, (
+                "all fifty records should be sent in one request"
+            )
             await producer.send(TOPIC, b"nobody waits for this one")
             started = world.loop.time()
             count = world.cluster.count(ProduceRequest)
@@ -100,7 +104,9 @@ def test_a_full_batch_goes_without_lingering(world: SimWorld) -> None:
             for _ in range(30):
                 await producer.send(TOPIC, b"x" * 200, partition=0)
             await asyncio.sleep(1)
-            assert 18 <= len(partition.values()) < 30, "all but the last, open batch"
+            assert 18 <= len(partition.values()) < 30, (
+                "all batches should be sent except the last, which is not full"
+            )
 
     world.run(work())
     assert len(partition.values()) == 30
@@ -118,7 +124,7 @@ def test_keyless_records_rotate_through_partitions_batch_by_batch(world: SimWorl
     counts = [len(partition.values()) for partition in partitions]
     assert sum(counts) == 400
     assert min(counts) > 60
-    assert sum(len(partition.frames) for partition in partitions) < 40, "batches are full"
+    assert sum(len(partition.frames) for partition in partitions) < 40, "the batches should be full"
 
 
 @pytest.mark.parametrize("with_keys", [False, True])
@@ -142,7 +148,7 @@ def test_send_batch_says_where_each_value_is(world: SimWorld, with_keys: bool) -
         found += [record.value for record in chosen]
     assert sorted(found) == values
     if not with_keys:
-        assert found == values, "ranges come in the order of the values"
+        assert found == values, "the offset ranges should be in the order of the values"
     else:
         homes: dict[bytes | None, set[int]] = {}
         for partition in partitions:
@@ -195,7 +201,7 @@ def test_rejected_record_is_not_buffered_and_does_not_affect_the_next(
             began = world.loop.time()
             with pytest.raises(error):
                 await producer.send(**{"topic": TOPIC, **arguments})
-            assert world.loop.time() - began < 1, "told at once"
+            assert world.loop.time() - began < 1, "the record should be rejected immediately"
             assert producer._core.accumulator.used == 0
             await (await producer.send(TOPIC, b"good", partition=0))
 
@@ -330,7 +336,9 @@ def test_a_thousand_producers_one_after_another_take_one_producer_id(world: SimW
                     await producer.send(TOPIC, b"%d" % number, partition=number % 2)
 
     world.run(work())
-    assert world.cluster.producer_ids == 1001, "the fake one counts from 1000"
+    assert world.cluster.producer_ids == 1001, (
+        "only one id should be allocated (the fake cluster counts from 1000)"
+    )
     for index, partition in enumerate(partitions):
         assert partition.values() == [b"%d" % number for number in range(index, 1000, 2)]
         assert len(partition.state.producers) == 1
@@ -388,7 +396,7 @@ def test_lost_records_of_an_earlier_producer_do_not_fail_the_next(world: SimWorl
 
     world.run(work())
     assert partition.values() == [b"kept"] * kept + [b"a", b"b"]
-    assert world.cluster.producer_ids == 1001, "the same one, in its next epoch"
+    assert world.cluster.producer_ids == 1001, "the producer id should be reused with a new epoch"
 
 
 def test_producer_is_told_when_its_own_record_was_lost(world: SimWorld) -> None:
@@ -454,7 +462,7 @@ def test_batches_do_not_linger_while_a_sender_waits_for_buffer_space(world: SimW
 
     assert world.run(work()) < 1
     assert [len(partition.values()) for partition in partitions] == [125] * 8
-    assert world.cluster.batches() < 250, "batches still fill while others are under way"
+    assert world.cluster.batches() < 250, "batches should still fill up while others are in flight"
 
 
 def test_flush_reports_unobserved_failures_once(world: SimWorld) -> None:
@@ -495,7 +503,9 @@ def test_observed_failures_are_freed_without_a_flush(world: SimWorld) -> None:
             assert sum(batch() is not None for batch in batches) < 100
             with pytest.raises(DeliveryFailed) as caught:
                 await producer.flush()
-            assert caught.value.details["count"] == 10, "those that nobody looked at"
+            assert caught.value.details["count"] == 10, (
+                "flush should report only the failures that were not checked"
+            )
 
     world.run(work())
 

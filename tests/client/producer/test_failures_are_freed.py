@@ -30,7 +30,7 @@ def ask(loop: asyncio.AbstractEventLoop, look: Callable[[Completion, Delivery], 
     except DeliveryTimeout:
         pass
     else:
-        pytest.fail("the record has failed")
+        pytest.fail("the failed record should raise DeliveryTimeout")
     return weakref.ref(data)
 
 

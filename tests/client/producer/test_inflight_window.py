@@ -72,7 +72,7 @@ def test_window_allows_five_batches_from_the_oldest_unacknowledged_one() -> None
     assert not window.may_send_new()
     for batch in batches[1:]:
         window.acknowledged(batch)
-    assert not window.may_send_new(), "the leader would forget the oldest"
+    assert not window.may_send_new(), "a sixth batch would make the leader forget the oldest one"
     window.acknowledged(batches[0])
     assert window.may_send_new()
 
@@ -86,7 +86,7 @@ def test_after_a_failure_resending_waits_for_all_responses_and_keeps_the_order()
     assert not window.may_resend()
     assert not window.may_send_new()
     assert window.refused(fourth, ConnectionLost("", indeterminate=True)) is Verdict.RETRY
-    assert not window.may_send_new(), "first those that failed"
+    assert not window.may_send_new(), "the failed batches should be resent before any new batch"
     assert [window.resend() for _ in range(3)] == [second, third, fourth]
     assert [batch.in_doubt for batch in (second, third, fourth)] == [True] * 3
     assert not window.may_resend()
@@ -112,7 +112,7 @@ def test_after_giving_up_only_definitely_unwritten_batches_move_to_a_new_identit
     lost, refused_later, doubtful = (send(window) for _ in range(3))
     window.give_up(lost)
     assert not window.may_send_new()
-    assert not window.needs_identity(), "others are unanswered"
+    assert not window.needs_identity(), "the identity must not change while other batches are in flight"
     assert window.refused(refused_later, OutOfOrderSequence("")) is Verdict.RETRY
     assert window.refused(doubtful, ConnectionLost("", indeterminate=True)) is Verdict.RETRY
     assert not window.may_resend()

@@ -85,7 +85,9 @@ def test_unresolved_batch_does_not_delay_the_others(world: SimWorld) -> None:
             others = [n for n in range(PARTITIONS) if n != held[0][1].index]
             more = [await producer.send(TOPIC, b"2", partition=n) for n in others]
             more = await asyncio.gather(*more)
-            assert [each.offset for each in more] == [2] * (PARTITIONS - 1), "the others go on meanwhile"
+            assert [each.offset for each in more] == [2] * (PARTITIONS - 1), (
+                "the other partitions should continue in the meantime"
+            )
             broker, at, payload, reply = held[0]
             broker.append_and_answer(at, payload, reply)
             assert (await deliveries[at.index]).offset == 1
@@ -189,7 +191,7 @@ def test_closing_the_producer_on_one_response_does_not_break_the_others(
             found = await asyncio.gather(*deliveries, return_exceptions=True)
             assert found[0].offset == 1
             assert type(found[3]) is Closed
-            assert found[3].indeterminate, "it was sent"
+            assert found[3].indeterminate, "the batch was sent, so it may have been written"
 
     world.run(work())
     assert [partition.state.next_offset for partition in topic] == [2] * PARTITIONS

@@ -82,8 +82,8 @@ def test_exception_at_any_step_leaves_the_producer_usable(world: RealWorld) -> N
         assert run.producer._core.accumulator.used == 0, steps.where
         promised |= run.sent
     found = Counter(partition.values())
-    assert max(found.values()) == 1, "no record is written twice"
-    assert promised <= found.keys(), "what was taken is delivered"
+    assert max(found.values()) == 1, "no record may be written twice"
+    assert promised <= found.keys(), "every accepted record should be delivered"
 
 
 @pytest.mark.parametrize("call", ["send", "flush", "close"])

@@ -50,7 +50,7 @@ def test_a_log_that_is_closed_waits_for_producers_that_were_dropped(
                 log.producer(linger_ms=60_000).send(TOPIC, value)
         cores: list[Any] = list(log._connected().cluster.producers)
     assert len(partition.values()) == 1
-    assert "bad luck" in caplog.text, "nobody else would hear of it"
+    assert "bad luck" in caplog.text, "the failure should be logged, because no caller is left to receive it"
     assert all(core.closed for core in cores)
 
 
@@ -122,19 +122,19 @@ def test_endless_iterables_do_not_exhaust_memory(world: RealWorld) -> None:
         headers = iter([("a" * 60_000, None)] * 1000)
         with pytest.raises(RecordTooLarge):
             producer.send(TOPIC, b"v", headers=headers)
-        assert next(headers), "names take room too"
+        assert next(headers), "header names should count towards the size limit"
         producer.send(TOPIC, b"v").result(PATIENCE_S)  # from now on the producer knows the topic's limit
         headers = iter([("a", value)] * 1000)
         with pytest.raises(RecordTooLarge, match="buffer_bytes=1048576"):
             producer.send(TOPIC, b"v", headers=headers)
-        assert len(list(headers)) > 980, "an iterator is read only as far as the limit"
+        assert len(list(headers)) > 980, "the iterator should be read only up to the size limit"
         taken = 0
 
         def values() -> Iterator[bytes]:
             nonlocal taken
             for taken in range(100):
                 assert taken < 60 or partition.state.next_offset, (
-                    "the first are written before the last are taken"
+                    "the first values should be written before the iterator is exhausted"
                 )
                 yield value
 

@@ -138,9 +138,11 @@ def test_several_partitions_are_enlisted_at_once(monkeypatch: pytest.MonkeyPatch
         world.run(work())
         enlisted = [len(each.partitions) for each in asked if isinstance(each, EnlistRequest)]
         assert sum(enlisted[:-1]) == PARTITIONS
-        assert len(enlisted) <= 3, "one for the first partition, one for those that came meanwhile"
+        assert len(enlisted) <= 3, (
+            "partitions added while an enlist request is in flight should share the next"
+        )
         assert enlisted[-1] == PARTITIONS, (
-            "the second writes to the same: one is enough; the third needs none"
+            "the second transaction should enlist all partitions at once, and the third none"
         )
 
 
@@ -394,7 +396,7 @@ def test_the_client_dies_at_any_step_and_its_successor_goes_on(delay_ms: int) ->
         values = world.read()
         assert len(values) % PARTITIONS == 0
         one = values[: len(values) // PARTITIONS]
-        assert values == one * PARTITIONS, "all of a transaction or nothing, in order"
+        assert values == one * PARTITIONS, "each transaction should be complete or absent, and in order"
         numbers = [int(value) for value in one]
         assert numbers == [*range(len(numbers) - 1), 100]
 
@@ -599,7 +601,9 @@ def test_a_producer_that_is_closed_aborts_what_is_open() -> None:
                 started = asyncio.get_running_loop().time()
                 async with log.producer(transactional_id=TXN) as producer:
                     await transact(producer, 1)
-                assert asyncio.get_running_loop().time() - started < 1.0, "nothing had to time out"
+                assert asyncio.get_running_loop().time() - started < 1.0, (
+                    "the next producer should not have to wait for a transaction timeout"
+                )
 
         world.run(work())
         assert world.read() == [b"1"] * PARTITIONS

@@ -31,13 +31,13 @@ def render_in(folder, number, is_stopping):
 
 
 def notes(file: Path) -> list[tuple[int, ...]]:
-    """(task, process) of each whole line."""
+    """Return a (task number, process id) pair for each complete line of the file."""
     lines = file.read_text().split("\n")[:-1] if file.exists() else []
     return [tuple(map(int, line.split())) for line in lines]
 
 
 def until_busy(folder: Path, processes: int, threads: int) -> None:
-    """Wait until so many processes have had a task on each of their threads."""
+    """Wait until ``processes`` processes have each started at least ``threads`` tasks."""
 
     def busy() -> int:
         return sum(count >= threads for count in Counter(pid for _, pid in notes(folder / "begun")).values())
@@ -46,11 +46,13 @@ def until_busy(folder: Path, processes: int, threads: int) -> None:
 
 
 def check(folder: Path) -> None:
-    """Each task has ended once. It was begun again only after it was cut off, and never where it was."""
+    """Check that each task finished once, and was restarted only after an interruption, in another
+    process.
+    """
     begun, ended = notes(folder / "begun"), notes(folder / "ended")
     assert sorted(number for number, _ in ended) == list(range(TASKS))
     assert len(set(begun)) == len(begun)
-    assert dict(begun) == dict(ended), "the last to begin it has ended it"
+    assert dict(begun) == dict(ended), "the last process to start a task should be the one that finished it"
     cut_off = Counter(number for number, _ in set(begun) - set(ended))
     print(f"{len(begun)} begun in {len({pid for _, pid in begun})} processes; cut off: {dict(cut_off)}")
-    assert cut_off, "some have outlasted their workers"
+    assert cut_off, "some tasks should have been interrupted when their workers stopped"

@@ -17,22 +17,24 @@ T = TypeVar("T")
 
 
 class QueueWorld(World):
-    """A simulated cluster whose topic is a queue. Each process has a name, and a Log of its own."""
+    """A simulated cluster whose topic is used as a queue. Each simulated process has a name and its own
+    Log.
+    """
 
     def log(self, node: str) -> aio.Log:
-        """The Log of a process."""
+        """Return a Log in the simulated process ``node``."""
         return aio.Log(self.cluster.bootstrap, lambda _: self.cluster.client(node))
 
     def start(self, node: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run something in a process."""
+        """Start a coroutine in the simulated process ``node``, and return its task."""
         return self.loop.run_as(node, work)
 
     def run(self, work: Coroutine[Any, Any, T], node: str = "main", seconds: float = 120.0) -> T:
-        """Run something in a process, and wait for it."""
+        """Run a coroutine in the simulated process ``node``, and return its result."""
         return self.cluster.run(work, node=node, seconds=seconds)
 
     def use(self, use: Callable[[aio.Log], Awaitable[T]], node: str = "user") -> T:
-        """What a process makes of a new Log."""
+        """Call ``use`` with a new Log in a simulated process, and return its result."""
 
         async def run() -> T:
             async with self.log(node) as log:
@@ -41,11 +43,11 @@ class QueueWorld(World):
         return self.run(run(), node)
 
     def kill(self, node: str) -> None:
-        """Kill a process."""
+        """Kill a simulated process."""
         self.loop.kill(node)
 
     def put(self, *values: bytes, **options: Any) -> list[str]:
-        """Add tasks."""
+        """Put one task for each value, and return the task ids."""
 
         async def put() -> list[str]:
             async with self.log("putter") as log, log.queue(TOPIC) as queue:
@@ -54,7 +56,7 @@ class QueueWorld(World):
         return self.run(put(), "putter")
 
     def read(self, topic: str) -> list[Record]:
-        """All records of a topic."""
+        """Return all records of a topic."""
 
         async def read() -> list[Record]:
             async with self.log("reader") as log, log.consumer(topic) as consumer:
@@ -63,7 +65,7 @@ class QueueWorld(World):
         return self.run(read(), "reader")
 
     def finished(self) -> int:
-        """How many offsets are finished, as the leaders know. Markers of transactions are among them."""
+        """Return the number of finished offsets according to the leaders, including transaction markers."""
         count = 0
         for number in range(len(self.image.topics[TOPIC].partitions)):
             replica = self.replica(self.leader(number), number)
@@ -72,7 +74,7 @@ class QueueWorld(World):
         return count
 
     def is_over(self) -> bool:
-        """Whether every offset of the queue is finished, markers of transactions included."""
+        """Return whether every offset of the queue is finished, including transaction markers."""
         machines = [
             self.replica(self.leader(number), number).machine
             for number in range(len(self.image.topics[TOPIC].partitions))
@@ -81,7 +83,7 @@ class QueueWorld(World):
 
     @property
     def image(self) -> Any:
-        """The newest metadata."""
+        """The newest metadata image that any broker has."""
         return max(
             (broker.metadata.image for broker in self.cluster.brokers.values()),
             key=lambda image: image.applied_index,
@@ -91,7 +93,7 @@ class QueueWorld(World):
 async def work(
     log: aio.Log, done: list[bytes], *, seconds: float = 0.0, stop: int | None = None, **settings: Any
 ) -> None:
-    """Do tasks one after another, each for so long."""
+    """Process tasks one at a time, each for ``seconds``, and append their values to ``done``."""
     async with log.queue(TOPIC, **settings) as queue:
         async for task in queue:
             async with task:

@@ -147,7 +147,7 @@ def test_small_edges(world):
         began = world.loop.time()
         with pytest.raises(RequestTimeout, match="has not ended"):
             await queue.result(task_id, timeout=0)
-        assert world.loop.time() - began < 1.9, "it has looked once, and has not waited"
+        assert world.loop.time() - began < 1.9, "timeout=0 should check once and not wait"
         task.done(b"result")
         await queue.flush()
         assert await queue.result(task_id, timeout=0) == b"result"

@@ -138,7 +138,9 @@ def test_interrupt_at_any_point_loses_no_task(log: Log) -> None:
 
 
 def test_tasks_of_several_partitions_end_while_a_thread_waits(log: Log) -> None:
-    """Their ends are sent at once then, and uvloop's timers that end at once have no ``when``."""
+    """The outcomes are then sent without delay, and uvloop's handle for a timer without delay has no ``when``
+    method.
+    """
     log.create_topic("ends", partitions=3)
     with log.queue("ends") as queue:
         queue.put_many([b"%d" % each for each in range(30)], keys=[b"%d" % each for each in range(30)])
@@ -162,7 +164,7 @@ def test_tasks_of_several_partitions_end_while_a_thread_waits(log: Log) -> None:
 
 
 class Together(deque[Any]):
-    """Notes of two threads, which both look at them only when both have left theirs."""
+    """A deque whose ``append`` returns only when two threads have both appended, to force a race."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -189,13 +191,13 @@ def test_io_loop_is_notified_of_tasks_that_finish_concurrently(monkeypatch: pyte
         thread.start()
     for thread in threads:
         thread.join(PATIENCE_S)
-    assert calls, "the loop collects the notes"
+    assert calls, "at least one thread should wake the I/O loop to collect the outcomes"
 
 
 def test_io_loop_is_woken_once_for_tasks_that_finish_close_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It would take the interpreter from the thread that works on them."""
+    """Each wake-up of the I/O loop would take the GIL from the thread that processes the tasks."""
     calls: list[Any] = []
     core = settler_of("many", calls.append)
     soon = SimpleNamespace(send_soon=lambda: None, done=lambda *_: None)
@@ -237,7 +239,7 @@ def test_invalid_arguments_are_named_in_the_error(log: Log) -> None:
 
 
 def test_a_leader_is_told_the_term_of_the_newest_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tasks may end in any order. With an older term the leader would take the newest one for lost."""
+    """Tasks may finish in any order. Given an older term, the leader would consider the newest task lost."""
     told: list[Any] = []
     core = settler_of("terms", lambda _: None)
     monkeypatch.setattr(
@@ -252,7 +254,7 @@ def test_a_leader_is_told_the_term_of_the_newest_task(monkeypatch: pytest.Monkey
 def test_cpu_starved_worker_still_fetches_tasks_in_large_chunks(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """How long its thread takes to begin says nothing about its tasks."""
+    """The time that a thread waits for the CPU must not be counted as the duration of its tasks."""
     log.create_topic("busy")
     waits = 0
 
@@ -274,7 +276,7 @@ def test_cpu_starved_worker_still_fetches_tasks_in_large_chunks(
 
 
 def test_tasks_that_arrive_after_a_wait_timed_out_wake_the_next_wait(log: Log) -> None:
-    """Its tasks came when it had given up."""
+    """The tasks are delivered to a receiver whose thread has already stopped waiting."""
     log.create_topic("late")
     with log.queue("late") as queue:
         receiver = TaskReceiver(queue._get_worker(), 1)
@@ -298,7 +300,9 @@ def test_queue_error_is_raised_in_waiting_threads(log: Log, monkeypatch: pytest.
 
 @pytest.mark.parametrize("order", ["partition", "none"])
 def test_a_function_that_exits_ends_neither_the_worker_nor_other_handles(log: Log, order: Any) -> None:
-    """It runs on a thread of its own, where an exit would go unnoticed, or end the thread of all I/O."""
+    """The function runs on its own thread, where ``sys.exit`` could go unnoticed or stop the shared I/O
+    thread.
+    """
     source = f"exits-{order}"
     log.create_topic(source)
     with log.producer() as producer:
@@ -352,7 +356,7 @@ def test_a_forked_process_cannot_do_the_tasks_of_its_parent(log: Log) -> None:
 
 
 def test_a_thread_and_the_loop_never_have_the_same_task() -> None:
-    """The loop takes back what a thread has not begun, at any point of the thread's code."""
+    """The I/O loop may take back unstarted tasks at any point while the thread is iterating over them."""
     count = 200
     chunk = TaskChunk([Task("both", 0, offset, 0, None, b"", ()) for offset in range(count)])
     begun: list[int] = []

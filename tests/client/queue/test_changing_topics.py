@@ -18,7 +18,7 @@ def world() -> Iterator[QueueWorld]:
 
 
 def test_running_workers_process_tasks_of_added_partitions(world: QueueWorld) -> None:
-    """Their leaders give them out before the workers know that there are more partitions."""
+    """The new partitions' leaders deliver tasks before the workers know that these partitions exist."""
     done: list[bytes] = []
 
     async def serve() -> None:

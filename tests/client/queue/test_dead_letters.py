@@ -16,7 +16,7 @@ DEAD = f"{TOPIC}.dead"
 
 
 def fail(world, *values, **options):
-    """Put tasks, and let each fail for good. Returns their ids."""
+    """Put one task for each value, fail it permanently, and return the task ids."""
 
     async def use(log):
         ids = []
@@ -32,7 +32,7 @@ def fail(world, *values, **options):
 
 
 def write_letters(world, *letters):
-    """(value, headers) of each, as any producer may."""
+    """Write (value, headers) pairs directly to the dead-letter topic, as any producer could."""
 
     async def use(log):
         await log.create_topic(DEAD, exist_ok=True)
@@ -64,7 +64,9 @@ def test_dead_letters_are_listed_retried_and_removed_individually():
         assert b.reason.endswith("no b")
         assert dead(world, limit=2, after=a.id) == [b, c]
         assert world.use(lambda log: log.describe_dead_letter(TOPIC, b.id)) == b
-        assert world.use(lambda log: log.describe_queues(DEAD)) == [], "looking leaves nothing"
+        assert world.use(lambda log: log.describe_queues(DEAD)) == [], (
+            "listing dead letters should not create a queue"
+        )
 
         (outcome,) = retry(world, [b.id, b.id])
         again = world.read(TOPIC)[-1]
@@ -80,7 +82,9 @@ def test_dead_letters_are_listed_retried_and_removed_individually():
         assert [each.letter for each in retry(world)] == [a.id, d.id]
         assert values(world.read(TOPIC))[4:] == [b"b", b"a", b"d"]
         (queue,) = world.use(lambda log: log.describe_queues(DEAD))
-        assert queue.partitions[0].start >= int(d.id[2:]) + 2, "markers leave no gaps"
+        assert queue.partitions[0].start >= int(d.id[2:]) + 2, (
+            "transaction markers should not keep the queue's start from advancing"
+        )
         assert not queue.keeps
 
 
@@ -96,7 +100,8 @@ def test_dead_letters_revived_by_an_earlier_release_are_not_retried_again():
         assert values(dead(world)) == [b"c", b"d"]
         assert [each.refusal is None for each in retry(world, ["0:1", "0:2"])] == [False, True]
         world.cluster.invariants.expiry.deleted_groups.add(f"{TOPIC}.revive")
-        world.use(lambda log: log.delete_group(f"{TOPIC}.revive"))  # as when its offsets expire
+        # Deleting the group imitates the expiry of its offsets.
+        world.use(lambda log: log.delete_group(f"{TOPIC}.revive"))
         retry(world)
         assert values(world.read(TOPIC)) == [b"a", b"b", b"c", b"d"]
 
@@ -146,7 +151,9 @@ def test_an_interrupted_retry_is_completed_by_the_next(is_killed, moment):
             first.cancel()
         began = world.loop.time()
         retry(world)
-        assert is_killed or world.loop.time() - began < 5, "nobody waits for the transaction's timeout"
+        assert is_killed or world.loop.time() - began < 5, (
+            "the retry should not wait for the cancelled transaction to time out"
+        )
         assert values(world.read(TOPIC)) == [b"a", b"b"]
         assert dead(world) == []
 
@@ -188,7 +195,8 @@ def test_dead_letters_are_listed_across_partitions_without_deleted_ones():
             await asyncio.gather(
                 *[await producer.send("failed", b"%d" % n, partition=n % 2) for n in range(6)]
             )
-        world.loop.on_step = None  # the simulator's watch would object to what is deleted here
+        # Disable the simulator's invariant checks, which do not allow deleted records.
+        world.loop.on_step = None
         await log.delete_records("failed", {("failed", 0): 1})
         listed = await log.dead_letters(TOPIC, source="failed", after="0:1", limit=3)
         assert [each.id for each in listed] == ["0:2", "1:0", "1:1"]

@@ -1,4 +1,4 @@
-"""Tests that a caller without a group finds the right queue, and leaves no unused one."""
+"""Tests that a caller that names no group finds the right queue, and does not create an unused one."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ def topic(log, request):
 
 @pytest.fixture
 def hang(monkeypatch):
-    """A task function that hangs for the value ``hangs``, until the test ends."""
+    """Provide a task function that blocks on the value ``hangs`` until the test ends."""
     monkeypatch.setattr(running, "LOST_CHECK_INTERVAL_S", 0.02)
     over = threading.Event()
     yield lambda task: over.wait() if task.value == b"hangs" else b"done"
@@ -120,7 +120,9 @@ class StubQueue:
 
 @pytest.fixture
 def install():
-    """Installs a handler for SIGTERM, and restores the handlers of both signals afterwards."""
+    """Provide a function that installs a SIGTERM handler. Restore the SIGTERM and SIGINT handlers
+    afterwards.
+    """
     before = {each: signal.getsignal(each) for each in (signal.SIGTERM, signal.SIGINT)}
     yield lambda handler: signal.signal(signal.SIGTERM, handler)
     for number, handler in before.items():

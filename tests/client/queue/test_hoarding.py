@@ -55,7 +55,9 @@ def test_a_paused_worker_keeps_only_what_it_has_begun(world, seconds):
     ahead = deliveries(world).held
     start(world, "bob", done)
     world.loop.run_for(4)
-    assert 300 - len(done) <= max(0.01 / seconds, 1) < ahead / 4, "its tasks of 10 ms"
+    assert 300 - len(done) <= max(0.01 / seconds, 1) < ahead / 4, (
+        "a paused worker should keep at most 10 ms worth of tasks"
+    )
     world.loop.resume("ann")
     world.until(world.is_over)
     assert Counter(Counter(done).values()) == {1: 300}
@@ -121,7 +123,9 @@ def test_prefetched_tasks_of_a_killed_worker_do_not_lose_an_attempt(world):
     world.until(lambda: len(done) >= 60 and deliveries(world).held > 12)
     world.kill("ann")
     world.loop.run_for(2)
-    assert 1 <= len(attempts(world)) <= 6, "one ran, and the ends of the last 20 ms were not said"
+    assert 1 <= len(attempts(world)) <= 6, (
+        "only the running task and unreported ones (20 ms) should lose an attempt"
+    )
 
 
 def start_pool(world, size, seconds):
@@ -151,7 +155,7 @@ def test_pool_holds_only_its_running_tasks_and_a_small_backlog(world, size):
         # All running tasks end at the same instant. A check that falls right after it finds the backlog
         # empty, and doubles its limit.
         assert size <= deliveries(world).held <= 3 * size + 2 * BACKLOG_MIN
-    assert len(done) == 3 * size, "none of its places is idle"
+    assert len(done) == 3 * size, "no slot of the pool should have been idle"
 
 
 def test_a_pool_with_short_tasks_is_not_slowed_down(world):

@@ -43,7 +43,7 @@ def test_outcomes_are_delivered_even_if_the_program_closes_nothing(log: Log, end
     async def main() -> None:
         queue = aio.Log(log.bootstrap).queue(topic)
         finish(*await queue.take())
-        while not MOMENTS[moment](queue._core):  # noqa: ASYNC110  it looks in each turn of the loop
+        while not MOMENTS[moment](queue._core):  # noqa: ASYNC110  check on every loop iteration
             await asyncio.sleep(0)
 
     log.create_topic(topic)

@@ -48,7 +48,7 @@ for task in raftlog.Log(pickle.load(sys.stdin.buffer)).queue({TOPIC!r}):
 
 @contextmanager
 def paused_process(cluster):
-    """Gives the tasks that it has begun."""
+    """Run a worker process that pauses itself, and yield the values of the tasks that it has started."""
     with subprocess.Popen([sys.executable, "-c", PAUSES_ITSELF], stdin=PIPE, stdout=PIPE) as worker:
         try:
             worker.stdin.write(pickle.dumps(cluster.bootstrap))
@@ -60,7 +60,9 @@ def paused_process(cluster):
 
 @contextmanager
 def blocked_loop(cluster):
-    """The same of a coroutine that calls something that blocks."""
+    """Run an asyncio worker that blocks its event loop, and yield the values of the tasks that it has
+    started.
+    """
     begun, hangs, ends = [], threading.Event(), threading.Event()
 
     async def work():
@@ -92,7 +94,7 @@ def test_hung_workers_unstarted_tasks_are_redelivered_and_none_is_done_twice(
 ):
     monkeypatch.setattr(
         receiver.TaskReceiver, "chunk_size", property(lambda self: self.wanted)
-    )  # on any machine
+    )  # This patch makes the chunk size independent of the machine's speed.
     monkeypatch.setattr(receiver, "PREFETCH_S", 60.0)
     values, others = [b"%d" % each for each in range(COUNT)], []
     with LocalCluster(brokers, tls=tls) as cluster:
@@ -122,7 +124,7 @@ def world():
 
 
 def take_and_mark(world, *marks):
-    """A worker gets all tasks, sends these marks, and says no more."""
+    """Act as a worker that takes all tasks, sends these marks, and then goes silent."""
 
     async def run():
         client = world.cluster.client("silent")

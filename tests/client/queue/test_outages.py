@@ -44,7 +44,9 @@ def test_a_timeout_or_closing_ends_the_wait(world: QueueWorld) -> None:
             queue, began = log.queue(TOPIC), world.loop.time()
             assert await queue.take(timeout=7.0) == []
             assert world.loop.time() - began == pytest.approx(7.0, abs=0.5)
-            await asyncio.sleep(OUTAGE_S)  # the attempt fails, and nobody waits for it
+            # The request that the timed-out call left behind fails during this time, with no caller waiting
+            # for it.
+            await asyncio.sleep(OUTAGE_S)
             iterating = asyncio.ensure_future(iterate(queue))
             await asyncio.sleep(1.0)
             gc.collect()

@@ -129,7 +129,9 @@ def test_task_counts_as_running_until_its_result_is_readable(world, monkeypatch)
     start_doubling(world)
     first, second = world.put(b"a") + (world.loop.run_for(1) or world.put(b"b"))
     world.loop.run_for(1)
-    assert world.finished() == 1, "the outbox takes no more"
+    assert world.finished() == 1, (
+        "the second task should not finish while the buffer of unwritten results is full"
+    )
     assert on_queue(world, lambda queue: queue.status(first)) == "running"
     machine = world.replica(world.leader()).machine
     assert PartitionState.restore(machine.snapshot()).queues.outbox.results == [(0, b"aa")]
@@ -168,7 +170,9 @@ def test_status_distinguishes_all_outcomes(world):
         done, nothing, failed, running = [(await queue.take())[0] for _ in range(4)]
         nothing.done()
         await queue.flush()
-        assert await queue.inspect(ids[1]) == TaskStatus("done"), "there is no topic of results yet"
+        assert await queue.inspect(ids[1]) == TaskStatus("done"), (
+            "the status should be known before the results topic exists"
+        )
         done.done(b"result")
         failed.fail("no such film")
         running.progress(0.25, "frame 10")
@@ -221,7 +225,7 @@ def test_a_result_that_has_expired_is_an_error(world):
         (await queue.take())[0].fail("wrong")
         waiting = asyncio.create_task(queue.result(late))
         (await queue.take())[0].done()
-        assert await waiting is None, "it has seen it end"
+        assert await waiting is None, "a caller that was waiting when the task finished should get its result"
         young = await queue.put(b"young")
         (await queue.take())[0].done()
         assert await queue.result(young) is None

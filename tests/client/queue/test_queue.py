@@ -76,12 +76,12 @@ def test_long_task_does_not_block_other_tasks(world: QueueWorld) -> None:
     world.until(lambda: len(done) == 20, 10)
     world.until(lambda: len(done) == 21, 400)
     assert done[-1].startswith(b"slow: ")
-    assert len(set(done)) == 21, "nobody else has begun it in five minutes"
+    assert len(set(done)) == 21, "no task should be run twice, even the one that takes five minutes"
 
 
 @pytest.mark.slow
 def test_short_tasks_do_not_wait_behind_a_long_one(world: QueueWorld) -> None:
-    """The worker could not know that one of them would be long."""
+    """The worker prefetches many tasks, and cannot know in advance that one of them is long."""
     done: list[bytes] = []
 
     async def serve(name: str) -> None:
@@ -107,7 +107,9 @@ def test_short_tasks_do_not_wait_behind_a_long_one(world: QueueWorld) -> None:
 
 
 def test_idle_worker_reports_its_last_outcome_immediately(world: QueueWorld) -> None:
-    """Else its acknowledgement is written when the next task comes, which then waits for the disk."""
+    """Otherwise, the acknowledgement would be written when the next task arrives, and that task would have to
+    wait for the disk.
+    """
     done: list[float] = []
 
     async def slowly() -> None:
@@ -115,7 +117,8 @@ def test_idle_worker_reports_its_last_outcome_immediately(world: QueueWorld) -> 
             async for task in queue:
                 task.done()
                 done.append(now(world))
-                await asyncio.sleep(0.001)  # the loop knows of it before there is a question for the next one
+                # Let the event loop collect the outcome before the worker requests the next task.
+                await asyncio.sleep(0.001)
 
     world.start("ann", slowly())
     for count in range(1, 6):
@@ -274,7 +277,7 @@ def test_results_can_be_read_by_any_client(world: QueueWorld) -> None:
 
 
 def test_a_result_behind_an_open_transaction_is_waited_for(world: QueueWorld) -> None:
-    """A worker that was killed while it wrote results leaves one, until that times out."""
+    """A worker that is killed while writing results leaves an open transaction until that times out."""
     ids = world.put(*(b"%d" % each for each in range(9)))
 
     async def use() -> None:
@@ -334,7 +337,9 @@ def test_worker_that_dies_in_a_transaction_does_not_block_the_queue(
     world.start("bob", double("bob"))
     world.kill("ann")
     assert world.run(ask()) == [b"%d" % each * 2 for each in range(20)]
-    assert now(world) - hung[0] < 5, "its transaction would have timed out after 15 s"
+    assert now(world) - hung[0] < 5, (
+        "the queue should not wait 15 s for the dead worker's transaction to time out"
+    )
 
 
 def test_values_and_results_are_objects_with_a_serde(world: QueueWorld) -> None:
@@ -410,7 +415,9 @@ def test_a_cancelled_task_is_not_begun(world: QueueWorld) -> None:
             assert await queue.size() == 2
             assert await queue.cancel(running)
             assert await queue.cancel(waiting)
-            assert not await queue.cancel(waiting), "it was finished"
+            assert not await queue.cancel(waiting), (
+                "a task that is already cancelled cannot be cancelled again"
+            )
             assert await queue.status(waiting) == "finished"
             with pytest.raises(TaskCancelled):
                 await queue.result(waiting, timeout=10)
@@ -447,7 +454,7 @@ def test_a_transaction_finishes_a_task_and_writes_its_outputs(world: QueueWorld)
 
 
 def test_a_transaction_that_finishes_a_task_writes_its_result(world: QueueWorld) -> None:
-    """As bytes, although the user's own records are JSON."""
+    """The result is written as bytes, although the producer serializes its own records as JSON."""
     ids = world.put(b"a", b"b")
 
     async def use() -> None:
@@ -481,7 +488,7 @@ def test_tasks_of_a_key_are_done_in_their_order(world: QueueWorld) -> None:
         async with world.log(name) as log, log.queue(TOPIC, order="key", retry_delay=0.1) as queue:
             async for task in queue:
                 async with task:
-                    assert not running.get(task.key), "two tasks of a key at once"
+                    assert not running.get(task.key), "two tasks with the same key are running at once"
                     running[task.key] = 1
                     try:
                         await asyncio.sleep(0.01)
@@ -515,11 +522,11 @@ def test_work_goes_on_when_leaders_change(world: QueueWorld) -> None:
         world.hand_over((world.leader() + 1) % 3)
     world.until(lambda: len(set(done)) == 60, 60)
     world.until(lambda: world.finished() == 60, 60)
-    assert len(done) == 60, "each of them once"
+    assert len(done) == 60, "each task should be processed exactly once"
 
 
 def test_worker_does_not_claim_a_task_that_it_has_released(world: QueueWorld) -> None:
-    """It could take the claim for newer than the return."""
+    """Otherwise, the leader could assume that the claim is newer than the release, and undo the release."""
     world.put(*(b"%d" % each for each in range(9)))
 
     async def use() -> None:
@@ -556,7 +563,7 @@ def test_a_broker_that_hangs_holds_up_its_own_tasks_only(world: QueueWorld) -> N
     paused = now(world)
     world.loop.pause(broker_name(world.leader(1)))
     world.until(lambda: done[-1] - paused > 30 or len(done) == 300, 60)
-    assert len(done) == 300, "another one leads by now"
+    assert len(done) == 300, "another broker should have taken over the paused leader's tasks by now"
     pauses = [after - before for before, after in itertools.pairwise(done) if after > paused]
     assert max(pauses) < 5
 
@@ -792,7 +799,7 @@ def test_the_size_is_right_while_leaders_change(world: QueueWorld) -> None:
     leader = world.leader(0)
 
     async def watch() -> set[int]:
-        """Ask all the time, so that some questions are on their way when the leader dies."""
+        """Request the queue's size continuously, so that some requests are in flight when the leader dies."""
         async with world.log("watcher") as log, log.queue(TOPIC) as queue:
             await queue.size()
             asked = []

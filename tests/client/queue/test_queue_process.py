@@ -56,14 +56,14 @@ def test_more_workers_than_partitions_share_the_records(world: QueueWorld, seman
     world.until(lambda: all(each.done() for each in running), 60)
     assert sum(each.result().records_in for each in running) == 60
     assert sorted(each.value for each in world.read(OUT)) == sorted(b"<%d>" % each for each in range(60))
-    assert min(busy[name] for name in names) >= 5, "all of them had something to do"
+    assert min(busy[name] for name in names) >= 5, "every worker should have processed some records"
     assert world.loop.time() - begin < 6
 
 
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
 @pytest.mark.slow
 def test_a_slow_record_holds_up_neither_others_nor_their_results(world: QueueWorld, semantics: str) -> None:
-    """The worker has taken many at once, because those before were quick."""
+    """The earlier records were quick, so the worker has fetched many at once."""
     begun: list[bytes] = []
 
     async def work(record: Record) -> bytes:
@@ -84,7 +84,7 @@ def test_a_slow_record_holds_up_neither_others_nor_their_results(world: QueueWor
     world.until(lambda: world.finished() >= 1_200, 5)
     assert len(world.read(OUT)) == 1_200
     world.until(world.is_over, 400)
-    assert len(begun) == 1_202, "none of them twice"
+    assert len(begun) == 1_202, "no record should be processed twice"
     assert len(world.read(OUT)) == 1_202
 
 

@@ -20,7 +20,7 @@ def world() -> Iterator[QueueWorld]:
 
 
 async def replace(world: QueueWorld, *values: bytes) -> list[str]:
-    """Another process makes the topic anew, and puts tasks there. They have the offsets of the old ones."""
+    """Recreate the topic from another process, and put tasks that get the same offsets as the old ones."""
 
     async def other() -> list[str]:
         async with world.log("other") as log:
@@ -71,7 +71,7 @@ def test_late_settlement_does_not_finish_a_task_of_the_recreated_topic(
 
 
 def test_worker_continues_with_the_recreated_topic(world: QueueWorld) -> None:
-    """It hears of the deletion when the next topic is there."""
+    """The worker learns of the deletion only after the topic has been recreated."""
     done: list[bytes] = []
     serving = world.start("ann", work(world.log("ann"), done, stop=2))
     world.put(b"old")
@@ -120,7 +120,9 @@ def test_old_task_id_matches_no_task_of_the_recreated_topic(world: QueueWorld, a
 
 
 def test_deleted_queue_starts_over_and_its_former_worker_has_no_effect(world: QueueWorld) -> None:
-    """It was cut off for so long that the queue could be deleted, and ends a task that another one has."""
+    """The worker is disconnected for long enough that the queue can be deleted. It then finishes a task that
+    the new queue has delivered to another worker.
+    """
     world.put(b"a", b"b")
     network = world.cluster.network
 

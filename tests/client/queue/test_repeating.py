@@ -77,7 +77,8 @@ def test_workers_get_tasks_on_time_without_a_process_that_puts_them():
 def test_one_task_per_occurrence_while_leaders_are_killed_partitioned_and_restarted(seed):
     with QueueWorld(3, seed=seed) as world:
         first_ms = repeat(world, every=1, missed="skip").next_ms
-        for steps in range(4):  # amid the entries of an occurrence
+        # Cut the power at different moments while the entries of an occurrence are being committed.
+        for steps in range(4):
             leader = world.leader()
             replica = world.replica(leader)
             world.until(lambda replica=replica: replica.staged.next_offset > replica.machine.next_offset)

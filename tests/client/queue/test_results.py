@@ -26,7 +26,7 @@ def world() -> Iterator[QueueWorld]:
 
 
 def done(world: QueueWorld, result_of: Any) -> list[str]:
-    """Put tasks, and finish them with these results; their ids."""
+    """Put COUNT tasks, finish each with the result ``result_of(number)``, and return their ids."""
 
     async def use() -> list[str]:
         async with world.log("ann") as log, log.queue(TOPIC) as queue:
@@ -43,7 +43,7 @@ def done(world: QueueWorld, result_of: Any) -> list[str]:
 
 
 def count_calls(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> list[Any]:
-    """Note the arguments of each call of a method."""
+    """Patch a method, and return a list that records the positional arguments of each call."""
     calls: list[Any] = []
     method = getattr(owner, name)
 
@@ -58,7 +58,7 @@ def count_calls(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> list[
 def test_sequential_lookups_of_tasks_without_results_need_few_seeks(
     world: QueueWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Some tasks have one, so nobody knows without reading them."""
+    """Some tasks do have a result, so the client must read the results topic to find out which."""
     ids = done(world, lambda number: b"r" if number % 50 == 0 else None)
     sought = count_calls(monkeypatch, Consumer, "seek_to_time")
 
@@ -70,7 +70,7 @@ def test_sequential_lookups_of_tasks_without_results_need_few_seeks(
     assert world.run(ask()) == [b"r" if number % 50 == 0 else None for number in range(COUNT)]
     assert world.loop.time() - began < 5
     assert len(sought) <= 2 * len(results._CLOCK_SKEW_MARGINS_MS), (
-        "each partition is read a few times at most"
+        "each partition should be read at most a few times"
     )
 
 
@@ -92,7 +92,7 @@ def test_results_larger_than_the_cache_need_few_seeks(
 
 @pytest.mark.parametrize("minutes", [1, 60])
 def test_a_clock_that_was_ahead_hides_no_result(world: QueueWorld, minutes: int) -> None:
-    """Whoever put the tasks thought that it was later."""
+    """The task ids come from a client whose clock was ahead, so their times are later than the results'."""
     late = [
         TaskId(each.partition, each.offset, each.time_ms + minutes * 60_000)
         for each in map(TaskId.parse, done(world, lambda number: b"%d" % number))
@@ -125,4 +125,4 @@ def test_thousands_of_concurrent_lookups_share_requests(
             return await asking
 
     assert world.run(use()) == [None] * count
-    assert len(asked) < count // 4, "one request for many of them"
+    assert len(asked) < count // 4, "many lookups should share each request"

@@ -29,7 +29,9 @@ def test_stop_releases_unstarted_tasks_and_lets_started_ones_finish(world: Queue
                 (await anext(tasks)).done()
             running = await anext(tasks)
             await asyncio.sleep(0.02)
-            assert sum(map(len, queue._core.settler.worker.leases.held.values())) > 50, "it has fetched ahead"
+            assert sum(map(len, queue._core.settler.worker.leases.held.values())) > 50, (
+                "the worker should have prefetched tasks"
+            )
             queue.stop()
             assert queue.is_stopped
             assert await anext(tasks, None) is None

@@ -1,4 +1,7 @@
-"""Tests that a queue has one set of settings, and that each outcome belongs to one group and one life."""
+"""Tests that a queue has one set of settings, and that each outcome belongs to one group and one life.
+
+A queue's life lasts from its creation to its deletion.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +101,9 @@ def test_a_worker_that_names_no_settings_uses_the_stored_ones(wide, stored_by):
             await (first.take(timeout=0) if stored_by == "worker" else first.create())
             await first.put_many([b"a", b"b"], keys=[b"ann"] * 2)
         tasks = await take_all(log.queue(TOPIC, group="workers", serde=serde.string))
-        assert [task.value for task in tasks] == ["a"], "the second task waits for the first"
+        assert [task.value for task in tasks] == ["a"], (
+            "the second task should wait for the first, which has the same key"
+        )
 
     wide.use(use)
     assert [(each.order, each.rate_limit, each.retries) for each in stored(wide)] == [("key", 5, 9)] * 3
@@ -148,7 +153,7 @@ def test_a_running_worker_adopts_the_settings_of_a_newer_one(world, caplog):
         await new.close()
         ids = await old.put_many([b"a", b"b"], keys=[b"ann"] * 2)
         tasks = await take_all(old)
-        assert len(tasks) == 2, "the key order has ended"
+        assert len(tasks) == 2, "the newer settings should have turned off ordering by key"
         for task in tasks:
             task.retry()
         await old.flush()
@@ -230,7 +235,9 @@ def test_a_running_worker_stores_its_settings_when_the_level_is_raised(monkeypat
         (before,) = world.put(b"x")
         world.until(lambda: world.finished() == 1)
         assert stored(world) == [None]
-        assert world.replica(world.leader()).machine.queues.details() is None, "1.0 can read the snapshot"
+        assert world.replica(world.leader()).machine.queues.details() is None, (
+            "release 1.0 must still be able to read the snapshot"
+        )
         upgrade(world, monkeypatch)
         (after,) = world.put(b"y")
         for task_id in (before, after):
@@ -280,7 +287,9 @@ def test_each_group_gets_its_own_outcome(world, size):
             await thumbs.result(second, timeout=3)
 
     world.use(use)
-    assert [each.key for each in world.read(RESULTS)[:2]] == [b"0-0"] * 2, "1.0 looks for this key"
+    assert [each.key for each in world.read(RESULTS)[:2]] == [b"0-0"] * 2, (
+        "results must keep the key that release 1.0 looks for"
+    )
     assert "compact" not in world.image.topics[RESULTS].config.get("cleanup_policy", "")
 
 
@@ -340,7 +349,7 @@ def test_a_task_in_flight_is_not_done_when_results_begin_to_be_kept(world, new_l
 
     async def use(log):
         await log.queue(TOPIC, results="keep").take(timeout=0)
-        # The old worker had dropped the task's value, and only its acknowledgement was still on the way.
+        # The old worker has discarded the task's result, and only its acknowledgement is still in flight.
         world.replica(world.leader()).queue_command(SettleTasks("workers", (0, 1)), ignore_result)
         await asyncio.sleep(1)
         with pytest.raises(UnknownTask, match="was not recorded"):
@@ -377,7 +386,7 @@ def test_a_task_whose_record_was_removed_before_it_ran_is_not_done():
     for each in (queue, before_level_8):
         each.drop_below(5)
     assert (queue.is_recorded(4), queue.is_recorded(5)) == (False, True)
-    assert not before_level_8.unrecorded, "1.0 can read the snapshot"
+    assert not before_level_8.unrecorded, "release 1.0 must still be able to read the snapshot"
 
 
 def test_results_of_release_1_0_are_read_but_not_by_a_later_group(world):

@@ -36,7 +36,7 @@ def put_many(world, values, settings=None, **options):
 
 
 def start_workers(world, count, seconds=0.0, **settings):
-    """Returns (time, value) of each task that begins."""
+    """Start workers, and return a list that records the (time, value) of each task as it starts."""
     begun = []
 
     async def work(name):
@@ -69,7 +69,7 @@ def test_delayed_tasks_are_not_sent_to_workers_until_due(world, monkeypatch):
     world.until(lambda: len(begun) == 2, 10.0)
     assert values(begun) == [b"now", b"soon"]
     assert begun[1][0] - begun[0][0] >= 5
-    assert len(decoded) == 2, "no worker has seen the others"
+    assert len(decoded) == 2, "tasks that are not yet due should not be sent to a worker"
     assert world.replica(world.leader()).queues["workers"].counts[2] == 3_000
 
 
@@ -167,7 +167,9 @@ def test_rate_limit_allows_no_burst_after_idling_or_a_leader_change(wide):
     wide.until(lambda: len(begun) == 10)
     wide.cluster.kill_broker(wide.leader(0))
     wide.until(lambda: len(begun) >= 30)
-    assert most_within(begun, 1.0) <= 7, "turns that the old leader has given are not known to the new one"
+    assert most_within(begun, 1.0) <= 7, (
+        "the rate may exceed its limit only by what the old leader had already granted"
+    )
 
 
 def test_higher_rate_limit_does_not_wait_for_the_permit_of_a_lower_one(world):

@@ -21,7 +21,7 @@ def world() -> Iterator[QueueWorld]:
 
 
 async def attempts_of(queue, count: int) -> dict[bytes, int]:
-    """Take so many tasks, and finish them."""
+    """Take and finish ``count`` tasks, and return the attempt number of each by its value."""
     found = {}
     while len(found) < count:
         for task in await queue.take(count):
@@ -119,7 +119,8 @@ def test_stopping_finishes_what_it_can_and_costs_no_attempt(world: QueueWorld, h
             assert await queue.result(short) == b"done"
             assert await attempts_of(other, 3) == {b"long": 1, b"its child is killed": 1, b"waits": 1}
 
-    former = signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
+    # Install Python's default handler, because a shell's background job starts with SIGINT ignored.
+    former = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         world.run(use(), "ann")
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler

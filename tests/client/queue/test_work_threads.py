@@ -39,7 +39,7 @@ def topic(log: Log, request: pytest.FixtureRequest) -> str:
 def test_all_threads_process_tasks_and_interrupted_tasks_are_released(
     log: Log, topic: str, face: str, kind: str
 ) -> None:
-    """Outside the main thread, where it leaves signals alone."""
+    """``work`` runs outside the main thread here, so it installs no signal handlers."""
     three, go_on, begun, queues = threading.Barrier(3), threading.Event(), [], []
 
     def plain(task):

@@ -8,7 +8,7 @@ from tests.client.transaction_kit import TransactionWorld
 
 
 class RunWorld(TransactionWorld):
-    """Its invariants hear of the records that clients want deleted, and let no others go."""
+    """A world whose invariant checks allow records to be deleted only if a client has requested it."""
 
     def log(self, node: str = "app") -> aio.Log:
         def connect(_):

@@ -28,7 +28,7 @@ def world() -> Iterator[RunWorld]:
 
 
 def program(world, name, *steps, result="new", **options):
-    """Open a run, do these steps, and return their results."""
+    """Open a run, execute these steps, and return their results."""
 
     async def driver():
         async with world.log() as log, log.run(name, **options) as run:
@@ -67,7 +67,8 @@ def test_results_of_different_users_are_separate() -> None:
             with pytest.raises(PermissionDenied), bob.producer() as producer:
                 producer.send("raftlog.runs.ann-nightly", b'"other"', b"find").result()
             cluster.log.deny("ann", "create", "topic", "raftlog.runs.", prefix=True)
-            with ann.run("ann-nightly") as run:  # which exists
+            # The run's topic already exists, so Ann needs no permission to create it.
+            with ann.run("ann-nightly") as run:
                 assert run.step("find", lambda: "again") == "ann's"
                 run.forget()
             assert ann.topics() == []
@@ -98,7 +99,8 @@ def test_results_are_kept_while_the_run_is_used_and_then_expire_together(world) 
         world.loop.run_for(50.0)
         assert program(world, "long", "first", "second", result="newer") == ["old", "newer"]
 
-    async def behead():  # as retention does when later results are in a younger segment
+    # Delete the oldest records, as retention does when later results are in a newer segment.
+    async def behead():
         async with world.log() as log:
             start = (await log.describe_topic(topic_of("long"))).partitions[0].start_offset
             await log.delete_records(topic_of("long"), {(topic_of("long"), 0): start + 2})
@@ -166,7 +168,7 @@ def test_a_run_has_only_its_own_results_and_each_once(world) -> None:
             await run.forget(*run.finished[2:])
             return (await log.describe_topic(topic_of("many"))).partitions[0].end_offset
 
-    assert world.run(many()) < 6_020, "steps that end together share a transaction"
+    assert world.run(many()) < 6_020, "steps that finish together should share a transaction"
     program(world, "other", "step 0")
     assert program(world, "many", "step 1", "step 2") == [1, "new"]
     assert world.read(topic_of("many"))[1:] == [b"0", b"1", b'"new"']
@@ -179,7 +181,7 @@ def test_invalid_retention_is_rejected(world, retention_ms) -> None:
 
 
 def test_runs_stored_in_the_legacy_shared_topic_are_resumed(world) -> None:
-    """The records are those that `log.run` has written when all runs shared a topic."""
+    """These records have the format that ``log.run`` wrote when all runs shared one topic."""
     records = [
         (b'["nightly","load"]', b'{"rows":2}', ()),
         (b'["nightly","forgotten"]', b"1", ()),
@@ -215,4 +217,6 @@ def test_runs_stored_in_the_legacy_shared_topic_are_resumed(world) -> None:
     assert program(world, "nightly", *steps) == [{"rows": 2}, None, b"\x89PNG", "new"]
     world.run(forget())
     assert run_topics(world) == []
-    assert program(world, "nightly", "load") == ["new"], "what has moved does not come back"
+    assert program(world, "nightly", "load") == ["new"], (
+        "forgotten results should not be imported from the shared topic again"
+    )

@@ -38,7 +38,7 @@ def world() -> Iterator[RunWorld]:
 
 
 class Program:
-    """Steps that note when they are done."""
+    """Creates step functions that record their names in ``done`` when they run."""
 
     def __init__(self) -> None:
         self.done: list[str] = []
@@ -57,7 +57,7 @@ def drive(
     node: str = "app",
     **options: Any,
 ) -> Any:
-    """A program that opens the run."""
+    """Open the run in a simulated process, call ``work`` with it, and return the result."""
 
     async def driver() -> Any:
         async with world.log(node) as log, log.run(RUN, **options) as run:
@@ -140,7 +140,9 @@ def test_second_program_fences_the_first(world: RunWorld) -> None:
 
 @pytest.mark.slow
 def test_opening_a_run_shows_what_a_killed_program_committed(world: RunWorld) -> None:
-    """Killed at any moment around the commit, the result is there, or the step is done again."""
+    """The program is killed at various moments around the commit. Afterwards, either the result is stored or
+    the step runs again.
+    """
     for after_ms in range(0, 60, 4):
         kept = f"run {after_ms}"
         begun = asyncio.Event()
@@ -201,7 +203,9 @@ def test_steps_of_the_same_name(world: RunWorld) -> None:
 
         with pytest.raises(ValueError, match="once"):
             await run.step("load", fails_once)
-        assert await run.step("load", fails_once) == "done", "what has failed may begin again"
+        assert await run.step("load", fails_once) == "done", (
+            "a step that failed should be allowed to run again"
+        )
         with pytest.raises(ConfigError, match="already has a step named 'load'"):
             await run.step("load", fails_once)
         await run.forget("load")
