@@ -63,6 +63,7 @@ nav:
       - docs/JOINS.md
       - docs/STATE_TOOLS.md
       - docs/QUEUES.md
+      - docs/DEPLOYMENTS.md
   - Ray Data and Serve:
       - docs/PIPELINES.md
       - docs/TABLES.md

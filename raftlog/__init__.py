@@ -25,6 +25,7 @@ requests, and ``raft`` for replication. Each package's docstring says which modu
 from __future__ import annotations
 
 import importlib
+import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -77,6 +78,7 @@ if TYPE_CHECKING:
     from raftlog.data.tables.iceberg import AnyCatalog
     from raftlog.data.typed import OnError
     from raftlog.data.write_result import WriteResult
+    from raftlog.deployment.api import Deployment
     from raftlog.environment import Transport
     from raftlog.errors import RaftlogError
     from raftlog.record.types import BatchRange, Record, RecordMetadata, TopicPartition
@@ -92,6 +94,7 @@ __all__ = [
     "DeadLetter",
     "DeadLetterCount",
     "Delivery",
+    "Deployment",
     "EventTime",
     "EventTimeDescription",
     "GroupDescription",
@@ -137,12 +140,15 @@ __all__ = [
     "config",
     "connect",
     "console",
+    "deploy",
+    "deployments",
     "errors",
     "health",
     "joins",
     "offsets_of",
     "parquet_files",
     "read_topic",
+    "ready",
     "schemas",
     "serde",
     "serve",
@@ -158,6 +164,8 @@ __all__ = [
 ]
 
 install_moved_module_finder()
+if os.environ.get("RAFTLOG_DEPLOYMENT"):
+    importlib.import_module("raftlog.deployment.gate").watch_program()
 
 _MODULE_BY_NAME = {
     "BatchDelivery": "raftlog.client.producer.delivery",
@@ -168,6 +176,7 @@ _MODULE_BY_NAME = {
     "DeadLetter": "raftlog.client.queue.dead_letter_admin",
     "DeadLetterCount": "raftlog.client.admin.descriptions",
     "Delivery": "raftlog.client.producer.delivery",
+    "Deployment": "raftlog.deployment.api",
     "EventTime": "raftlog.stateful",
     "EventTimeDescription": "raftlog.client.admin.event_time",
     "GroupDescription": "raftlog.client.admin.descriptions",
@@ -241,7 +250,7 @@ def start(
     If Ray is not initialised, this function connects to the running Ray cluster, or starts one in this
     process. A running raftlog cluster keeps the settings that it was started with, and you get a warning if
     you pass different ones. An INFO line on stderr says whether the cluster was created or recovered, and in
-    which directory.
+    which directory. In a deployed program, this function only connects.
 
     Args:
         name: the cluster's name.
@@ -402,6 +411,88 @@ def health(log: Log | None = None, lag_max: int = 100_000, timeout: float = 10.0
     from raftlog.client.admin.health import check
 
     return check(connect() if log is None else log, lag_max, timeout)
+
+
+# -- deployments (the extra ``deployments``) -----------------------------------------------------------------
+
+
+def deploy(
+    name: str,
+    command: Sequence[str],
+    *,
+    working_dir: str | Path | None = ".",
+    runtime_env: Mapping[str, Any] | None = None,
+    replicas: int = 1,
+    num_cpus: float = 0,
+    num_gpus: float = 0,
+    memory: Size = 0,
+    resources: Mapping[str, float] | None = None,
+    timeout: Span = 600.0,
+    stop_first: bool = False,
+    replace: bool = False,
+    cluster: str | None = None,
+) -> Deployment:
+    """Store a program in the cluster and keep it running, in place of its previous version::
+
+        raftlog.deploy("embed", ["python", "embed.py"])
+
+    The call returns when the new version has processed a record, or has run for 30 seconds without a failure.
+    It does nothing if the files, the command and the options are unchanged. See docs/DEPLOYMENTS.md.
+
+    Args:
+        name: the deployment's name, 1 to 63 of the characters a-z A-Z 0-9 . _ -
+        command: the program and its arguments. No shell interprets them.
+        working_dir: the folder to upload, in which the command runs, or None to upload no files. ``.git``,
+            ``.env``, virtual environments and whatever ``.gitignore`` lists are left out.
+        runtime_env: Ray's runtime environment, such as ``{"pip": ["onnxruntime==1.32.0"]}``. Do not put
+            secrets into its ``env_vars``, which Ray shows in its job table.
+        replicas: how many copies of the program to run.
+        num_cpus, num_gpus, memory, resources: what Ray reserves for each copy, not counting its actors.
+        timeout: how long the new version may take to become ready, in seconds.
+        stop_first: stop the old version before the new one starts. Use this if there are no resources for
+            both, or if the program never reaches a gate (see :func:`ready`).
+        replace: abandon a deploy of the same name that is still in progress.
+        cluster: the cluster's name. Defaults to the environment variable RAFTLOG_CLUSTER, or "default".
+
+    Raises:
+        DeployFailed: the new version has failed. The previous one keeps running, or is started again.
+        DeployInProgress: another version is being deployed.
+        ConfigError: an argument is invalid, or a limit is exceeded. Nothing was uploaded.
+        DeploymentsUnavailable, NotRunning, IncompatibleVersion.
+    """
+    from raftlog.deployment import api
+
+    program = api.program_of(command, replicas, num_cpus, num_gpus, memory, resources)
+    deployment = api.Deployment(name, api.client_of(cluster))
+    ticket = deployment._submit(program, working_dir, runtime_env, timeout, stop_first, replace)
+    deployment._wait_for(ticket, stop_first).check()
+    return deployment
+
+
+def deployments(cluster: str | None = None) -> dict[str, Deployment]:
+    """Return the cluster's deployments by name.
+
+    Args:
+        cluster: the cluster's name. Defaults to the environment variable RAFTLOG_CLUSTER, or "default".
+
+    Raises:
+        DeploymentsUnavailable, NotRunning.
+    """
+    from raftlog.deployment import api
+
+    client = api.client_of(cluster)
+    return {each.name: api.Deployment(each.name, client) for each in client.statuses()}
+
+
+def ready() -> None:
+    """In a deployed program, report that it has started, and block until the previous version has stopped.
+
+    Call this before a loop of your own. ``log.process``, ``queue.work`` and :func:`stream` do not need it.
+    Outside a deployment, this function does nothing.
+    """
+    from raftlog.deployment import gate
+
+    gate.ready()
 
 
 # -- Ray Data (the extra ``data``) ---------------------------------------------------------------------------

@@ -21,8 +21,9 @@ from ray.exceptions import ActorUnavailableError, RayActorError, RayTaskError, R
 
 from raftlog.actors.options import Actor, processor_options
 from raftlog.client.processing.caller import Caller, NeedsMainThread
+from raftlog.client.processing.gating import gated_outcome, look_up_topics, topics_of
 from raftlog.client.processing.meter import Backlog, measure_backlog, renew_offsets, showing_progress
-from raftlog.client.processing.outcome import STOP_S, Processing, outcome
+from raftlog.client.processing.outcome import STOP_S, Processing
 from raftlog.client.processing.supervisor import LoadFailed, Report, Supervisor, WorkerLost
 from raftlog.client.processing.sync_processing import ThreadProcessing
 from raftlog.client.processing.work import ProcessStats, Work
@@ -80,7 +81,7 @@ class ProcessorHost:
     def begin(self) -> None:
         """Start the processing loop."""
         self._check_not_restarted()
-        self._processing = self._log._start_work(self._work, self._caller, measures_lag=False)
+        self._processing = self._log._start_work(self._work, self._caller, is_in_pool=True)
 
     def report(self) -> Report:
         """Return the worker's progress after REPORT_S, or earlier at its end or its first success."""
@@ -92,6 +93,10 @@ class ProcessorHost:
             if time.monotonic() >= deadline:
                 break
         return processing.report()
+
+    def last_error(self) -> str | None:
+        """Return the worker's latest error."""
+        return self._running().last_error()
 
     def result(self) -> None:
         """Raise the error that has ended the loop, if any."""
@@ -157,6 +162,11 @@ class ActorWorker:
         """Return the actor's next report."""
         report: Report = await self._call("report")
         return report
+
+    async def last_error(self) -> str | None:
+        """Return the latest error of the actor's loop."""
+        error: str | None = await self._call("last_error")
+        return error
 
     async def result(self) -> None:
         """Raise the error that has ended the actor's loop, if any."""
@@ -227,6 +237,7 @@ class ActorProcessing(Processing):
         self._work = work
         self._supervisor = Supervisor(work, workers, launch, self._measure, self._recommit)
         self._loop = asyncio.new_event_loop()
+        self._supervisor.join_gate(lambda: self._call_soon(self._supervisor.stop), self._look_up_topics)
         self._run = self._loop.create_task(self._supervisor.run())
         # The supervisor logs its error in one line, so asyncio need not if the program never calls wait().
         self._run.add_done_callback(ignore_exception)
@@ -244,6 +255,11 @@ class ActorProcessing(Processing):
         client = self._log._connected()
         measuring = measure_backlog(client.cluster, self._work)
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(measuring, client.io.loop))
+
+    async def _look_up_topics(self) -> None:
+        client = self._log._connected()
+        looking = look_up_topics(client.cluster, topics_of(self._work), self._ended.done)
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(looking, client.io.loop))
 
     async def _recommit(self, backlog: Backlog) -> None:
         client = self._log._connected()
@@ -267,14 +283,14 @@ class ActorProcessing(Processing):
         """Wait until all workers have ended. See :class:`raftlog.Processing`."""
         with showing_progress(self._work, self._supervisor.stats, self._supervisor.meter):
             concurrent.futures.wait([self._ended], timeout)
-        return outcome(self._run, timeout)
+        return gated_outcome(self._supervisor.gated, self._run, timeout, expects_end=self._work.until_end)
 
     def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
         """Stop all workers, and return their statistics. See :class:`raftlog.Processing`."""
         self._call_soon(self._supervisor.stop)
         concurrent.futures.wait([self._ended], timeout)
         try:
-            return outcome(self._run, timeout)
+            return gated_outcome(self._supervisor.gated, self._run, timeout)
         except RequestTimeout:
             self._end()
             raise

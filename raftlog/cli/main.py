@@ -28,6 +28,7 @@ from raftlog.cli import (
     console,
     consume,
     dead_letters,
+    deployments,
     groups,
     health,
     interrupts,
@@ -107,6 +108,8 @@ app.command("ca")(security.ca)
 app.command("produce")(produce.produce)
 app.command("consume")(consume.consume)
 app.command("work")(work.work)
+app.command("deploy")(deployments.deploy)
+app.add_typer(deployments.app, name="deployments")
 app.command("console")(console.console)
 app.command("verify")(verify.verify)
 app.command("recover")(recover.recover)

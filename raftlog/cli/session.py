@@ -23,6 +23,7 @@ from raftlog.telemetry.visible import redact_address, visible
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from raftlog.actors.deployment_client import SupervisorClient
     from raftlog.client.cluster.connections import Bootstrap
     from raftlog.client.cluster.start_options import StartOptions
     from raftlog.client.log import Log
@@ -67,6 +68,7 @@ class Session:
         origin: Takes a cluster name. Returns a description of whether ``start`` bootstrapped or recovered the
             cluster, and of where its data is.
         options: Takes a cluster name and returns the options that it was started with, or raises NotRunning.
+        supervisor: Takes a cluster name and returns a client for its deployment supervisor.
     """
 
     connect: Callable[[str], Log]
@@ -75,6 +77,7 @@ class Session:
     plan: Callable[[str, bool], list[Any]]
     origin: Callable[[str], object] = lambda _: "runs"
     options: Callable[[str], StartOptions] | None = None
+    supervisor: Callable[[str], SupervisorClient] = lambda name: _supervisor(name)
 
 
 _real_stdout: TextIO | None = None
@@ -208,6 +211,13 @@ def responds(bootstrap: Bootstrap) -> bool:
     except RaftlogError:
         return False
     return True
+
+
+def _supervisor(name: str) -> SupervisorClient:
+    _attach()
+    from raftlog.actors.deployment_client import SupervisorClient
+
+    return SupervisorClient(name)
 
 
 def _plan(name: str, begin: bool) -> list[Any]:

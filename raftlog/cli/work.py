@@ -219,10 +219,13 @@ def _exit_immediately(queue: Queue, code: int) -> NoReturn:
     import logging
     import threading
 
+    from raftlog.deployment.gate import report_exit
+
     try:
         closing = threading.Thread(target=queue.close, daemon=True)
         closing.start()
         closing.join(_CLOSE_TIMEOUT_S)
+        report_exit()
         logging.shutdown()
         sys.stdout.flush()
         sys.stderr.flush()

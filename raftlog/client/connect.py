@@ -28,6 +28,7 @@ from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.cluster.transports import network_for, transport_of
 from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.log import Log
+from raftlog.deployment.gate import is_deployed
 from raftlog.environment import Environment, Transport
 from raftlog.errors import ConfigError, ConnectionLost, NotRunning, RequestTimeout
 from raftlog.net.network import real_runtime
@@ -61,6 +62,8 @@ process may have switched to another Ray cluster since then.
 
 def start(options: StartOptions) -> Log:
     """Start a cluster on Ray and return a Log for it. See :func:`raftlog.start`."""
+    if is_deployed():  # a program that is still being stopped must not undo ``raftlog shutdown``
+        return connect(None if options.name == "default" else options.name)
     options = checked_options(options)
     _check_environment("start", options.name)
     from raftlog.actors import launch
@@ -327,6 +330,10 @@ def find(name: str, timeout: float, transport: Transport | None = None) -> Boots
 
 def shutdown(name: str = "default", force: bool = False) -> None:
     """Stop a cluster and close this process's Logs for it. See :func:`raftlog.shutdown`."""
+    if is_deployed():
+        raise ConfigError(
+            "a deployed program cannot shut down a cluster", hint="use `raftlog shutdown` instead"
+        )
     _check_environment("shutdown", name)
     from raftlog.actors import launch
 

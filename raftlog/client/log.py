@@ -244,13 +244,13 @@ class Log(BlockingMethods):
             client.handles.add(processing)
         return processing
 
-    def _start_work(self, work: Work, caller: Caller, *, measures_lag: bool = True) -> ThreadProcessing:
+    def _start_work(self, work: Work, caller: Caller, *, is_in_pool: bool = False) -> ThreadProcessing:
         """Start one worker in this process."""
         from raftlog.client.processing.sync_processing import ThreadProcessing
         from raftlog.client.queue.task_source import source_for
 
         client = self._connected()
-        processing = ThreadProcessing(self, client, work, caller, source_for, measures_lag=measures_lag)
+        processing = ThreadProcessing(self, client, work, caller, source_for, is_in_pool=is_in_pool)
         client.handles.add(processing)
         return processing
 

@@ -39,9 +39,11 @@ from raftlog.data.source import (
     dataset_of,
 )
 from raftlog.data.spans import Span, Where, offsets_of_spans
+from raftlog.data.stream_gate import StreamGate
 from raftlog.data.stream_logs import prepare_batch, streams_in_batch
 from raftlog.data.unfit import write_dead_letters
 from raftlog.data.value_types import Typing, make_schema_resolver
+from raftlog.deployment.gate import is_deployed
 from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -92,10 +94,16 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         self._returned: OpenBatch | None = None
         """The most recently returned batch, which is kept until the next call commits it."""
         self._returned_at = -inf
-        spans = find_spans(log, self._topics, start, "latest", group, isolation)
+        self._start = start
+        self._until = until
+        self._gate = StreamGate(group, topics, self.stop) if is_deployed() else None
+        self._find_positions()
+
+    def _find_positions(self) -> None:
+        spans = find_spans(self._log, self._topics, self._start, "latest", self._group, self._isolation)
         self._positions: dict[Any, int] = offsets_of_spans(spans).starts
-        self._followed = read_group_tables(log, group, list(self._positions))
-        self._ends = {each.name: each.end for each in spans} if until == "end" else None
+        self._followed = read_group_tables(self._log, self._group, list(self._positions))
+        self._ends = {each.name: each.end for each in spans} if self._until == "end" else None
         """The offsets at which the stream stops if ``until="end"`` was given, and otherwise None."""
 
     def stop(self) -> None:
@@ -109,6 +117,17 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             waiting.cancel()
 
     def __next__(self) -> ray.data.Dataset:
+        if self._gate is None:
+            return self._next_batch()
+        try:
+            if self._gate.wait(self._stopped.is_set) and self._returned_at == -inf:
+                self._find_positions()  # the old version has kept committing since the stream was created
+            return self._next_batch()
+        except BaseException as error:  # if the program continues to iterate, the stream joins the gate again
+            self._gate.end(expects_end=isinstance(error, StopIteration) and self._until is not None)
+            raise
+
+    def _next_batch(self) -> ray.data.Dataset:
         streams_in_batch.discard(self)
         self._commit_previous()
         unread = self._wait_for_batch()
@@ -119,7 +138,9 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         spans = limit_spans(self._truncate_at_nearest_table(unread), self._rows_max, self._bytes_max)
         streams_in_batch.add(self)
         if typed is not None and typed.on_error == "dead-letters":
-            write_dead_letters(self._log, spans, self._isolation, typed, self._group)
+            dead_letters = write_dead_letters(self._log, spans, self._isolation, typed, self._group)
+            if self._gate is not None:
+                self._gate.note_dead_letters(dead_letters)
         source = TopicDatasource(
             self._log.bootstrap, spans, self._columns, self._isolation, typed, self._group
         )
@@ -147,6 +168,8 @@ class DatasetStream(Iterator[ray.data.Dataset]):
                 for name, offset in positions.items()
             }
             commit_offsets(self._log, self._group, moved)
+        if self._gate is not None:
+            self._gate.note_committed(batch.offsets)
 
     # -- the next batch --------------------------------------------------------------------------------------
 

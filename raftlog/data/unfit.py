@@ -45,8 +45,9 @@ def write_dead_letters(
     group: str,
     done: TypedValues | None = None,
     rejected: Mapping[RecordPlace, str] | None = None,
-) -> None:
+) -> int:
     """Write the records in ``spans`` that do not match the schema to the dead-letter topic of their topic.
+    Return how many there were.
 
     Args:
         done: A decoder that was used earlier. The records that it rejects already have dead letters, and are
@@ -56,7 +57,7 @@ def write_dead_letters(
     Raises:
         The same errors as :func:`raftlog.write_topic`.
     """
-    by_topic = defaultdict(list)
+    by_topic, total = defaultdict(list), 0
     for span in spans:
         by_topic[span.topic].append(span)
     for topic, some in by_topic.items():
@@ -74,7 +75,8 @@ def write_dead_letters(
         prepare_batch(found)
         with all_or_nothing(found.context):
             found = found.materialize()
-        if found.count():
+        if count := found.count():
+            total += count
             runtime, name = client_of(log), dead_letter_topic_for(topic)
             runtime.io.call(DeadLetterTopics(runtime.cluster, (topic,)).create(name))
             write_topic(
@@ -87,6 +89,7 @@ def write_dead_letters(
                 null_timestamp="none",
                 log=log,
             )
+    return total
 
 
 def dead_letter_rewound_records(log: Log, source: TopicDatasource, starts: Mapping[Any, int]) -> None:

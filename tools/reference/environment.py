@@ -11,6 +11,8 @@ from tools.reference.markdown import inline, joined, sentence, table
 _OWN: Final = {
     "RAFTLOG_NEW_PASSWORD": "The password that `raftlog users add` and `raftlog users passwd` set, "
     "so that they do not prompt for one.",
+    "RAFTLOG_DEPLOYMENT": "Set by raftlog in a [deployed program](../DEPLOYMENTS.md), whose loops then "
+    "wait at the gate. Do not set it yourself.",
     "_RAFTLOG_COMPLETE": "Set by the shell during tab completion. While it is set, `raftlog` does not prompt "
     "for a password.",
 }

@@ -75,6 +75,15 @@ _LIMITS: Final = {
             "{occurrences.MISSED_MAX}"
         ),
     },
+    "Deployments": {
+        "Number of deployments": "{declaration.DEPLOYMENTS_MAX}",
+        "Number of replicas of a deployment": "{declaration.REPLICAS_MAX}",
+        "Number of stored versions of a deployment": "{declaration.VERSIONS_KEPT}",
+        "Size of a deployment's folder": "{packages.ZIP_BYTES_MAX} as a zip file, and "
+        "{packages.UNPACKED_BYTES_MAX} before compression",
+        "Size of a deployment's `runtime_env`, as JSON": "{packages.RUNTIME_ENV_BYTES_MAX}",
+        "Size of a deployment's command and options, as JSON": "{declaration.PROGRAM_BYTES_MAX}",
+    },
     "Typed columns": {
         "Nesting depth of JSON whose schema is inferred": "{schemas.shapes.DEPTH_MAX} levels. Objects and "
         "lists that are nested more deeply are stored as JSON strings.",

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.handle import leaving
 from raftlog.client.processing.caller import Caller
+from raftlog.client.processing.gating import gated_outcome
 from raftlog.client.processing.meter import showing_progress
-from raftlog.client.processing.outcome import STOP_S, log_failure, outcome
+from raftlog.client.processing.outcome import STOP_S, log_failure
 from raftlog.client.processing.process_loop import ProcessLoop
 from raftlog.client.processing.source import MakeSource
 from raftlog.client.processing.work import ProcessStats, Work
@@ -38,7 +40,13 @@ class AioProcessing:
     ) -> None:
         self._work = work
         self._loop = ProcessLoop(cluster, work, make_source, Caller(function, work, may_use_loop=True))
-        self._run = asyncio.get_running_loop().create_task(self._loop.run())
+        self._event_loop = asyncio.get_running_loop()
+        self._loop.join_gate(self._stop_from_thread)
+        self._run = self._event_loop.create_task(self._loop.run())
+
+    def _stop_from_thread(self) -> None:
+        with suppress(RuntimeError):  # the event loop is closed
+            self._event_loop.call_soon_threadsafe(self._loop.stop)
 
     @property
     def closed(self) -> bool:
@@ -58,14 +66,14 @@ class AioProcessing:
         """Wait until the worker has ended. See :meth:`raftlog.Processing.wait`."""
         with showing_progress(self._work, self._loop.stats, self._loop.meter):
             await asyncio.wait([self._run], timeout=timeout)
-        return outcome(self._run, timeout)
+        return gated_outcome(self._loop.gated, self._run, timeout, expects_end=self._work.until_end)
 
     async def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
         """Stop the worker after its current batch. See :meth:`raftlog.Processing.stop`."""
         self._loop.stop()
         await asyncio.wait([self._run], timeout=timeout)
         try:
-            return outcome(self._run, timeout)
+            return gated_outcome(self._loop.gated, self._run, timeout)
         except RequestTimeout:
             self._run.cancel()
             raise

@@ -119,6 +119,10 @@ class FailureReport:
 
     # -- the status ------------------------------------------------------------------------------------------
 
+    def last_error(self) -> str | None:
+        """Return the worker's latest error. Thread-safe."""
+        return None if self._last_error is None else self._last_error[0]
+
     def note_error(self, reason: tuple[str, str], now: float) -> None:
         """Remember the worker's latest error."""
         self._last_error, self._last_error_at = reason, now

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any, Final, TypeAlias
 
@@ -34,6 +34,7 @@ from raftlog.client.processing.caller import Caller
 from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.dead_letters import DeadLetterTopics
 from raftlog.client.processing.failure_report import LOGGED_DEAD_LETTERS_MAX, WAITING_AFTER_S, reason_of
+from raftlog.client.processing.gating import join_gate, look_up_topics, topics_of
 from raftlog.client.processing.item import Item
 from raftlog.client.processing.meter import Meter, measure_backlog
 from raftlog.client.processing.output_check import FailedResult, OutputCheck
@@ -43,6 +44,7 @@ from raftlog.client.processing.state.source import StateSource
 from raftlog.client.processing.status_reporter import reporting_status
 from raftlog.client.processing.work import Output, ProcessStats, Work
 from raftlog.client.producer.aio_producer import Producer, Transaction
+from raftlog.deployment.gate import GatedLoop
 from raftlog.errors import (
     Closed,
     CommitInDoubt,
@@ -118,6 +120,15 @@ class ProcessLoop:
         self._busy_at_commit_s = 0.0
         """The total duration of all calls at the time of the last commit."""
         self._marker_prompt = MarkerPrompt(cluster)
+        self.gated: GatedLoop | None = None
+
+    def join_gate(self, stop: Callable[[], object]) -> None:
+        """In a deployment, make the loop wait at the gate. ``stop`` must call :meth:`stop` thread-safely."""
+        self.gated = join_gate(self._work, stop, self.stats, self.last_error)
+
+    def last_error(self) -> str | None:
+        """Return the worker's latest error. Thread-safe."""
+        return self._report.last_error()
 
     def stop(self) -> None:
         """Make the loop end after the current calls. Must be called on the event loop."""
@@ -156,6 +167,12 @@ class ProcessLoop:
                 same transactional id or a topic was deleted.
         """
         async with AsyncExitStack() as stack:
+            if self.gated is not None:
+                stack.enter_context(self.gated.ending(is_retrieved=False))
+                # The brokers hear nothing before the gate, because the group's status belongs to the version
+                # that is still running.
+                if not await self._wait_at_gate(self.gated):
+                    return self.stats
             reporting = reporting_status(
                 self._cluster, self._work, self.activity, self._stopping.is_set, self._time_status
             )
@@ -170,6 +187,18 @@ class ProcessLoop:
         self._warn_if_all_failed()
         await self.meter.finish(has_reached_end=self._measures_lag and not self._stopping.is_set())
         return self.stats
+
+    async def _wait_at_gate(self, gated: GatedLoop) -> bool:
+        """Load the user's class and wait for the gate to open. Return False if the loop is stopped first."""
+        async with AsyncExitStack() as stack:
+            stack.push_async_exit(self._close_function)
+            await look_up_topics(self._cluster, topics_of(self._work), self._stopping.is_set)
+            await self._calls.caller.load()
+            await gated.wait_async(self._stopping.is_set)
+            if self._stopping.is_set():
+                return False
+            stack.pop_all()
+            return True
 
     async def _close_function(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         """Close the user's object, unless the worker was cancelled or a call may still be using it."""

@@ -10,15 +10,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Final, Literal, NamedTuple, Protocol
 
 from raftlog.client.processing.autoscaler import Autoscaler, Sample
+from raftlog.client.processing.gating import join_gate
 from raftlog.client.processing.meter import SAMPLE_S, Backlog, Meter
 from raftlog.client.processing.replacements import Replacements, is_replaceable, load_backoff_s, reason_of
 from raftlog.client.processing.replacements import WorkerLost as WorkerLost
 from raftlog.client.processing.work import COUNTERS, ProcessStats, Work
+from raftlog.deployment.gate import GatedLoop
 from raftlog.errors import ProcessingFailed, RaftlogError
 
 log = logging.getLogger("raftlog.client")
@@ -66,6 +69,9 @@ class Worker(Protocol):
 
     async def report(self) -> Report:
         """Return a report within a second, and promptly after the first successful record or the end."""
+
+    async def last_error(self) -> str | None:
+        """Return the latest error of a worker that has begun."""
 
     async def result(self) -> None:
         """Raise the error that has ended the worker, if any."""
@@ -132,6 +138,23 @@ class Supervisor:
         self._error: Exception | None = None
         self._busy_s = 0.0
         self._loading_s = 0.0
+        self.gated: GatedLoop | None = None
+        self._look_up_topics: Callable[[], Awaitable[None]] | None = None
+        self._gate_passed = asyncio.Event()
+        self._last_error: str | None = None
+        """In a deployment, why no worker is running yet, or why no record has succeeded yet."""
+
+    def join_gate(self, stop: Callable[[], object], look_up_topics: Callable[[], Awaitable[None]]) -> None:
+        """In a deployment, make the pool wait at the gate as soon as one worker has loaded.
+
+        The others need not be awaited: there may be no room for them until the old version has stopped.
+
+        Args:
+            stop: calls :meth:`stop` thread-safely.
+            look_up_topics: raises if a topic does not exist.
+        """
+        self.gated = join_gate(self._work, stop, self.stats, lambda: self._last_error)
+        self._look_up_topics = look_up_topics
 
     def stop(self) -> None:
         """Make all workers end after their current calls. Must be called on the event loop."""
@@ -140,6 +163,10 @@ class Supervisor:
 
     async def run(self) -> ProcessStats:
         """Supervise the workers until all have ended, and raise the first error that ended one for good."""
+        with nullcontext() if self.gated is None else self.gated.ending(is_retrieved=False):
+            return await self._run()
+
+    async def _run(self) -> ProcessStats:
         for number, worker in enumerate(self._first):
             self._add(number, worker)
         jobs = self.meter.run(), self._guarded(self._scale()), self._warn_of_idle_workers()
@@ -288,10 +315,13 @@ class Supervisor:
     async def _load(self, slot: _Slot) -> None:
         loop = asyncio.get_running_loop()
         warning = loop.call_later(UNPLACED_WARNING_S, self._warn_unplaced, slot)
+        self._note_unplaced(slot)
         try:
             await slot.worker.place()
         finally:
             warning.cancel()
+        if not self._has_loaded:
+            self._last_error = None
         slot.phase, placed_at = "loading", loop.time()
         await slot.worker.load()
         if slot.failed_loads:
@@ -310,11 +340,12 @@ class Supervisor:
 
     async def _begin(self, slot: _Slot) -> bool:
         """Start the worker's loop and return True, or close its model if the worker is no longer needed."""
-        if slot.is_leaving or self._is_stopping:
-            await self._close_unused(slot)
-            return False
-        slot.has_begun = True
         try:
+            await self._wait_at_gate(slot)
+            if slot.is_leaving or self._is_stopping:
+                await self._close_unused(slot)
+                return False
+            slot.has_begun = True
             await slot.worker.begin()
         except WorkerLost:
             raise
@@ -324,6 +355,13 @@ class Supervisor:
         slot.phase = "running"
         self._count_workers()
         return True
+
+    async def _wait_at_gate(self, slot: _Slot) -> None:
+        if self.gated is not None and self._look_up_topics is not None and not self._gate_passed.is_set():
+            await self._look_up_topics()
+            await self.gated.wait_async(lambda: slot.is_leaving or self._is_stopping)
+            if not (slot.is_leaving or self._is_stopping):
+                self._gate_passed.set()
 
     async def _close_unused(self, slot: _Slot) -> None:
         try:
@@ -342,10 +380,21 @@ class Supervisor:
             for name in COUNTERS:
                 added = getattr(slot.report.stats, name) - getattr(before.stats, name)
                 setattr(self.stats, name, getattr(self.stats, name) + added)
+            if self.gated is not None:
+                has_succeeded = self.stats.records_in > self.stats.dead_letters
+                self._last_error = (
+                    None if has_succeeded else await slot.worker.last_error() or self._last_error
+                )
             # A worker also reports partitions that it has given up, but watermarks never move back.
             marks = [*self.stats.watermarks.items(), *slot.report.stats.watermarks.items()]
             self.stats.watermarks = dict(
                 sorted(marks, key=lambda each: (each[0], each[1] is not None, each[1] or 0))
+            )
+
+    def _note_unplaced(self, slot: _Slot) -> None:
+        if not self._has_loaded:
+            self._last_error = (
+                f"Ray has not placed a worker of log.process, which needs {slot.worker.resources}"
             )
 
     def _warn_unplaced(self, slot: _Slot) -> None:
@@ -377,6 +426,8 @@ class Supervisor:
     async def _scale(self) -> None:
         if self._minimum == self._maximum:
             return
+        if self.gated is not None:  # before the gate, the lag is that of the old version
+            await self._gate_passed.wait()
         if not self._work.until_end:
             await self._follow_load()
         backlog = await self.meter.first_backlog()

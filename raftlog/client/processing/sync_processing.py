@@ -10,8 +10,9 @@ from dataclasses import replace
 
 from raftlog.client.cluster.process_client import ProcessClient
 from raftlog.client.processing.caller import Caller
+from raftlog.client.processing.gating import gated_outcome
 from raftlog.client.processing.meter import showing_progress
-from raftlog.client.processing.outcome import STOP_S, Processing, outcome
+from raftlog.client.processing.outcome import STOP_S, Processing
 from raftlog.client.processing.process_loop import ProcessLoop
 from raftlog.client.processing.source import MakeSource
 from raftlog.client.processing.supervisor import Report
@@ -31,7 +32,8 @@ class ThreadProcessing(Processing):
         work: the arguments of ``log.process``.
         caller: calls the user's function.
         make_source: creates the source of the records.
-        measures_lag: whether to measure the group's lag, which is unnecessary under a supervisor.
+        is_in_pool: whether a supervisor runs this worker. The supervisor then measures the group's lag, and
+            waits at the gate of a deployment.
     """
 
     def __init__(
@@ -42,12 +44,14 @@ class ThreadProcessing(Processing):
         caller: Caller,
         make_source: MakeSource,
         *,
-        measures_lag: bool,
+        is_in_pool: bool,
     ) -> None:
         self._owner = owner
         self._io = client.io
         self._work = work
-        self._loop = ProcessLoop(client.cluster, work, make_source, caller, measures_lag=measures_lag)
+        self._loop = ProcessLoop(client.cluster, work, make_source, caller, measures_lag=not is_in_pool)
+        if not is_in_pool:
+            self._loop.join_gate(self.request_stop)
         self._run = asyncio.run_coroutine_threadsafe(self._loop.run(), client.io.loop)
         _running.add(self)
         self._run.add_done_callback(lambda _: _running.discard(self))
@@ -65,7 +69,7 @@ class ThreadProcessing(Processing):
         """Block until the worker has ended. See :meth:`Processing.wait`."""
         with showing_progress(self._work, self._loop.stats, self._loop.meter):
             self.has_ended(timeout)
-        return outcome(self._run, timeout)
+        return gated_outcome(self._loop.gated, self._run, timeout, expects_end=self._work.until_end)
 
     def has_ended(self, timeout: float | None) -> bool:
         """Wait up to ``timeout`` seconds for the worker to end, and return whether it has."""
@@ -79,6 +83,10 @@ class ThreadProcessing(Processing):
             return Report(replace(self._loop.stats), self._loop.busy_s(), self._run.done())
 
         return self._io.call(snapshot())
+
+    def last_error(self) -> str | None:
+        """Return the worker's latest error, for its supervisor."""
+        return self._loop.last_error()
 
     def request_stop(self) -> None:
         """Ask the worker to end after its current calls, without waiting for it."""
@@ -96,7 +104,7 @@ class ThreadProcessing(Processing):
         self.request_stop()
         self.has_ended(timeout)
         try:
-            return outcome(self._run, timeout)
+            return gated_outcome(self._loop.gated, self._run, timeout)
         except RequestTimeout:
             self._run.cancel()
             raise

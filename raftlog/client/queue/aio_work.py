@@ -17,6 +17,7 @@ from typing import Any, Protocol
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.processing.runner import start_thread
 from raftlog.client.queue.core import QueueCore
+from raftlog.client.queue.gating import joined_gate, wait_at_gate
 from raftlog.client.queue.receiver import TaskReceiver
 from raftlog.client.queue.running import (
     FLUSH_GRACE_S,
@@ -60,7 +61,10 @@ class AioWork:
 
     async def run(self, stop_timeout: float | None) -> int:
         """Process tasks until the queue is stopped. See :meth:`raftlog.aio.Queue.work`."""
-        with stopped_by_signals(self._queue):
+        queue = self._queue
+        with stopped_by_signals(queue), joined_gate(queue._core, queue.stop) as gated:
+            if gated is not None:
+                await wait_at_gate(queue._core, gated)
             self._workers = [
                 self._loop.create_task(self._run_worker(not each)) for each in range(self._count)
             ]

@@ -7,6 +7,7 @@ import logging
 import os
 import weakref
 from collections.abc import Callable, Container, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -55,6 +56,21 @@ class _QueueDeadLetterTopics(DeadLetterTopics):
         return letter.topic not in self._adopted and await super()._raise_size_limit(letter)
 
 
+@dataclass(slots=True)
+class TaskCounts:
+    """What has become of the tasks of one queue handle. A deployment reports these counters."""
+
+    done: int = 0
+    failed_attempts: int = 0
+    dead_letters: int = 0
+    last_error: str | None = None
+
+    def note_failure(self, error: str) -> None:
+        """Count a failed attempt."""
+        self.failed_attempts += 1
+        self.last_error = error
+
+
 class QueueContext:
     """Opens a queue on the brokers, and opens it again when its topic gains partitions or is recreated.
 
@@ -92,6 +108,7 @@ class QueueContext:
         self.call_soon: Final = call_soon
         self.dead_letter: Callable[[Record, str, str, BaseException, int], Output] = plain_dead_letter
         """Builds the dead letter of a task. ``log.process`` replaces it, because its dead letters differ."""
+        self.counts: Final = TaskCounts()
         self.is_closed = False
         self.is_inherited = False
         """True in a forked child process, where the queue still belongs to the parent."""

@@ -166,6 +166,8 @@ class OutcomeWriter:
             log.error("cannot write the dead letter for %r now: %s", task, failure)
             self._return_unsettled(task, failure)
             return
+        counts = self._context.counts
+        counts.dead_letters, counts.last_error = counts.dead_letters + 1, format_error(error)
         log.warning("%r is being dead-lettered: %s", task, format_error(error))
         self._write(task, outputs, partial(self._fix_rejected_dead_letter, task, outputs))
 

@@ -148,6 +148,7 @@ class RunningTasks:
             self._changed.wake()
             if is_abandoned:
                 log.warning("%r is still running after its time limit, so its thread is replaced", task)
+                self._core.context.counts.note_failure("a task has exceeded time_limit")
                 replace()
         loop.call_later(LOST_CHECK_INTERVAL_S, self.supervise, replace)
 

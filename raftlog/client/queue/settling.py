@@ -120,8 +120,7 @@ class Settler:
             self._add_outcome(task, None)
             return
         self._add_outcome(
-            task,
-            partial(self.writer.finish_with_result, self._encoder.serialize_result(result) or b""),
+            task, partial(self._finish_with_result, self._encoder.serialize_result(result) or b"")
         )
 
     def give_back(self, task: Task, delay: Span | None, *, counts: bool) -> None:
@@ -134,6 +133,7 @@ class Settler:
         elif task.failed >= self._context.config.retries:
             self.fail(task, "the task has no retries left")
         else:
+            self._context.counts.note_failure("the function has called task.retry()")
             pause = self._backoff_s(task.failed) if delay is None else delay
             self._add_outcome(task, partial(self.writer.release_task, 1, pause))
 
@@ -146,6 +146,7 @@ class Settler:
         if dead_letters is not None:
             validate_topic_name(dead_letters)
         error = why if isinstance(why, BaseException) else RaftlogError(why or "the worker gave up")
+        self._context.counts.note_failure(format_error(error))
         self._add_outcome(task, partial(self.writer.begin_dead_letter, error, dead_letters))
 
     def raised(self, task: Task, error: Exception) -> None:
@@ -160,6 +161,7 @@ class Settler:
         if delay_s is None:
             self.fail(task, error)
         else:
+            self._context.counts.note_failure(format_error(error))
             self._add_outcome(task, partial(self.writer.release_task, int(is_counted), delay_s))
 
     def _is_new_traceback(self, error: BaseException) -> bool:
@@ -202,6 +204,10 @@ class Settler:
         return True
 
     # -- on the event loop -----------------------------------------------------------------------------------
+
+    def _finish_with_result(self, result: bytes, task: Task) -> None:
+        self._context.counts.done += 1
+        self.writer.finish_with_result(result, task)
 
     def _report_progress(self, task: Task) -> None:
         self._tasks_with_new_progress.discard(task)
@@ -253,6 +259,7 @@ class Settler:
             else:
                 end(task)
         for partition, tasks in done.items():
+            self._context.counts.done += len(tasks)
             newest = max(tasks, key=_offset_of)
             self._acknowledgements.done(partition, Runs.of(map(_offset_of, tasks)), newest._term)
         while self._dropped_tasks:
@@ -314,6 +321,7 @@ class Settler:
 
     def committed(self, tasks: Sequence[Task]) -> None:
         """Forget these tasks, because the transaction that finishes them has committed."""
+        self._context.counts.done += len(tasks)
         for task in tasks:
             task._settle()
             if not task.is_lost:

@@ -19,6 +19,7 @@ from raftlog.client.cluster.io_thread import IoThread
 from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
 from raftlog.client.processing.runner import LoopThread, start_thread
 from raftlog.client.queue.core import QueueCore
+from raftlog.client.queue.gating import joined_gate, wait_at_gate
 from raftlog.client.queue.receiver import TaskReceiver
 from raftlog.client.queue.running import (
     FLUSH_GRACE_S,
@@ -84,12 +85,15 @@ class WorkThreads:
 
     def run(self, stop_timeout: float | None) -> int:
         """Process tasks until the queue is stopped. See :meth:`raftlog.Queue.work`."""
-        with stopped_by_signals(self._queue):
+        queue = self._queue
+        with stopped_by_signals(queue), joined_gate(queue._core, queue.stop) as gated:
             try:
+                if gated is not None:
+                    queue._io.call(wait_at_gate(queue._core, gated))
                 self.start()
                 self._wait(self._running.is_stopped, None)
                 cut_off = self.stop(stop_timeout)
-            except RaftlogError:  # raised by stop(), so the queue is already stopped
+            except RaftlogError:  # raised at the gate or by stop(), so no task is running
                 raise
             except BaseException:  # re-raised below
                 with suppress(RaftlogError):

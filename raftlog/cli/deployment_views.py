@@ -1,0 +1,153 @@
+"""Formats the status of deployments for ``raftlog deployments list`` and ``describe``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Final
+
+from raftlog.cli.tables import Table
+from raftlog.cli.times import say_time
+from raftlog.telemetry.visible import shell_word, visible
+from raftlog.util.units import format_rounded_duration, format_rounded_size, format_size
+
+if TYPE_CHECKING:
+    from raftlog.deployment.declaration import Program
+    from raftlog.deployment.status import DeploymentStatus, LoopStatus, VersionStatus
+
+_ERROR_CHARS: Final = 80
+_NODE_ID_CHARS: Final = 8
+
+
+def list_table(statuses: Sequence[DeploymentStatus]) -> Table:
+    """Return a table with one row for each deployment."""
+    rows = Table(
+        *("name", "version", "state", "replicas", "restarts", "lag", "last error"),
+        right=frozenset({"version", "replicas", "restarts", "lag"}),
+        names=("last error", "name"),
+    )
+    for each in statuses:
+        error = visible(_last_error(each))
+        rows.add_row(
+            each.name,
+            _number(each.version),
+            each.state,
+            f"{each.running}/{each.replicas}",
+            _number(each.restarts),
+            _number(each.lag),
+            error if len(error) <= _ERROR_CHARS else f"{error[: _ERROR_CHARS - 1]}…",
+        )
+    return rows
+
+
+def _last_error(status: DeploymentStatus) -> str:
+    for loop in status.loops:
+        if loop.processor is not None and loop.processor.state == "waiting" and loop.processor.error:
+            return loop.processor.error
+    failure = status.last_failure
+    if failure is None:
+        return ""
+    for version in status.versions:
+        if version.number == failure.version and version.outcome == "failed":
+            return _failed_deploy(version)
+    return failure.error
+
+
+def _failed_deploy(version: VersionStatus) -> str:
+    verb = "failed" if version.has_opened_gate else "did not start"
+    return f"version {version.number} {verb}: {version.error}"
+
+
+def describe_lines(status: DeploymentStatus) -> Iterator[str | Table]:
+    """Yield the lines and tables that describe one deployment."""
+    version = "no version yet" if status.version is None else f"version {status.version}"
+    yield (
+        f"deployment {status.name}: {status.state}, {version}, {status.running} of {status.replicas} "
+        f"replicas running, {status.restarts:,} restarts"
+    )
+    if status.detail:
+        yield visible(status.detail)
+    if (failure := status.last_failure) is not None:
+        yield visible(f"last failure: version {failure.version} at {_time(failure.at_ms)}: {failure.error}")
+    yield from ("", _versions(status))
+    for each in status.versions:
+        if each.error:
+            is_failed = each.outcome == "failed"
+            yield visible(_failed_deploy(each) if is_failed else f"version {each.number}: {each.error}")
+    if status.jobs:
+        yield from ("", _jobs(status))
+    if loops := [each for each in status.loops if each.kind != "own"]:
+        yield from ("", _loops(loops))
+        for loop in loops:
+            if loop.processor is not None and loop.processor.error:
+                age = format_rounded_duration(loop.processor.error_age_s or 0.0)
+                yield visible(f"last error of group {loop.group}, {age} ago: {loop.processor.error}")
+
+
+def _versions(status: DeploymentStatus) -> Table:
+    rows = Table(
+        *("version", "deploy", "created", "code", "replicas", "reserves", "command"),
+        right=frozenset({"code", "replicas"}),
+        names=("command",),
+        optional=("code", "reserves", "created"),
+    )
+    for each in reversed(status.versions):
+        rows.add_row(
+            f"{each.number} (current)" if each.number == status.version else str(each.number),
+            each.outcome,
+            _time(each.created_ms),
+            format_rounded_size(each.code_bytes),
+            str(each.program.replicas),
+            _reserves(each.program),
+            " ".join(map(shell_word, each.program.command)),
+        )
+    return rows
+
+
+def _reserves(program: Program) -> str:
+    amounts = {"CPU": program.num_cpus, "GPU": program.num_gpus, **program.resources}
+    parts = [f"{amount:g} {visible(name)}" for name, amount in amounts.items() if amount]
+    return ", ".join([*parts, format_size(program.memory)] if program.memory else parts) or "-"
+
+
+def _jobs(status: DeploymentStatus) -> Table:
+    rows = Table(
+        *("job", "version", "replica", "state", "node", "started", "last report"),
+        right=frozenset({"version", "replica"}),
+        names=("job",),
+        optional=("started",),
+    )
+    for each in status.jobs:
+        rows.add_row(
+            each.job_id,
+            str(each.version),
+            str(each.replica),
+            each.state,
+            "-" if each.node_id is None else f"{each.node_address or '-'} ({each.node_id[:_NODE_ID_CHARS]})",
+            _time(each.started_ms),
+            "-" if each.report_age_s is None else f"{format_rounded_duration(each.report_age_s)} ago",
+        )
+    return rows
+
+
+def _loops(loops: Sequence[LoopStatus]) -> Table:
+    counters = ("succeeded", "failed calls", "dead letters", "lag")
+    rows = Table(
+        *("group", "loop", "topics", "state", *counters), right=frozenset(counters), names=("topics", "group")
+    )
+    for each in loops:
+        rows.add_row(
+            visible(each.group),
+            each.kind,
+            visible(", ".join(each.topics)),
+            "-" if each.processor is None else visible(each.processor.state),
+            *map(_number, (each.succeeded, each.failed_calls, each.dead_letters, each.lag)),
+        )
+    return rows
+
+
+def _number(value: int | None) -> str:
+    return "-" if value is None else f"{value:,}"
+
+
+def _time(ms: int | None) -> str:
+    return "-" if ms is None else say_time(ms - ms % 1000).replace(".000", "")

@@ -1,0 +1,98 @@
+"""Connects ``log.process`` and ``queue.work`` to the gate of a deployment (``raftlog.deployment.gate``)."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import logging
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
+from raftlog.client.processing.outcome import outcome
+from raftlog.client.processing.work import ProcessStats, Work
+from raftlog.deployment import gate
+from raftlog.deployment.gate import GatedLoop, Progress
+from raftlog.deployment.protocol import LoopId
+from raftlog.errors import RaftlogError
+
+log = logging.getLogger("raftlog.client")
+
+_RETRY_S: Final = 0.5
+
+
+def join_gate(
+    work: Work, stop: Callable[[], object], stats: ProcessStats, last_error: Callable[[], str | None]
+) -> GatedLoop | None:
+    """Add a call of ``log.process`` to the gate, or return None outside a deployment.
+
+    Args:
+        stop: Makes the workers end after their current calls. It must be thread-safe.
+        stats: The counters that the workers keep up to date.
+        last_error: Returns the workers' latest error. It must be thread-safe.
+    """
+
+    def progress() -> Progress:
+        # A timer can commit outputs and state although no record has arrived.
+        succeeded = max(stats.records_in - stats.dead_letters, min(stats.records_out, 1))
+        error = last_error()
+        # The workers do not count a failed call until they have repeated it or given up on it.
+        has_failed = error is not None and stats.workers > 0
+        return Progress(
+            succeeded, max(stats.retries + stats.dead_letters, has_failed), stats.dead_letters, error
+        )
+
+    return gate.join(LoopId("process", work.group, work.source), stop, progress)
+
+
+def topics_of(work: Work) -> tuple[str, ...]:
+    """Return the topics that must exist before a processor can start."""
+    return work.source if work.sink is None else (*work.source, work.sink)
+
+
+async def look_up_topics(
+    cluster: ClusterClient, topics: Iterable[str], is_stopped: Callable[[], bool]
+) -> None:
+    """Check that the topics exist, and wait for the brokers if they are unreachable.
+
+    This is all that a loop may do before the gate. Opening its source would join the group or replace the
+    queue's settings, and so disturb the version that is still running.
+
+    Raises:
+        UnknownTopic, PermissionDenied, Closed.
+    """
+    for name in topics:
+        while not is_stopped():
+            try:
+                await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
+            except RaftlogError as error:
+                if not error.retriable:
+                    raise
+                log.info("cannot look up topic %s yet, and will retry: %s", name, error)
+                await asyncio.sleep(_RETRY_S)
+            else:
+                break
+
+
+def gated_outcome(
+    gated: GatedLoop | None,
+    run: asyncio.Task[ProcessStats] | concurrent.futures.Future[ProcessStats],
+    timeout: float | None,
+    *,
+    expects_end: bool = False,
+) -> ProcessStats:
+    """Return or raise like :func:`outcome`, and tell the gate that the program has seen the result.
+
+    Args:
+        expects_end: Whether the caller will assume that the workers have reached the end of their input.
+    """
+    try:
+        stats = outcome(run, timeout)
+    except BaseException as error:
+        if gated is not None and run.done() and not run.cancelled() and error is run.exception():
+            gated.note_retrieved()
+        raise
+    if gated is not None and expects_end:
+        gated.exit_if_stopped()
+    return stats

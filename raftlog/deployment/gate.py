@@ -1,0 +1,356 @@
+"""The gate, at which the loops of a deployed program wait until the previous version has stopped.
+
+A *loop* is a call of ``log.process``, ``queue.work`` or ``raftlog.ready``, or an iteration over
+``raftlog.stream``. Each loop gets a :class:`GatedLoop` from :func:`join`, which returns None outside a
+deployment. A background thread reports the loops to the supervisor, and carries out its instructions.
+
+Child processes and Ray's workers inherit the deployment's variable. If they run a loop, they get a gate of
+their own and report separately, because their records must not overlap with another version's either. The
+actors of a ``log.process`` pool do not join, since the pool waits for them as one loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from types import TracebackType
+from typing import Final, NamedTuple, TypeAlias
+
+from raftlog.deployment.protocol import (
+    REPORT_INTERVAL_S,
+    VARIABLE,
+    Instruction,
+    JobIdentity,
+    LoopId,
+    LoopReport,
+    LoopState,
+    ProgramReport,
+)
+from raftlog.record.worker_status import TEXT_CHARS_MAX
+
+log = logging.getLogger("raftlog.client")
+
+_WAIT_POLL_S: Final = 0.02
+"""How often a waiting loop checks the gate. Polling lets threads, event loops and signals share one gate."""
+_CHANGE_POLL_S: Final = 0.05
+"""How often the reporting thread checks for a change that must be reported at once."""
+_LAST_REPORT_S: Final = 10.0
+"""The longest time by which the last report may delay the end of the process."""
+
+Send: TypeAlias = Callable[[ProgramReport], Instruction | None]
+"""Sends a report, and returns None if the supervisor does not respond."""
+
+
+class Progress(NamedTuple):
+    """The counters of a loop, as in :class:`~raftlog.deployment.protocol.LoopReport`."""
+
+    succeeded: int = 0
+    failed_calls: int = 0
+    dead_letters: int = 0
+    error: str | None = None
+
+    def plus(self, later: Progress) -> Progress:
+        """Return the sum of this loop's counters and those of a later loop."""
+        return Progress(
+            self.succeeded + later.succeeded,
+            self.failed_calls + later.failed_calls,
+            self.dead_letters + later.dead_letters,
+            later.error or self.error,
+        )
+
+
+class GatedLoop:
+    """One loop's place at the gate. All methods are thread-safe.
+
+    Args:
+        stop: Makes the loop end after its current calls. It is called on the reporting thread.
+        progress: Returns the loop's own counters. It is called on the reporting thread.
+    """
+
+    def __init__(
+        self, gate: Gate, loop_id: LoopId, stop: Callable[[], object], progress: Callable[[], Progress]
+    ) -> None:
+        self.id: Final = loop_id
+        self.state: LoopState = "loading"
+        self.was_stopped = False
+        """Whether the supervisor has stopped the loop."""
+        self._gate = gate
+        self._stop = stop
+        self._progress = progress
+        self._since = gate.clock()
+        self._error: str | None = None
+
+    def _enter(self, state: LoopState) -> None:
+        self.state, self._since = state, self._gate.clock()
+
+    def try_to_pass(self) -> bool:
+        """Note that the loop is ready, and return whether it may take records."""
+        with self._gate.lock:
+            if self.state == "loading":
+                self._enter("at_gate")
+            if self.state == "at_gate" and self._gate.is_open:
+                self._enter("running")
+            return self.state in ("running", "stopping")
+
+    def wait(self, is_stopped: Callable[[], bool]) -> None:
+        """Block until the gate opens, or until the program itself has stopped the loop."""
+        while not (is_stopped() or self.try_to_pass()):
+            time.sleep(_WAIT_POLL_S)
+
+    async def wait_async(self, is_stopped: Callable[[], bool]) -> None:
+        """Wait like :meth:`wait`, without blocking the event loop."""
+        while not (is_stopped() or self.try_to_pass()):  # noqa: ASYNC110  see _WAIT_POLL_S
+            await asyncio.sleep(_WAIT_POLL_S)
+
+    def end(self, error: BaseException | None = None) -> None:
+        """Note that the loop has ended. With an error, it counts as failed until :meth:`note_retrieved`."""
+        with self._gate.lock:
+            if self.state not in ("ended", "failed"):
+                self._error = None if error is None else describe_error(error)
+                last = self._progress()
+                self._progress = lambda: last
+                self._enter("ended" if error is None else "failed")
+
+    @contextmanager
+    def ending(self, *, is_retrieved: bool) -> Iterator[None]:
+        """End the loop together with the block.
+
+        Args:
+            is_retrieved: Whether an error of the block reaches the program directly.
+        """
+        try:
+            yield
+        except Exception as error:
+            self.end(error)
+            if is_retrieved:
+                self.note_retrieved()
+            raise
+        finally:
+            self.end()
+
+    def note_retrieved(self) -> None:
+        """Note that the program has received the loop's error, and so decides itself what happens next."""
+        with self._gate.lock:
+            if self.state == "failed":
+                self._enter("ended")
+
+    def exit_if_stopped(self) -> None:
+        """Raise SystemExit if the supervisor has stopped the loop.
+
+        A loop with ``until=`` calls this before it returns. The code after such a loop would otherwise assume
+        that all records have been processed.
+        """
+        if self.was_stopped:
+            raise SystemExit(0)
+
+    def _stop_if_running(self) -> None:
+        with self._gate.lock:
+            if self.state != "running":
+                return
+            self.was_stopped = True
+            self._enter("stopping")
+        self._stop()
+
+    def _current_progress(self) -> Progress:
+        progress = self._progress()
+        error = self._error or progress.error
+        return progress._replace(error=None if error is None else _wire_text(error))
+
+
+class Gate:
+    """The gate of one process, and the loops that have joined it."""
+
+    def __init__(self, job: JobIdentity, clock: Callable[[], float] = time.monotonic) -> None:
+        self.clock: Final = clock
+        self.lock: Final = threading.RLock()
+        """The lock is reentrant, because the garbage collector may end a stream at any point."""
+        self.is_open = False
+        self.error: str | None = None
+        """The uncaught exception with which the process is ending."""
+        self._job = job
+        self._process = f"{os.getpid()}-{os.urandom(4).hex()}"
+        self._is_closed_for_good = False
+        self._loops: list[GatedLoop] = []
+        self._ended: dict[LoopId, Progress] = {}
+        """The sums of the loops that have ended, because a program may create loops for ever."""
+
+    def join(
+        self, loop_id: LoopId, stop: Callable[[], object], progress: Callable[[], Progress]
+    ) -> GatedLoop:
+        """Add a loop. See :class:`GatedLoop`."""
+        loop = GatedLoop(self, loop_id, stop, progress)
+        with self.lock:
+            self._loops.append(loop)
+        return loop
+
+    def report(self) -> ProgramReport:
+        """Return the state of the process."""
+        with self.lock:
+            reports = []
+            for loop in list(self._loops):
+                state, progress = loop.state, loop._current_progress()
+                if state == "ended":
+                    self._loops.remove(loop)
+                    self._ended[loop.id] = self._ended.get(loop.id, Progress()).plus(progress)
+                else:
+                    reports.append(LoopReport(loop.id, state, self.clock() - loop._since, *progress))
+            ended = [LoopReport(loop_id, "ended", 0.0, *each) for loop_id, each in self._ended.items()]
+        return ProgramReport(self._job, (*ended, *reports), self.error, self._process)
+
+    def obey(self, instruction: Instruction) -> None:
+        """Open the gate, or close it for good and stop the loops that have passed it."""
+        with self.lock:
+            self._is_closed_for_good |= instruction.action == "stop"
+            self.is_open = (self.is_open or instruction.action == "run") and not self._is_closed_for_good
+            to_stop = list(self._loops) if self._is_closed_for_good else []
+        for loop in to_stop:
+            loop._stop_if_running()
+
+
+class Reporter:
+    """Decides when a gate's report is due, sends it, and passes the instruction to the gate."""
+
+    def __init__(self, gate: Gate, send: Send) -> None:
+        self._gate = gate
+        self._send = send
+        self._due = gate.clock()
+        self._sent: object = None
+        """The urgent part of the latest report."""
+        self._is_last = False
+        self.has_finished: Final = threading.Event()
+
+    def step(self) -> None:
+        """Send a report if one is due, or if something has changed that the supervisor is waiting for."""
+        is_last = self._is_last  # read first, so that the report includes everything before ``finish``
+        report = self._gate.report()
+        urgent = _urgent_part(report)
+        if is_last or urgent != self._sent or self._gate.clock() >= self._due:
+            instruction = self._send(report) or Instruction("wait", REPORT_INTERVAL_S)
+            self._sent, self._due = urgent, self._gate.clock() + instruction.report_in_s
+            self._gate.obey(instruction)
+        if is_last:
+            self.has_finished.set()
+
+    def finish(self, timeout: float) -> None:
+        """End all loops in the report, and wait until another thread has sent it with :meth:`step`."""
+        for loop in list(self._gate._loops):
+            loop.end()
+        self._is_last = True
+        self.has_finished.wait(timeout)
+
+
+def _urgent_part(report: ProgramReport) -> object:
+    return report.error, [(each.id, each.state, each.succeeded > 0) for each in report.loops]
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an exception's type and message, such as "FileNotFoundError: weights.bin"."""
+    # Ray wraps an actor's exception into one whose message is the whole traceback.
+    while type(error).__name__.startswith("RayTaskError") and isinstance(
+        cause := getattr(error, "cause", None), BaseException
+    ):
+        error = cause
+    name = type(error).__name__
+    try:
+        return _wire_text(f"{name}: {error}".removesuffix(": "))
+    except Exception:  # noqa: BLE001  str() of a user's exception may raise
+        return name
+
+
+def _wire_text(text: str) -> str:
+    return text[:TEXT_CHARS_MAX].encode(errors="backslashreplace").decode()
+
+
+# -- the gate of this process --------------------------------------------------------------------------------
+
+_lock = threading.Lock()
+_current: tuple[Gate, Reporter] | None = None
+_is_forked = False
+
+
+def is_deployed() -> bool:
+    """Return whether this process belongs to a deployed program."""
+    return bool(os.environ.get(VARIABLE))
+
+
+def join(loop_id: LoopId, stop: Callable[[], object], progress: Callable[[], Progress]) -> GatedLoop | None:
+    """Add a loop to the gate of this process, or return None outside a deployment. See :class:`GatedLoop`."""
+    return _started()[0].join(loop_id, stop, progress) if is_deployed() else None
+
+
+def ready() -> None:
+    """Wait at the gate. See :func:`raftlog.ready`."""
+    if is_deployed():
+        gate = _started()[0]
+        with gate.lock:  # a program may call this in every iteration
+            loop = next((each for each in gate._loops if each.id.kind == "own"), None)
+            loop = loop or gate.join(LoopId("own"), lambda: None, Progress)
+        loop.wait(lambda: False)
+
+
+def _started() -> tuple[Gate, Reporter]:
+    global _current
+    with _lock:
+        if _current is None:
+            job = JobIdentity.decode(os.environ[VARIABLE])
+            gate = Gate(job)
+            reporter = Reporter(gate, _connect(job))
+            _current = gate, reporter
+            threading.Thread(
+                target=_keep_reporting, args=(reporter,), name="raftlog-gate", daemon=True
+            ).start()
+            atexit.register(report_exit)
+        return _current
+
+
+def _connect(job: JobIdentity) -> Send:
+    from raftlog.actors.deployment_link import SupervisorLink
+
+    return SupervisorLink(job.cluster, may_use_own_ray=not _is_forked).send
+
+
+def _keep_reporting(reporter: Reporter) -> None:
+    while not reporter.has_finished.is_set():
+        try:
+            reporter.step()
+        except Exception:  # without this thread, the gate would never open and the loops would never stop
+            log.exception("cannot report to the deployment supervisor")
+            time.sleep(REPORT_INTERVAL_S)
+        time.sleep(_CHANGE_POLL_S)
+
+
+def report_exit() -> None:
+    """Send the last report of a process that is ending. The reporting thread sends it, to limit the wait."""
+    if _current is not None:
+        _current[1].finish(_LAST_REPORT_S)
+
+
+def watch_program() -> None:
+    """Report the uncaught exception of this process, because the end of its output need not show the cause.
+
+    ``import raftlog`` calls this in a deployment, so that it also covers errors before the first loop.
+    """
+    former_hook = sys.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        former_hook(kind, error, trace)
+        with suppress(Exception):  # a second traceback would hide the program's own
+            _started()[0].error = describe_error(error)  # the report at exit includes it
+
+    sys.excepthook = hook
+
+
+def _after_fork_in_child() -> None:
+    global _lock, _current, _is_forked
+    _lock, _current, _is_forked = threading.Lock(), None, True
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -1,0 +1,62 @@
+"""Puts the outcome of a deploy into words, for the commands and for ``DeployFailed``."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raftlog.deployment.status import DeploymentStatus, DeployTicket
+from raftlog.errors import DeployFailed
+
+
+class DeployOutcome(NamedTuple):
+    """How a deploy or a rollback has ended."""
+
+    status: DeploymentStatus
+    version: int
+    has_failed: bool
+    sentences: list[str]
+
+    def check(self) -> None:
+        """Raise DeployFailed if the version has failed."""
+        if self.has_failed:
+            name = self.status.name
+            raise DeployFailed(f"{name}: {'; '.join(self.sentences)}", deployment=name, version=self.version)
+
+
+def outcome_of(status: DeploymentStatus, ticket: DeployTicket, stop_first: bool) -> DeployOutcome | None:
+    """Return the outcome of a deploy, or None if it is still in progress."""
+    number = ticket.version
+    version = next((each for each in status.versions if each.number == number), None)
+    if version is None:
+        return DeployOutcome(status, number, True, [f"version {number} was replaced by later deploys"])
+    if version.outcome == "deploying":
+        return None
+    if version.outcome == "failed":
+        verb = "failed" if version.has_opened_gate else "did not start"
+        sentences = [f"version {number} {verb}: {version.error}"]
+        if status.version is not None and status.new_version is None:
+            sentences.append(_fate_of_old_version(status, stop_first or version.has_opened_gate))
+        return DeployOutcome(status, number, True, sentences)
+    sentences = [] if ticket.is_changed else ["nothing has changed"]
+    if status.state in ("paused", "held"):
+        sentences.append(
+            f"version {number} is stored, and starts when you resume the {status.state} deployment"
+        )
+    else:
+        sentences.append(_current_state(status))
+    if ticket.is_changed and version.error:
+        sentences.append(version.error)
+    return DeployOutcome(status, number, False, sentences)
+
+
+def _current_state(status: DeploymentStatus) -> str:
+    phrases = {"failed": "has failed", "deleting": "is being deleted", "deploying": "is being replaced"}
+    return f"version {status.version} {phrases.get(status.state, f'is {status.state}')}"
+
+
+def _fate_of_old_version(status: DeploymentStatus, was_stopped: bool) -> str:
+    if status.state == "running":
+        return f"version {status.version} is {'running again' if was_stopped else 'still running'}"
+    if status.state == "starting" and was_stopped:
+        return f"version {status.version} is starting again"
+    return _current_state(status)
